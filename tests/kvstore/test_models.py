@@ -392,6 +392,6 @@ def test_only_a_download_needs_a_home_directory(db, monkeypatch):
     monkeypatch.setattr("pathlib.Path.home", home)
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
     models = Registry(db)
-    models.publish("m", {"weights": b"1"})
+    revision = models.publish("m", {"weights": b"1"})
     with pytest.raises(SetupError, match="XDG_CACHE_HOME"):
-        models.download("m", 1)
+        models.download("m", revision.number)
