@@ -167,7 +167,8 @@ class Session(asyncio.Protocol):
 
     def send(self, *answers: Any) -> None:
         """Write answers together: each write costs a system call, and wakes the client."""
-        self._transport.writelines([encode_reply(answer, self.protocol) for answer in answers])
+        # Not `writelines`, which in some Pythons never calls `pause_writing`.
+        self._transport.write(b"".join([encode_reply(answer, self.protocol) for answer in answers]))
 
     def receive(self, message: Push) -> None:
         """Write a published message. A client that does not read is disconnected."""

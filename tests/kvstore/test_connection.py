@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from socket import socketpair
 from typing import TYPE_CHECKING, cast
 
 import pytest
 
-from kvstore.node.ports.connection import COLLECTED_BYTES_MAX, Connection
+from kvstore.node.ports.connection import COLLECTED_BYTES_MAX, WRITE_PAUSE_BYTES, Connection
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import MAGIC, Refused, TopologyDocument
 from tests.kvstore.node_harness import HOST
@@ -103,7 +104,7 @@ async def test_a_large_frame_keeps_its_place(opened: tuple[Connection, Socket]) 
     connection.send_pieces([BYTES[1][:7], BYTES[1][7:]])
     connection.send_soon(FRAMES[2])
     await turn()
-    assert socket.writes == BYTES[:3]
+    assert b"".join(socket.writes) == b"".join(BYTES[:3])
     assert connection.sent_bytes == sum(map(len, BYTES[:3]))
 
 
@@ -174,3 +175,20 @@ async def test_two_nodes_that_send_each_other_much_do_not_deadlock() -> None:
         async with asyncio.timeout(WAIT_S):
             await all_answered.wait()
         asking.close("done")
+
+
+async def test_a_client_that_does_not_read_large_answers_is_paused() -> None:
+    ours, theirs = socketpair()
+    with theirs:
+        _, connection = await asyncio.get_running_loop().create_connection(
+            lambda: Connection(
+                lambda _, __: None, lambda _: None, lambda _, __: None, listening=True
+            ),
+            sock=ours,
+        )
+        connection.is_client = True
+        connection.send_pieces([b"head", bytes(8 * WRITE_PAUSE_BYTES), b"tail"])
+        is_paused = connection.is_paused
+        connection.abort("done")
+        await turn()
+    assert is_paused

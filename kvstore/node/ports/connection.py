@@ -402,10 +402,9 @@ class Connection(asyncio.Protocol):
     def _write(self, *pieces: bytes) -> None:
         transport = self._transport
         assert transport is not None
-        if len(pieces) == 1:
-            transport.write(pieces[0])
-        else:
-            transport.writelines(pieces)
+        if len(pieces) > 1:
+            transport.writelines(pieces[:-1])
+        transport.write(pieces[-1])  # in some Pythons `writelines` never calls `pause_writing`
         if (
             self._pauses  # a slow reader is paused long before it has this many unsent bytes
             and self.is_client
