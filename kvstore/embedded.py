@@ -28,6 +28,7 @@ from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.cluster.topology.document import NO_ADDRESSES
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import BadRequest, ClientClosed, SetupError, Unavailable
+from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.node.recovery import stored_topology
@@ -36,7 +37,7 @@ from kvstore.setting_values import parse_reserve, user_path
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
-from kvstore.storage.opening import Store, open_store
+from kvstore.storage.opening import open_store
 from kvstore.system import new_event_loop
 
 if TYPE_CHECKING:
@@ -298,13 +299,13 @@ class EmbeddedTransport:
             await store.commit.close()
             store.engine.close()
             raise
-        node = make_node(member, cluster_name, store, space)
+        entry = ClusterEntry(cluster_name, SLOT_COUNT, replicas=1)
+        lobby, node = Lobby(member, entry, store.engine, store.commit, lambda _: None), None
         try:
-            await node.start()
-            self._running = node
+            self._running = node = await Node.start(lobby, space=space)
             await node.wait_ready()
         except BaseException:
-            await node.close()
+            await (lobby if node is None else node).close()
             raise
         self._opening = None
         return node
@@ -423,9 +424,3 @@ async def _cancel_all() -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def make_node(member: Member, cluster_name: str, store: Store, space: DiskSpace) -> Node:
-    """Make a node that is a cluster of one."""
-    entry = ClusterEntry(cluster_name, SLOT_COUNT, replicas=1)
-    return Node(member, entry, store.engine, store.commit, lambda _: None, space=space)

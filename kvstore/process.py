@@ -22,6 +22,7 @@ from kvstore.http.app import App
 from kvstore.http.server import start_http
 from kvstore.http.settings import HttpSettings
 from kvstore.log import get_logger
+from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.node.tasks import broken_by, report_fault
@@ -36,6 +37,8 @@ from kvstore.system import call_when_stopped, fast_event_loop, raise_open_files
 from kvstore.traffic import Metrics
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from kvstore.settings import NodeSettings
     from kvstore.storage.opening import Store
 
@@ -130,35 +133,40 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     if settings.insecure:
         log.warning("--insecure: anybody who reaches the ports can read and write everything")
     metrics = Metrics()
-    node = _node(settings, directory, store, metrics)
-    node.server.connections_max = min(node.server.connections_max, room)
+    lobby = _lobby(settings, directory, store, metrics)
+    port = lobby.port
+    port.connections_max = min(port.connections_max, room)
     http_settings = HttpSettings(
         control_url=os.environ.get(CONTROL_VARIABLE, ""),
         connections_max=min(HttpSettings().connections_max, room),
         cors_origins=frozenset(settings.cors_origin),
     )
     http = None
+    node: Node | None = None
     try:
-        is_founded = node.membership.is_founded
+        is_founded = lobby.is_founded
         if not is_founded:
             _check_founding(settings)
-        await node.server.bind(settings.host, settings.port, "--port")
-        app = App(node, metrics, http_settings)
+        await port.bind(settings.host, settings.port, "--port")
+        app = App(lobby, metrics, http_settings)
         http = await start_http(app, settings.http_host, settings.http_port)
         log.info(
             "listening",
             node=settings.name,
-            id=f"{node.id:012x}",
+            id=f"{lobby.me.id:012x}",
             pid=os.getpid(),
             port=settings.port,
             http=settings.http_port,
         )
+        if not is_founded:
+            await port.serve()  # the other founders ask this node whether it is founded
+        space, scrub = _space(settings, directory, store), settings.scrub_bytes_per_s
+        node = await _unless(stop, Node.start(lobby, space=space, scrub_bytes_per_s=scrub))
+        if node is None:
+            return 0
+        app.hand_over(node)
         if is_founded:
-            await node.start()  # read the slots first, so that no client has to wait for that
-            await node.server.serve()
-        else:
-            await node.server.serve()  # the other founders ask this node whether it is founded
-            await _start_unless(stop, node)
+            await port.serve()  # after the slots were read, so that no client has to wait for that
         gc.freeze()  # modules and slots live as long as the node: no collection visits them
         await stop.wait()
         log.info("stopping", node=settings.name)
@@ -167,19 +175,17 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         if http is not None:
             await http.cleanup()
         with suppress(EngineError):
-            await node.close()
+            await (lobby if node is None else node).close()
     return 0
 
 
-async def _start_unless(stop: asyncio.Event, node: Node) -> None:
-    """Start a node, which may wait long for its founders, or return when it is to stop."""
-    start = asyncio.ensure_future(node.start())
+async def _unless(stop: asyncio.Event, start: Awaitable[Node]) -> Node | None:
+    """Wait for a node, which may wait long for its founders; None if it is to stop before that."""
+    starting = asyncio.ensure_future(start)
     stopped = asyncio.ensure_future(stop.wait())
-    await asyncio.wait([start, stopped], return_when=asyncio.FIRST_COMPLETED)
-    if start.done():
-        start.result()
-    start.cancel()
+    await asyncio.wait([starting, stopped], return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
+    return None if starting.cancel() else starting.result()
 
 
 def _check_founding(settings: NodeSettings) -> None:
@@ -207,13 +213,15 @@ def _check_founding(settings: NodeSettings) -> None:
     log.warning("an empty disk, and no --founders or --join: this node founds a cluster of its own")
 
 
-def _node(settings: NodeSettings, directory: DataDir, store: Store, metrics: Metrics) -> Node:
-    """Make the node without starting it."""
-    space = None
-    if settings.engine != "memory":
-        merge_bytes = store.engine.merge_bytes
-        space = DiskSpace(directory.path, settings.disk_reserve_bytes, merge_bytes=merge_bytes)
-    return Node(
+def _space(settings: NodeSettings, directory: DataDir, store: Store) -> DiskSpace | None:
+    if settings.engine == "memory":
+        return None
+    merge_bytes = store.engine.merge_bytes
+    return DiskSpace(directory.path, settings.disk_reserve_bytes, merge_bytes=merge_bytes)
+
+
+def _lobby(settings: NodeSettings, directory: DataDir, store: Store, metrics: Metrics) -> Lobby:
+    return Lobby(
         Member(
             directory.member_id,
             settings.name,
@@ -241,8 +249,6 @@ def _node(settings: NodeSettings, directory: DataDir, store: Store, metrics: Met
             audit_log=settings.audit_log,
             node=settings.name,
         ),
-        space=space,
-        scrub_bytes_per_s=settings.scrub_bytes_per_s,
     )
 
 

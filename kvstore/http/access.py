@@ -26,11 +26,13 @@ from kvstore.security.access import EVERYTHING, Access, visible
 from kvstore.security.guard import Refusal
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from aiohttp import web
 
+    from kvstore.cluster.topology.document import Node as Member
     from kvstore.node.node import Node
+    from kvstore.security.node_security import NodeSecurity
 
 CALLER: ContextVar[Access] = ContextVar("CALLER", default=EVERYTHING)
 
@@ -44,7 +46,7 @@ _EXPOSED_HEADERS: Final = (
 )
 
 
-def identify(request: web.BaseRequest, needs: str, node: Node) -> Access:
+def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Access:
     """Find out who sends a request, and check that the caller has what its route ``needs``.
 
     Raises:
@@ -55,7 +57,7 @@ def identify(request: web.BaseRequest, needs: str, node: Node) -> Access:
     kind, _, token = request.headers.get("Authorization", "").partition(" ")
     if kind and kind.lower() != "bearer":
         raise ProblemError("unauthenticated", "Authorization must be 'Bearer TOKEN'.", headers=_ASK)
-    admitted = node.security.guard.admit(token.strip(), "", request.remote or "?")
+    admitted = security.guard.admit(token.strip(), "", request.remote or "?")
     if isinstance(admitted, Refusal):
         if admitted.is_for_now:
             seconds = ceil(admitted.retry_after_s)
@@ -65,7 +67,7 @@ def identify(request: web.BaseRequest, needs: str, node: Node) -> Access:
             headers["Retry-After"] = str(int(admitted.retry_after_s) + 1)
         raise ProblemError("unauthenticated", f"{admitted.detail}.", headers=headers)
     if needs == "admin" and not admitted.admin:
-        node.security.audit.write("refused", by=admitted.name, why="no administrator")
+        security.audit.write("refused", by=admitted.name, why="no administrator")
         raise ProblemError("forbidden", f"{admitted.name!r} is no administrator.")
     return admitted
 
@@ -90,7 +92,9 @@ def is_still_admitted(node: Node) -> bool:
     return node.security.guard.still_admits(CALLER.get())
 
 
-def check_site(request: web.BaseRequest, origins: Collection[str], node: Node) -> None:
+def check_site(
+    request: web.BaseRequest, origins: Collection[str], members: Iterable[Member]
+) -> None:
     """Refuse what a browser sends for a page of another site. Only browsers' requests need this.
 
     Raises:
@@ -109,7 +113,7 @@ def check_site(request: web.BaseRequest, origins: Collection[str], node: Node) -
             "Only pages of this address may send this; --cors-origin admits those of others.",
         )
     name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
-    if not _is_ours(name.strip("[]").lower(), origins, node):
+    if not _is_ours(name.strip("[]").lower(), origins, members):
         raise ProblemError(
             "cross-site",
             f"This node does not go by the name {name!r:.80}; --cors-origin adds a name, such as "
@@ -139,7 +143,7 @@ def preflight_headers(headers: Mapping[str, str], origins: Collection[str]) -> d
     return allowed
 
 
-def _is_ours(name: str, origins: Collection[str], node: Node) -> bool:
+def _is_ours(name: str, origins: Collection[str], members: Iterable[Member]) -> bool:
     """Whether a host name is ours. An IP address is: other sites can only redirect names to us."""
     try:
         ip_address(name)
@@ -149,9 +153,7 @@ def _is_ours(name: str, origins: Collection[str], node: Node) -> bool:
         return True
     if name in ("localhost", _machine()) or name.endswith(".localhost"):
         return True
-    topology = node.topology
-    nodes = topology.nodes if topology is not None else ()
-    known = [member.http_address.rpartition(":")[0] for member in nodes]
+    known = [member.http_address.rpartition(":")[0] for member in members]
     known += [origin.partition("://")[2].partition(":")[0] for origin in origins]
     return name in known
 

@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import asyncio
 from importlib import import_module
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.http.door import Call, Route, check_key, json_answer
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
+
+if TYPE_CHECKING:
+    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.views.node_status import NodeStatus
+    from kvstore.traffic import Metrics, Traffic
 
 METRICS_AGE_S: Final = 10.0
 """Scrapes share a report on the cluster for this time."""
@@ -74,12 +79,19 @@ async def ready(call: Call) -> Answer:
 
 async def metrics(call: Call) -> Answer:
     """Return the metrics for Prometheus."""
+    node = call.door.node
+    age_s = max(METRICS_AGE_S, len(node.topology.nodes) * METRICS_AGE_S_PER_NODE)
+    report = await call.door.overview.report(age_s)
+    return await metrics_answer(call.door.metrics, node.traffic, node.board.status(), report)
+
+
+async def metrics_answer(
+    metrics: Metrics, traffic: Traffic, status: NodeStatus, report: ClusterReport
+) -> Answer:
+    """Return the answer to a scrape; see `exposition.expose`."""
     # Loaded with the first scrape, in a thread because it takes long; most nodes never need it.
-    topology = call.door.node.topology
-    nodes = len(topology.nodes) if topology is not None else 0
-    report = await call.door.overview.report(max(METRICS_AGE_S, nodes * METRICS_AGE_S_PER_NODE))
     exposition = await asyncio.to_thread(import_module, "kvstore.http.exposition")
-    body, content_type = exposition.expose(call.door.metrics, call.door.node, report)
+    body, content_type = exposition.expose(metrics, traffic, status, report)
     return Answer(body=body, headers={"Content-Type": content_type})
 
 

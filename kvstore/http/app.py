@@ -20,12 +20,14 @@ from kvstore.http import admin, batch, dashboard, keys, listing, openapi, topolo
 from kvstore.http.access import CALLER, check_site, cors_headers, identify, preflight_headers
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.conditions import refuse_unsupported
-from kvstore.http.door import DOOR_NAME, Call, Door, Route
+from kvstore.http.door import DOOR_NAME, Call, Door, Route, timeout_of
+from kvstore.http.lobby import LobbyDoor
 from kvstore.http.messages import Answer, Request
 from kvstore.http.overview import Overview
 from kvstore.http.problems import ProblemError
 from kvstore.http.targets import KV_PREFIX, NO_QUERY, Query, decode_percent, split_target
 from kvstore.log import get_logger
+from kvstore.node.lobby import Lobby
 from kvstore.security.access import EVERYTHING
 
 if TYPE_CHECKING:
@@ -98,13 +100,32 @@ def resolve(method: str, path: str) -> tuple[Route, str]:
 
 
 class App:
-    """Answers the requests of a node's HTTP port. `server.start_http` listens for them."""
+    """Answers the requests of a node's HTTP port. `server.start_http` listens for them.
 
-    def __init__(self, node: Node, metrics: Metrics, settings: HttpSettings) -> None:
-        self.door = Door(node, ClusterClient(node), metrics, settings, Overview(node))
-        node.history.traffic.append(metrics.http)
+    Args:
+        host: The node, or its lobby until `hand_over` is called.
+        metrics: Counts requests and refusals.
+        settings: The limits of the port.
+    """
+
+    def __init__(self, host: Node | Lobby, metrics: Metrics, settings: HttpSettings) -> None:
+        self.metrics = metrics
+        self.settings = settings
+        self.security = host.security
         self._prefix = secrets.token_hex(6)
         self._numbers = count(1)
+        self._has_node = asyncio.Event()
+        self.door: Door | LobbyDoor
+        if isinstance(host, Lobby):
+            self.door = LobbyDoor(host, metrics, settings)
+        else:
+            self.hand_over(host)
+
+    def hand_over(self, node: Node) -> None:
+        """Let a node answer from now on, also the requests that wait for it."""
+        self.door = Door(node, ClusterClient(node), self.metrics, self.settings, Overview(node))
+        node.history.traffic.append(self.metrics.http)
+        self._has_node.set()
 
     async def answer(self, request: Request) -> Answer | web.StreamResponse:
         """Answer one request."""
@@ -117,7 +138,7 @@ class App:
             request_id = self.new_request_id()
         cors: dict[str, str] = {}
         if "Origin" in headers:
-            origins = self.door.settings.cors_origins
+            origins = self.settings.cors_origins
             cors = cors_headers(headers, origins)
             if method == "OPTIONS" and cors:
                 allowed = preflight_headers(headers, origins)
@@ -127,7 +148,10 @@ class App:
             path, query = split_target(head.path)
             route, key = resolve(method, path)
             operation = route.operation
-            response = await route.handle(self._admit(request, route, key, query, request_id))
+            self._admit(request, route)
+            decoded = decode_percent(key, "The key", "bad-key") if key else b""
+            parsed = Query(query, route.parameters) if query else NO_QUERY
+            response = await self._handle(request, route, decoded, parsed, request_id)
         except ConnectionError:
             raise
         except asyncio.CancelledError:  # the client has closed the connection
@@ -137,8 +161,6 @@ class App:
             response = self.failure(error, method, head.path)
             if isinstance(error, ProblemError) and not request.content.is_eof():
                 response.keep_alive = False  # the rest of the body is not read
-        finally:
-            self.door.bodies.pop(id(request), None)
         self.count(operation, _OUTCOMES[response.status], begun)
         if isinstance(response, Answer):
             response.request_id = request_id
@@ -158,29 +180,46 @@ class App:
             _log.exception("http request failed", method=method, target=target)
             return ProblemError("internal-error", _INTERNAL).response()
         if error.kind.refusal:
-            self.door.metrics.refused(error.kind.slug)
+            self.metrics.refused(error.kind.slug)
         return error.response()
 
     def count(self, operation: str, outcome: str, begun: float, count: int = 1) -> None:
         """Count requests that began at this time of `time.perf_counter`."""
-        tally = self.door.metrics.http.tally(DOOR_NAME, operation)
+        tally = self.metrics.http.tally(DOOR_NAME, operation)
         tally.add(outcome, time.perf_counter() - begun, count)
 
     async def close(self) -> None:
         """End the watches; their clients go on at another node."""
-        await self.door.overview.close()
-        await self.door.client.close()
+        if isinstance(self.door, Door):
+            await self.door.overview.close()
+            await self.door.client.close()
 
-    def _admit(self, request: Request, route: Route, key: str, query: str, request_id: str) -> Call:
-        """Check everything that comes before the body.
+    async def _handle(
+        self, request: Request, route: Route, key: bytes, query: Query, request_id: str
+    ) -> Answer | web.StreamResponse:
+        """Give a request to the node. Without one, the lobby answers, or the request waits."""
+        while not isinstance(door := self.door, Door):
+            if (answer := await door.answer(route, request)) is not None:
+                return answer
+            try:
+                await asyncio.wait_for(self._has_node.wait(), timeout_of(query, self.settings))
+            except TimeoutError:
+                raise door.unavailable() from None
+        try:
+            return await route.handle(Call(request, door, key, query, request_id))
+        finally:
+            door.bodies.pop(id(request), None)
+
+    def _admit(self, request: Request, route: Route) -> None:
+        """Check the headers, and find out who the caller is.
 
         Raises:
             ProblemError: the first check that fails.
         """
-        headers, door = request.head.headers, self.door
+        headers, settings = request.head.headers, self.settings
         size = sum(map(len, chain.from_iterable(request.head.raw_headers))) + 4 * len(headers)
-        if size > door.settings.header_bytes_max:
-            limit = door.settings.header_bytes_max
+        if size > settings.header_bytes_max:
+            limit = settings.header_bytes_max
             raise ProblemError("headers-too-large", f"{size:,} bytes; the limit is {limit:,}.")
         expect = headers.get("Expect")
         if expect is not None and expect.lower() != "100-continue":
@@ -190,14 +229,11 @@ class App:
             or "Sec-Fetch-Site" in headers
             or headers.get("User-Agent", "").startswith("Mozilla/")
         ):
-            check_site(request, door.settings.cors_origins, door.node)
-        is_anyone = door.node.security.guard.is_open and "Authorization" not in headers
-        CALLER.set(EVERYTHING if is_anyone else identify(request, route.needs, door.node))
+            check_site(request, settings.cors_origins, self.door.members)
+        is_anyone = self.security.guard.is_open and "Authorization" not in headers
+        CALLER.set(EVERYTHING if is_anyone else identify(request, route.needs, self.security))
         if route.method != "GET":
             refuse_unsupported(headers, route.conditions)
-        decoded = decode_percent(key, "The key", "bad-key") if key else b""
-        parsed = Query(query, route.parameters) if query else NO_QUERY
-        return Call(request, door, decoded, parsed, request_id)
 
 
 _INTERNAL: Final = (

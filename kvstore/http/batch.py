@@ -126,8 +126,8 @@ async def _all_or_nothing(
         writes[op.key] = op
     if not writes:
         return []
-    count = call.door.client.slot_count
-    slots = [slot_of(key, count) for key in writes] if count else []
+    count = call.slot_count
+    slots = [slot_of(key, count) for key in writes]
     for index, slot in enumerate(slots):
         if slot != slots[0]:
             raise _bad(

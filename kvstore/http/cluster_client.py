@@ -63,21 +63,12 @@ class ClusterClient:
         self._addresses: dict[NodeId, str] = {}
         """The HTTP addresses of the nodes in `_topology`."""
 
-    @property
-    def slot_count(self) -> int:
-        """The number of slots of the cluster; 0 before it is founded."""
-        topology = self._node.topology
-        return 0 if topology is None else topology.slot_count
-
     def primary_address(self, key: bytes) -> str | None:
         """Return the HTTP address of the primary of a key's slot, if this node knows it."""
         topology = self._node.topology
         if topology is not self._topology:
             self._topology = topology
-            nodes = () if topology is None else topology.nodes
-            self._addresses = {node.id: node.http_address for node in nodes}
-        if topology is None:
-            return None
+            self._addresses = {node.id: node.http_address for node in topology.nodes}
         leader = self._node.leader_of(slot_of(key, topology.slot_count))
         return None if leader is None else self._addresses.get(leader)
 
@@ -182,8 +173,7 @@ class _NodeTransport:
         await self._outside.close()
 
     async def _open(self, address: str, receiver: Receiver) -> Link | LinkLost:
-        topology = self._node.topology
-        own = None if topology is None else topology.node(self._node.id)
+        own = self._node.topology.node(self._node.id)
         if own is None or address == own.address:
             return await self._inside.open(address, receiver)
         return await self._outside.open(address, receiver)

@@ -58,7 +58,7 @@ class HttpConnection(BaseProtocol):
     """
 
     def __init__(self, app: App, connections: set[HttpConnection]) -> None:
-        settings, loop = app.door.settings, asyncio.get_running_loop()
+        settings, loop = app.settings, asyncio.get_running_loop()
         self._parse = HttpRequestParser(
             cast("BaseProtocol", proxy(self)),  # or the two would keep each other in memory
             loop,
@@ -108,7 +108,7 @@ class HttpConnection(BaseProtocol):
         self.ssl_context, self.peername = about("sslcontext"), about("peername")
         self.sockname = about("sockname")
         self._connections.add(self)
-        self._app.door.metrics.http.connection_opened(DOOR_NAME)
+        self._app.metrics.http.connection_opened(DOOR_NAME)
         connections_max = self._settings.connections_max
         if len(self._connections) <= connections_max:
             self._task = self._loop.create_task(self._serve())
@@ -161,7 +161,7 @@ class HttpConnection(BaseProtocol):
         """Drop what the client asked for: it has left."""
         super().connection_lost(exc)
         self._connections.discard(self)
-        self._app.door.metrics.http.connection_closed(DOOR_NAME)
+        self._app.metrics.http.connection_closed(DOOR_NAME)
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -248,7 +248,7 @@ class HttpConnection(BaseProtocol):
 
     def _turn_away(self, problem: ProblemError) -> None:
         """Answer a connection on which no request could be read, and close it."""
-        self._app.door.metrics.refused(problem.kind.slug)
+        self._app.metrics.refused(problem.kind.slug)
         answer = problem.response()
         answer.request_id = secrets.token_hex(8)
         if self.transport is not None:
@@ -273,7 +273,7 @@ class HttpConnection(BaseProtocol):
             if unread < self._unread_bytes:  # slow, but it reads
                 self._unread_bytes, self._since = unread, now
             elif waited >= settings.answer_seconds_max:
-                self._app.door.metrics.refused("slow_reader")
+                self._app.metrics.refused("slow_reader")
                 self.transport.abort()
         elif self._is_half_closed:
             self._look_for_client(self.transport)

@@ -28,6 +28,8 @@ from kvstore.http.problems import ProblemError
 if TYPE_CHECKING:
     from aiohttp import web
 
+    from kvstore.http.settings import HttpSettings
+
 _FOLDER: Final = Path(__file__).parent / "ui"
 _TYPES: Final = {
     ".css": "text/css; charset=utf-8",
@@ -51,18 +53,20 @@ def _pages() -> dict[str, bytes]:
     return {file.relative_to(_FOLDER.parent).as_posix(): file.read_bytes() for file in found}
 
 
-async def front_page(call: Call) -> Answer:
-    """Answer a browser with the dashboard, and other programs with links to what can be read."""
-    if "text/html" not in call.request.headers.get("Accept", ""):
-        policy = "default-src 'none'; style-src 'unsafe-inline'"
-        headers = {"Content-Type": _TYPES[".html"], "Content-Security-Policy": policy}
-        return Answer(body=FRONT_PAGE, headers=headers | {"Vary": "Accept"})
-    return _page(call, "ui/index.html")
-
-
 async def page(call: Call) -> Answer:
-    """Answer with a file of the dashboard."""
-    return _page(call, call.request.path.lstrip("/"))
+    """Answer with the front page, or with a file of the dashboard."""
+    return page_for(call.request, call.door.settings)
+
+
+def page_for(request: web.BaseRequest, settings: HttpSettings) -> Answer:
+    """Return a page. At the front, browsers get the dashboard and other programs some links."""
+    if request.path != "/":
+        return _file(request, settings, request.path.lstrip("/"))
+    if "text/html" in request.headers.get("Accept", ""):
+        return _file(request, settings, "ui/index.html")
+    policy = "default-src 'none'; style-src 'unsafe-inline'"
+    headers = {"Content-Type": _TYPES[".html"], "Content-Security-Policy": policy}
+    return Answer(body=FRONT_PAGE, headers=headers | {"Vary": "Accept"})
 
 
 @cache
@@ -70,11 +74,11 @@ def _compressed(path: str) -> bytes:
     return gzip.compress(_pages()[path])
 
 
-def _page(call: Call, path: str) -> Answer:
+def _file(request: web.BaseRequest, settings: HttpSettings, path: str) -> Answer:
     body = _pages().get(path)
     if body is None:
         raise ProblemError("unknown-path", f"{path!r:.120} is unknown; see /v1/openapi.json.")
-    control = call.door.settings.control_url
+    control = settings.control_url
     origin = f" {control.rpartition('/')[0]}/" if control else ""
     headers = {
         "Content-Type": _TYPES[PurePath(path).suffix],
@@ -83,7 +87,7 @@ def _page(call: Call, path: str) -> Answer:
         "X-Content-Type-Options": "nosniff",
         "Vary": "Accept, Accept-Encoding",
     }
-    if "gzip" in call.request.headers.get("Accept-Encoding", ""):
+    if "gzip" in request.headers.get("Accept-Encoding", ""):
         body = _compressed(path)
         headers["Content-Encoding"] = "gzip"
     return Answer(body=body, headers=headers)
@@ -96,12 +100,7 @@ async def live(call: Call) -> web.StreamResponse:
     response = EventSourceResponse(headers=call.stream_headers, sep="\n")
     response.force_close()
     while True:
-        try:
-            snapshot = await overview.snapshot(since_s)
-        except LookupError as error:
-            if is_first:
-                raise ProblemError("not-ready", str(error)) from error
-            return response
+        snapshot = await overview.snapshot(since_s)
         caller = CALLER.get()
         snapshot |= {"complete": is_first, "control": call.door.settings.control_url or None}
         snapshot["caller"] = {"name": caller.name, "admin": caller.admin}
@@ -116,7 +115,7 @@ async def live(call: Call) -> web.StreamResponse:
 
 
 ROUTES: Final = (
-    Route("GET", "/", "front_page", front_page, needs="nothing"),
+    Route("GET", "/", "front_page", page, needs="nothing"),
     Route("GET", "/v1/cluster/live", "cluster_live", live),
 )
 

@@ -25,9 +25,10 @@ from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
 
     from kvstore.client.operation_id import OwnId
+    from kvstore.cluster.topology.document import Node as Member
     from kvstore.http.cluster_client import ClusterClient
     from kvstore.http.overview import Overview
     from kvstore.http.settings import HttpSettings
@@ -67,6 +68,11 @@ class Door:
     """The sizes of large bodies that are in memory or arriving, by the ``id`` of their request."""
     watches: list[SharedWatch] = field(default_factory=list)
 
+    @property
+    def members(self) -> Sequence[Member]:
+        """The nodes of the cluster."""
+        return self.node.topology.nodes
+
     def primary(self, key: bytes) -> dict[str, str]:
         """Return a header that names the primary of a key's slot; empty if it is unknown."""
         address = self.client.primary_address(key)
@@ -85,24 +91,12 @@ class Call(msgspec.Struct, frozen=True):
     @property
     def timeout_seconds(self) -> float:
         """The seconds that the whole call may take."""
-        settings = self.door.settings
-        if not self.query:
-            return settings.timeout_seconds_default
-        return self.query.seconds(
-            "timeout", settings.timeout_seconds_default, most=settings.timeout_seconds_max
-        )
+        return timeout_of(self.query, self.door.settings)
 
     @property
     def slot_count(self) -> int:
-        """The number of slots of the cluster.
-
-        Raises:
-            ProblemError: there is no cluster yet.
-        """
-        count = self.door.client.slot_count
-        if not count:
-            raise ProblemError("unavailable", "This node does not belong to a founded cluster yet.")
-        return count
+        """The number of slots of the cluster."""
+        return self.door.node.topology.slot_count
 
     @property
     def stream_headers(self) -> dict[str, str]:
@@ -153,6 +147,15 @@ class Route:
     parameters: tuple[str, ...] = ()
     conditions: tuple[str, ...] = ()
     needs: Literal["nothing", "token", "admin"] = "token"
+
+
+def timeout_of(query: Query, settings: HttpSettings) -> float:
+    """Return the seconds that a request may take."""
+    if not query:
+        return settings.timeout_seconds_default
+    return query.seconds(
+        "timeout", settings.timeout_seconds_default, most=settings.timeout_seconds_max
+    )
 
 
 def json_answer(document: object) -> Answer:

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
     from prometheus_client import Metric
 
-    from kvstore.node.node import Node
     from kvstore.node.views.cluster_report import ClusterReport
-    from kvstore.traffic import Metrics, Tally
+    from kvstore.node.views.node_status import NodeStatus
+    from kvstore.traffic import Metrics, Tally, Traffic
 
 _Family = TypeVar("_Family", CounterMetricFamily, GaugeMetricFamily)
 
@@ -40,37 +40,42 @@ MEMBER_STATES: Final = ("alive", "suspect", "dead", "stopped", "silent")
 """Always exposed, even at 0: an alert on a missing series never fires."""
 
 
-def expose(metrics: Metrics, node: Node, report: ClusterReport) -> tuple[bytes, str]:
-    """Answer a scrape: returns the text and its content type."""
+def expose(
+    metrics: Metrics, traffic: Traffic, status: NodeStatus, report: ClusterReport
+) -> tuple[bytes, str]:
+    """Answer a scrape: returns the text and its content type.
+
+    Args:
+        metrics: The counters of the HTTP port, and all refusals.
+        traffic: The counters of the port for clients and peers.
+        status: The node's own figures.
+        report: The report on its cluster.
+    """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     GCCollector(registry=registry)
-    registry.register(_Figures(metrics, node, report))
+    registry.register(_Figures([*_ports(metrics, traffic), *_node(status), *_cluster(report)]))
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
 class _Figures(Collector):
-    """Turns the counters of the ports and the figures of the node into metric families."""
+    """Hands metric families to the registry."""
 
-    def __init__(self, metrics: Metrics, node: Node, report: ClusterReport) -> None:
-        self._metrics = metrics
-        self._node = node
-        self._report = report
+    def __init__(self, families: list[Metric]) -> None:
+        self._families = families
 
-    def collect(self) -> Iterator[Metric]:
-        """Read everything."""
-        yield from _ports(self._metrics, self._node)
-        yield from _node(self._node)
-        yield from _cluster(self._report)
+    def collect(self) -> list[Metric]:
+        """Return all of them."""
+        return self._families
 
 
-def _ports(metrics: Metrics, node: Node) -> Iterator[Metric]:
+def _ports(metrics: Metrics, of_clients: Traffic) -> Iterator[Metric]:
     """Read the counters of the ports."""
     tallies: dict[tuple[str, str], Tally] = {}
     accepted: dict[str, int] = {}
     opened: dict[str, int] = {}
-    for traffic in (metrics.http, node.traffic):
+    for traffic in (metrics.http, of_clients):
         tallies |= traffic.tallies
         accepted |= traffic.accepted
         opened |= traffic.open
@@ -96,9 +101,8 @@ def _ports(metrics: Metrics, node: Node) -> Iterator[Metric]:
     yield _counts(now, "connections", "Connections open now.", "door", opened)
 
 
-def _node(node: Node) -> Iterator[Metric]:
+def _node(status: NodeStatus) -> Iterator[Metric]:
     """Read the node's own figures."""
-    status = node.board.status()
     about = {"name": status.name, "id": f"{status.id:012x}", "version": status.version}
     yield InfoMetricFamily("kvstore_node", "The node that answers.", value=about)
     for name, text, value in (

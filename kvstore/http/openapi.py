@@ -44,6 +44,11 @@ _STRUCTS: Final[dict[str, Any]] = {
 
 async def openapi(call: Call) -> Answer:
     """Return the document."""
+    return document_answer()
+
+
+def document_answer() -> Answer:
+    """Return the answer with the document, which needs no node."""
     return Answer(body=_document_bytes(), headers={"Content-Type": JSON})
 
 

@@ -61,7 +61,7 @@ class Overview:
         """
         async with self._lock:
             age = time.monotonic() - self._collected_at
-            if self._report is None or not self._report.nodes or age > age_s:
+            if self._report is None or age > age_s:
                 self._report = await self._make()
                 self._collected_at = time.monotonic()
             return self._report
@@ -71,12 +71,7 @@ class Overview:
 
         Args:
             since_s: The history up to this time is left out; seconds since 1970.
-
-        Raises:
-            LookupError: there is no cluster yet; the message says what this node waits for.
         """
-        if self._node.topology is None:
-            raise LookupError(self._node.board.not_ready_reason())
         report = await self.report()
         return {
             **{name: getattr(report, name) for name in report.__struct_fields__},
@@ -94,18 +89,6 @@ class Overview:
 
     async def _make(self) -> ClusterReport:
         node, topology = self._node, self._node.topology
-        if topology is None:
-            routes, reason = node.routes(), node.board.not_ready_reason()
-            return ClusterReport(
-                cluster=routes.cluster_name,
-                cluster_id=routes.cluster_id,
-                epoch=0,
-                slot_count=0,
-                node=node.name,
-                level="problem",
-                headline=reason,
-                problems=[reason],
-            )
         reports, offsets_ms = await self._collect()
         members = node.board.members()
         return judged(combine(node.name, topology, members, reports, offsets_ms, node.leader_of))
@@ -113,7 +96,7 @@ class Overview:
     async def _collect(self) -> tuple[dict[str, NodeReport], dict[str, int]]:
         """Ask all nodes; return the reports of those that answer, and how their clocks differ."""
         node, topology = self._node, self._node.topology
-        others = [] if topology is None else [n for n in topology.nodes if n.id != node.id]
+        others = [n for n in topology.nodes if n.id != node.id]
         if self._transport is None:
             self._transport = StreamTransport(connect_timeout=ANSWER_S, dial=node.dialler.connect)
         now_s = int(time.time()) - 1  # ask for this second again: it is not over

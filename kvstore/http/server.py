@@ -75,7 +75,7 @@ class HttpRunner:
         Raises:
             OSError: the port cannot be bound.
         """
-        security = self._app.door.node.security
+        security = self._app.security
         if security.credentials is None:
             everywhere = host == "::"  # asyncio would listen on IPv6 only
             self._listener = await self._loop.create_server(

@@ -152,7 +152,7 @@ class SharedWatch:
 
     async def _publish(self, opened: AsyncWatch) -> None:
         """Keep messages with all changes, until the watch is closed."""
-        slot_count, token = self._door.client.slot_count, opened.token
+        slot_count, token = self._door.node.topology.slot_count, opened.token
         while (batch := await _gather(opened, slot_count, len(token))) is not None:
             if batch:
                 token = opened.token

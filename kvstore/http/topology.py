@@ -35,10 +35,7 @@ _planned: msgspec.json.Decoder[PlannedChange] = msgspec.json.Decoder(PlannedChan
 
 async def topology(call: Call) -> Answer:
     """Return the newest topology that this node knows."""
-    found = call.door.node.operator.topology()
-    if found is None:
-        raise ProblemError("unavailable", "This node does not belong to a founded cluster yet.")
-    return json_answer(found)
+    return json_answer(call.door.node.operator.topology())
 
 
 async def change(call: Call) -> Answer:

@@ -117,7 +117,7 @@ class Moments:
         table: SlotTable,
         router: Router,
         wake: Callable[[], None],
-        topology: Callable[[], Topology | None],
+        topology: Callable[[], Topology],
     ) -> None:
         self._table = table
         self._router = router
@@ -285,7 +285,8 @@ class Moments:
             partial: Accept a moment without the slots that have no leader.
         """
         until, why = self._loop.time() + TAKE_S, "there is no cluster yet"
-        while (topology := self._topology()) is not None and self._loop.time() < until:
+        while self._loop.time() < until:
+            topology = self._topology()
             moment = self._rng.getrandbits(63)
             addresses = [node.address for node in topology.nodes]
             alive = await self._ask(addresses, RenewMoment(moment), CONNECT_S)  # connects

@@ -69,19 +69,36 @@ class Neighbours:
 
     Args:
         me: This node.
+        members: The nodes of the first topology. It connects to them; all may be starting now.
+        table: The core.
+        links: Connections to the peers.
+        gossip: The failure detector.
+        router: Learns from this object which peers are lost, and which nodes lead slots.
+        newer_topology: Gives this node's topology if it is newer than an epoch.
         now_ms: Monotonic time in milliseconds.
         wake: Schedules the end of the core's tick.
     """
 
-    def __init__(self, me: NodeId, now_ms: Callable[[], int], wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        me: NodeId,
+        members: Collection[Member],
+        table: SlotTable,
+        links: PeerLinks,
+        gossip: GossipDriver,
+        router: Router,
+        newer_topology: Callable[[int], TopologyDocument | None],
+        now_ms: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
         self._me = me
+        self._table = table
+        self._links = links
+        self._gossip = gossip
+        self._router = router
+        self._newer_topology = newer_topology
         self._now_ms = now_ms
         self._wake = wake
-        self._table: SlotTable
-        self._links: PeerLinks
-        self._gossip: GossipDriver | None = None
-        self._router: Router
-        self._newer_topology: Callable[[int], TopologyDocument | None]
         self.members: dict[NodeId, Member] = {}
         """All nodes of the topology, including this one."""
         self.include_me = False
@@ -93,6 +110,11 @@ class Neighbours:
         self._expected: set[NodeId] = set()
         """Peers that may still be starting."""
         self._turn = 0
+        self.adopt(members)
+        for other in self._others():
+            table.assume_reachable(other)
+            self._expected.add(other)
+        asyncio.get_running_loop().call_later(START_GRACE_S, self._end_start_grace)
 
     def knows(self, node: NodeId) -> bool:
         """Whether the topology lists this node."""
@@ -103,42 +125,14 @@ class Neighbours:
         return self._names.get(node) or f"{node:012x}"
 
     def gossip_members(self) -> Mapping[NodeId, GossipMember]:
-        """Every node with its state by gossip; empty before the cluster is founded."""
-        return self._gossip.swim.members() if self._gossip is not None else {}
+        """Every node with its state by gossip."""
+        return self._gossip.swim.members()
 
     def is_down(self, node: NodeId) -> bool:
         """Whether gossip believes that this node is dead or stopped."""
-        return self._gossip is not None and self._gossip.swim.state(node).is_down
+        return self._gossip.swim.state(node).is_down
 
     # -- the list of nodes -----------------------------------------------------------------------
-
-    def begin(
-        self,
-        members: Collection[Member],
-        table: SlotTable,
-        links: PeerLinks,
-        gossip: GossipDriver,
-        router: Router,
-        newer_topology: Callable[[int], TopologyDocument | None],
-    ) -> None:
-        """Connect to the nodes of the first topology; all of them may be starting now.
-
-        Args:
-            members: The nodes of the topology.
-            table: The core.
-            links: Connections to the peers.
-            gossip: The failure detector.
-            router: Learns from this object which peers are lost, and which nodes lead slots.
-            newer_topology: Gives this node's topology if it is newer than an epoch.
-        """
-        self._table, self._links, self._gossip = table, links, gossip
-        self._router = router
-        self._newer_topology = newer_topology
-        self.adopt(members)
-        for other in self._others():
-            table.assume_reachable(other)
-            self._expected.add(other)
-        asyncio.get_running_loop().call_later(START_GRACE_S, self._end_start_grace)
 
     def adopt(self, members: Collection[Member]) -> None:
         """Follow a new topology: connect to new nodes, disconnect from removed ones.
@@ -146,7 +140,6 @@ class Neighbours:
         A node with a new address is still the same. A link to it that works stays, and so does what
         this node knows of it: the other side would not repeat which slots it leads.
         """
-        assert self._gossip is not None
         former = self.members
         self.members = {member.id: member for member in members}
         self.include_me = self._me in self.members
@@ -174,8 +167,6 @@ class Neighbours:
 
     def disconnect_all(self) -> None:
         """Forget all nodes: this one has left the cluster."""
-        if self._gossip is None:
-            return
         for other in list(self._links.names()):
             self._disconnect(other)
         self.members.clear()
@@ -186,7 +177,6 @@ class Neighbours:
 
     def _disconnect(self, other: NodeId) -> None:
         """Forget a node that was removed."""
-        assert self._gossip is not None
         self._links.remove(other)
         self._gossip.swim.remove(other)
         self._table.peer_left(other)
@@ -218,7 +208,6 @@ class Neighbours:
 
     def link_down(self, other: NodeId) -> None:
         """Note that a data link was refused, could not be opened, or broke."""
-        assert self._gossip is not None
         self._gossip.unreachable(other)
         self._update_reachable(other)
         self._router.peer_lost(other)

@@ -6,16 +6,14 @@
     HTTP ────────┼─> router ─> SlotTable ─┼─> storage ─> sync thread
     peers ───────┘      tick (loop.py)    └─> answers
 
-A node listens before its cluster exists, because the founders ask each other. So `Node.__init__`
-creates the parts that work without slots, and `Node._assemble` the others, once the topology is
-known. Both go from the disk and the slots to the other nodes, the clients and the reports. Each
-part receives only the parts that it uses; a `begin` method hands it those that exist later.
+A node is made whole, once its lobby has found the cluster (`kvstore.node.lobby`). `Node.__init__`
+goes from the disk and the slots to the other nodes, the clients and the reports. Each part receives
+only the parts that it uses. Where a part reports to one that is made later, it gets a function.
 """
 
 from __future__ import annotations
 
 import asyncio
-import random
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -28,8 +26,6 @@ from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.log import get_logger
-from kvstore.node.clock import SystemClock
-from kvstore.node.dialling import Dialler
 from kvstore.node.garbage_collection import GarbageCollection
 from kvstore.node.gossip import GossipDriver
 from kvstore.node.incoming_content import IncomingContent
@@ -38,11 +34,10 @@ from kvstore.node.membership.automatic_changes import AutomaticChanges
 from kvstore.node.membership.membership import Membership
 from kvstore.node.moments import Moments
 from kvstore.node.neighbours import Neighbours
-from kvstore.node.parts import Parts
 from kvstore.node.ports.desk import Desk
 from kvstore.node.ports.gets import Gets
 from kvstore.node.ports.peers import Peers
-from kvstore.node.ports.server import ClusterParts, Server
+from kvstore.node.ports.server import Server
 from kvstore.node.recovery import store_founding, stored_slots
 from kvstore.node.routing.admission import Admission
 from kvstore.node.routing.disk_room import DiskRoom
@@ -62,27 +57,19 @@ from kvstore.node.views.status import StatusBoard
 from kvstore.node.watch_relay import WatchRelay
 from kvstore.node.watching import Watching
 from kvstore.security.access import EVERYTHING
-from kvstore.security.node_security import NodeSecurity
 from kvstore.storage.disk_backlog import DiskBacklog
-from kvstore.storage.tick_store import TickStore
-from kvstore.wire.protocol import Response, Routes
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.operations import Failed
     from kvstore.cluster.replication.messages import SlotMessage
-    from kvstore.cluster.topology.document import Node as Member
     from kvstore.cluster.topology.document import Topology
-    from kvstore.node.clock import Clock
-    from kvstore.node.membership.founding import ClusterEntry
-    from kvstore.node.tasks import Offload
+    from kvstore.node.lobby import Lobby
     from kvstore.security.access import Access
     from kvstore.storage.disk_space import DiskSpace
-    from kvstore.storage.engine import Engine
-    from kvstore.storage.group_commit import Commit
-    from kvstore.wire.protocol import Request
+    from kvstore.wire.protocol import Request, Response, Routes
 
 log = get_logger(__name__)
 
@@ -101,123 +88,195 @@ RETIRE_S_MAX = 5.0
 class Node:
     """One member of a cluster, or an embedded store (a cluster of one without ports).
 
+    `Node.start` makes one.
+
     Args:
-        me: This node as the topology lists it, with the addresses that it advertises.
-        entry: The cluster, and how this node enters it.
-        engine: The store, open and used by this node alone.
-        commit: Makes the store's writes durable.
-        on_refusal: Called with the kind of each input that a port refuses.
-        clock: The machine's clocks if None.
-        rng: For jitter and the cluster's id; seeded by the system if None.
-        offload: Computes what would block the event loop (`kvstore.node.tasks.Offload`).
+        lobby: Has found the cluster. The node takes over its port and its disk.
+        topology: The first one.
+        founding: Whether this node founds the cluster with it; else its slots are on the disk.
         space: The free space of the data directory; None without one.
-        scrub_bytes_per_s: How fast copies are compared.
-        security: Certificates and access; None lets every caller do everything.
     """
 
     def __init__(
-        self,
-        me: Member,
-        entry: ClusterEntry,
-        engine: Engine,
-        commit: Commit,
-        on_refusal: Callable[[str], None],
-        *,
-        clock: Clock | None = None,
-        rng: random.Random | None = None,
-        offload: Offload = asyncio.to_thread,
-        space: DiskSpace | None = None,
-        scrub_bytes_per_s: int = BYTES_PER_S_DEFAULT,
-        security: NodeSecurity | None = None,
+        self, lobby: Lobby, topology: Topology, *, founding: bool, space: DiskSpace | None
     ) -> None:
-        self.id = me.id
-        self.clock = clock or SystemClock()
+        self._parts = parts = lobby.parts
+        self.id = me = lobby.me.id
+        self.clock, self.dialler = parts.clock, parts.dialler
+        self.port, self.security = lobby.port, lobby.security
+        self.traffic = self.port.traffic
         self._loop = asyncio.get_running_loop()
-        self._rng = rng or random.Random()
-        self._on_refusal = on_refusal
         self._tasks = Tasks()
-        self._is_assembled = False
-        now_ms = self.clock.now_ms
         self.ticker = Ticker(self._tick, self._is_busy)
+        now_ms, wake, slot_count = self.clock.now_ms, self._wake, topology.slot_count
 
-        # The disk
-        self.engine = engine
-        self.commit = commit
-        self.store = TickStore(engine)
-        self.disk_backlog = DiskBacklog(engine, commit)
+        # The disk and the slots
+        self.engine, self.commit, self.store = parts.engine, parts.commit, parts.store
+        self.disk_backlog = DiskBacklog(self.engine, self.commit)
         self.disk_room = DiskRoom(
-            me.id,
+            me,
             lambda: space.room_bytes if space is not None else None,
             space.disk if space is not None else 0,
         )
+        self.table = table = SlotTable(me, topology.system_slot + 1, self.store, parts.rng)
+        self.health = Health(
+            table, space, self.engine, lambda node: self.neighbours.name_of(node), self.clock
+        )
+
+        # The way of a request
+        self.peers = peers = Peers(
+            lambda role: self.membership.hello(role),
+            lambda node, epoch: self.neighbours.link_up(node, epoch),
+            lambda node: self.neighbours.link_down(node),
+            lambda node: self.neighbours.caught_up(node),
+            self._on_response,
+            lambda document: self.membership.on_document(document),
+            parts.rng,
+            lambda welcome: self.membership.may_take_part(welcome),
+            self.dialler,
+        )
+        peers.on_answers = self._on_answers
+        self.admission = Admission(now_ms, self.disk_backlog)
+        self.router: Router = Router(
+            me,
+            table,
+            slot_count,
+            peers,
+            wake,
+            now_ms,
+            self.admission,
+            lambda slot: self.neighbours.detour(slot),
+            self.disk_backlog,
+        )
+        self.watching = Watching(table, slot_count, now_ms, wake)
+        self.core = CoreLoop(
+            me,
+            parts,
+            table,
+            self.router,
+            self.ticker,
+            peers,
+            self.watching,
+            on_leads=lambda slots: self.neighbours.send_leads(slots),
+            on_alarms=self.health.on_alarms,
+            on_freeze=self._on_freeze,
+        )
+        files = self.engine.files if self.commit.waits_for_disk else None
+        self.content = IncomingContent(self.store, files, parts.offload, self.core.receive)
+        self.router.write_first = self.content.write_first
+        self.core.wake()  # gives the table the time
 
         # The other nodes
-        self.security = security or NodeSecurity()
-        self.dialler = Dialler(self.security.credentials, allows_plain=self.security.allows_plain)
-        self.neighbours = Neighbours(me.id, now_ms, self._wake)
-        self._parts = parts = Parts(
-            self.clock, self._rng, engine, self.store, commit, offload, self.dialler
+        self.gossip = GossipDriver(
+            Swim(me, SwimSettings(), parts.rng, now_ms()),
+            peers,
+            lambda node, state: self.neighbours.member_state(node, state),
+            lambda: self.topology.epoch,
+            lambda: lobby.old_copies.present,
+            now_ms,
+            self.disk_room.own,
+            self.disk_room.disk,
         )
-        self.membership = Membership(
+        self.neighbours: Neighbours = Neighbours(
             me,
-            entry,
+            topology.nodes,
+            table,
+            peers,
+            self.gossip,
+            self.router,
+            lambda epoch: self.membership.newer_than(epoch),
+            now_ms,
+            wake,
+        )
+        self.membership: Membership = Membership(
+            lobby.me,
+            topology,
+            lobby.arrival,
+            lobby.old_copies,
             parts,
+            table,
+            peers,
             self.neighbours,
             self.submit,
             self._tasks,
-            self._wake,
+            wake,
             self.stop_serving,
         )
-        self.peers = Peers(
-            self.membership.hello,
-            self.neighbours.link_up,
-            self.neighbours.link_down,
-            self.neighbours.caught_up,
-            self._on_response,
-            self.membership.on_document,
-            self._rng,
-            self.membership.may_take_part,
-            self.dialler,
+        self.automatic_changes = AutomaticChanges(
+            me, self.membership, self.neighbours, table, now_ms, self.dialler
         )
 
         # Clients
-        self.admission = Admission(now_ms, self.disk_backlog)
-        self.watching = Watching(now_ms, self._wake)
-        self._relay = WatchRelay(self._leader_address, self.dialler.connect)
-        self.server = Server(
+        process_id = (me * MIX + self.clock.unix_ms()) % 2**63
+        self.route_table = RouteTable(me, table.leaders, table.led_of, process_id)
+        self._desk = Desk(
+            self.core,
             self.admission,
             self.neighbours,
-            self.peers,
+            self.membership,
+            self.traffic,
+            slot_count,
+            self.port.on_refusal,
+        )
+        self.router.answer_callers = self._desk.answer
+        self._desk.gets = self.gets = Gets(
+            table,
+            self.router,
+            wake,
+            self.clock,
+            self.ticker,
+            peers,
+            self.neighbours,
+            self.traffic,
+            self._desk.carry_out,
+        )
+        self.core.answer_gets = self.gets.answer
+        self.moments = Moments(parts, table, self.router, wake, lambda: self.topology)
+        self._relay = WatchRelay(self._leader_address, self.dialler.connect)
+        self._server = Server(
+            self.port,
+            self.core,
+            self._desk,
+            self.gets,
+            table.reads,
+            self.content,
+            self.gossip,
+            self.moments,
+            self.admission,
+            self.neighbours,
+            peers,
             self.membership,
             self.disk_room,
             self.watching,
             self._relay,
-            on_refusal,
-            self.membership.welcome,
             self.routes,
             self._report_bytes,
             self.security,
         )
-        self.traffic = self.server.traffic
-        self._security_updates = SecurityUpdates(parts, self.security, self.server, self.submit)
 
         # Reports
         self.stalls = LoopStalls(now_ms)
-        self.health = Health(space, engine, scrub_bytes_per_s, self.neighbours.name_of, self.clock)
+        self.key_count = KeyCount(self.store, table.slots, slot_count, now_ms)
         self.board = board = StatusBoard(
-            me.id,
+            me,
             parts,
+            table,
+            self.router,
+            self.key_count,
+            self.moments,
             self.membership,
             self.neighbours,
-            self.peers,
+            peers,
             self.watching,
             self.stalls,
             self.health,
             self.security,
         )
-        self.operator = OperatorBoard(me.id, parts, self.membership, self.neighbours)
+        self.operator = OperatorBoard(me, parts, table, self.membership, self.neighbours)
         self.history = History(self.clock, board.totals, board.states, board.members)
         self.history.traffic.append(self.traffic)
+
+        self._load_slots(topology, founding=founding)
 
     @property
     def name(self) -> str:
@@ -225,34 +284,62 @@ class Node:
         return self.membership.name
 
     @property
-    def topology(self) -> Topology | None:
-        """The newest topology that this node knows; None before the cluster is founded."""
+    def topology(self) -> Topology:
+        """The newest topology that this node knows."""
         return self.membership.topology
 
     # -- start and stop ----------------------------------------------------------------------
 
-    async def start(self) -> None:
+    @classmethod
+    async def start(
+        cls,
+        lobby: Lobby,
+        *,
+        space: DiskSpace | None = None,
+        scrub_bytes_per_s: int = BYTES_PER_S_DEFAULT,
+    ) -> Node:
         """Take part in the cluster: from the disk, by founding it, or by joining it.
+
+        The caller closes the node that this returns. If it raises, the caller closes the lobby.
+
+        Args:
+            lobby: Finds the cluster.
+            space: The free space of the data directory; None without one.
+            scrub_bytes_per_s: How fast copies are compared.
 
         Raises:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
         """
-        topology, founding = await self.membership.arrive()
-        self._assemble(topology, founding=founding)
+        topology, founding = await lobby.arrive()
+        node = cls(lobby, topology, founding=founding, space=space)
+        node.table.scrub.bytes_per_s = scrub_bytes_per_s
+        node._run()
+        return node
+
+    def _load_slots(self, topology: Topology, *, founding: bool) -> None:
+        wanted = owners(topology)
+        if founding:
+            self.table.found(wanted)
+            store_founding(self.engine, self.store, topology, self.id)
+        else:
+            self.table.restore(stored_slots(self.engine))
+        self.table.set_owners(wanted)
+
+    def _run(self) -> None:
+        """Serve the port, and start the timers and the work in the background."""
+        parts = self._parts
+        garbage = GarbageCollection(
+            self.id, parts, self, self.table, lambda: self.moments.needs_content
+        )
+        security_updates = SecurityUpdates(parts, self.security, self.port, self.submit)
+        self.port.hand_over(self._server)
         self.gossip.start()
         self.ticker.run()
         self.membership.start()
-        garbage = GarbageCollection(
-            self.id,
-            self._parts,
-            self,
-            self.table,
-            lambda: self.moments.needs_content,
-        )
         for name, work in (
             ("automatic changes", self.automatic_changes.run),
             ("garbage collection", garbage.run),
-            ("security updates", self._security_updates.run),
+            ("security updates", security_updates.run),
         ):
             self._tasks.start(endless(work, name), name)
 
@@ -261,124 +348,6 @@ class Node:
         # Polled: it depends on time, links, gossip, and the slots of all nodes.
         while self.board.not_ready_reason():  # noqa: ASYNC110
             await asyncio.sleep(READY_POLL_S)
-
-    def _assemble(self, topology: Topology, *, founding: bool) -> None:
-        """Create the parts that need to know the slots, and read the slots from the disk."""
-        now_ms = self.clock.now_ms
-        self._slot_count = slot_count = topology.slot_count
-        self.table = SlotTable(self.id, topology.system_slot + 1, self.store, self._rng)
-        self.router = Router(
-            self.id,
-            self.table,
-            slot_count,
-            self.peers,
-            self._wake,
-            now_ms,
-            self.admission,
-            self.neighbours.detour,
-            self.disk_backlog,
-        )
-        self.core = CoreLoop(
-            self.id,
-            self._parts,
-            self.table,
-            self.router,
-            self.ticker,
-            self.peers,
-            self.watching,
-            on_leads=self.neighbours.send_leads,
-            on_alarms=self.health.on_alarms,
-            on_freeze=self._on_freeze,
-        )
-        files = self.engine.files if self.commit.waits_for_disk else None
-        self.content = IncomingContent(self.store, files, self._parts.offload, self.core.receive)
-        self.router.write_first = self.content.write_first
-        self.core.wake()  # gives the table the time
-
-        # The other nodes
-        self.membership.begin(topology, self.table, self.peers)
-        self.gossip = GossipDriver(
-            Swim(self.id, SwimSettings(), self._rng, now_ms()),
-            self.peers,
-            self.neighbours.member_state,
-            self.membership.epoch,
-            lambda: self.membership.old_copies.present,
-            now_ms,
-            self.disk_room.own,
-            self.disk_room.disk,
-        )
-        self.neighbours.begin(
-            topology.nodes,
-            self.table,
-            self.peers,
-            self.gossip,
-            self.router,
-            self.membership.newer_than,
-        )
-        self.automatic_changes = AutomaticChanges(
-            self.id, self.membership, self.neighbours, self.table, now_ms, self.dialler
-        )
-
-        # Clients
-        process_id = (self.id * MIX + self.clock.unix_ms()) % 2**63
-        self.route_table = RouteTable(self.id, self.table.leaders, self.table.led_of, process_id)
-        self.watching.begin(self.table, slot_count)
-        self._desk = Desk(
-            self.core,
-            self.admission,
-            self.neighbours,
-            self.membership,
-            self.traffic,
-            slot_count,
-            self._on_refusal,
-        )
-        self.router.answer_callers = self._desk.answer
-        self._desk.gets = self.gets = Gets(
-            self.table,
-            self.router,
-            self._wake,
-            self.clock,
-            self.ticker,
-            self.peers,
-            self.neighbours,
-            self.traffic,
-            self._desk.carry_out,
-        )
-        self.core.answer_gets = self.gets.answer
-        self.peers.on_answers = self._on_answers
-        self.moments = Moments(
-            self._parts,
-            self.table,
-            self.router,
-            self._wake,
-            lambda: self.topology,
-        )
-        self.server.begin(
-            ClusterParts(
-                self.core,
-                self._desk,
-                self.gets,
-                self.table.reads,
-                self.content,
-                self.gossip,
-                self.moments,
-            )
-        )
-
-        # Reports
-        self.key_count = KeyCount(self.store, self.table.slots, slot_count, now_ms)
-        self.health.begin(self.table)
-        self.board.begin(self.table, self.router, self.key_count, self.moments)
-        self.operator.begin(self.table)
-
-        wanted = owners(topology)
-        if founding:
-            self.table.found(wanted)
-            store_founding(self.engine, self.store, topology, self.id)
-        else:
-            self.table.restore(stored_slots(self.engine))
-        self.table.set_owners(wanted)
-        self._is_assembled = True
 
     def _wake(self) -> None:
         self.core.wake()
@@ -422,7 +391,7 @@ class Node:
         by one blocked this node for a second. Over new links the peers send the current state of
         all slots instead, as to a node that restarts (R11, R12).
         """
-        closed = self.server.break_links()
+        closed = self.port.break_links()
         if closed:
             log.warning("this node was frozen", ms=freeze_ms, links_closed=closed)
 
@@ -455,16 +424,14 @@ class Node:
         self.ticker.close()
         await self._tasks.close()
         self.security.close()
-        if self._is_assembled:
-            self.membership.old_copies.store_remembered()
-            self.gossip.close()
-            self.core.close()
+        self.membership.old_copies.store_remembered()
+        self.gossip.close()
+        self.core.close()
         await self._relay.close()
-        await self.server.close()
+        await self.port.close()
         await self.peers.close()
-        if self._is_assembled:
-            await self.moments.close()
-            await self.content.close()
+        await self.moments.close()
+        await self.content.close()
         await self.commit.close()
         self.engine.close()
 
@@ -481,10 +448,6 @@ class Node:
 
     async def submit(self, request: Request, access: Access = EVERYTHING) -> Response:
         """Carry out operations on any keys; errors are in the results, never raised."""
-        if not self._is_assembled:
-            not_serving = self.membership.not_serving()
-            assert not_serving is not None
-            return Response(request.id, [not_serving] * len(request.ops), {})
         call = LocalCall(self._loop, access)
         try:
             self._desk.take(call, [request])
@@ -495,8 +458,6 @@ class Node:
 
     def submit_together(self, request: Request, access: Access = EVERYTHING) -> Awaitable[Response]:
         """Do the same a moment later, with other requests."""
-        if not self._is_assembled:
-            return self.submit(request)
         call = LocalCall(self._loop, access)
         self._desk.take_soon(call, request)
         return call.response
@@ -506,9 +467,7 @@ class Node:
         return self.admission.refusal(request)
 
     def routes(self, id: int = 0, source: int = 0, since: int = 0) -> Routes:  # noqa: A002
-        """The routing table for a client; empty before the cluster is founded."""
-        if self.topology is None:
-            return Routes(id, *self.membership.cluster, 0, 0, [], b"", b"")
+        """The routing table for a client."""
         now_ms = self.clock.now_ms()
         if not self.route_table.is_fresh(now_ms):
             known = self.neighbours.gossip_members()
@@ -522,7 +481,7 @@ class Node:
     def _leader_address(self, slot: int) -> str | None:
         """The address of the other node that leads a slot, if there is one."""
         topology = self.topology
-        if topology is None or not 0 <= slot < topology.slot_count:
+        if not 0 <= slot < topology.slot_count:
             return None
         leader = self.table.leader_of(slot)
         if leader is None or leader == self.id:

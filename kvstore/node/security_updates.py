@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from kvstore.node.parts import Parts
-    from kvstore.node.ports.server import Server
+    from kvstore.node.ports.port import Port
     from kvstore.security.node_security import NodeSecurity
     from kvstore.wire.protocol import Request, Response
 
@@ -42,7 +42,7 @@ class SecurityUpdates:
     Args:
         parts: What all parts of the node share.
         security: Has the certificate and the tokens that are kept up to date.
-        server: Closes connections.
+        port: Closes connections.
         submit: Carries out a request (`Node.submit`).
     """
 
@@ -50,11 +50,11 @@ class SecurityUpdates:
         self,
         parts: Parts,
         security: NodeSecurity,
-        server: Server,
+        port: Port,
         submit: Callable[[Request], Awaitable[Response]],
     ) -> None:
         self._security = security
-        self._server = server
+        self._port = port
         self._record = TokenRecord(SystemSlot(submit, parts.clock.now_ms, parts.rng))
         self._version: bytes | None = None
         self._engine = parts.engine
@@ -68,7 +68,7 @@ class SecurityUpdates:
         """Update for ever. Without a certificate there is nothing to do: callers need no tokens."""
         while credentials := self._security.credentials:
             await self._read_tokens()
-            self._server.end_revoked()
+            self._port.end_revoked()
             if problem := credentials.refresh():
                 log.error("the new certificate is not used", reason=problem)
             is_known = self._security.guard.knows_tokens

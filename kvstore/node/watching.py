@@ -126,28 +126,23 @@ class Watching:
     """All watches of a node.
 
     Args:
+        table: The core.
+        slot_count: Slots that hold keys, which can be watched.
         now_ms: Monotonic time in milliseconds.
         wake: Schedules the end of the core's tick.
     """
 
-    def __init__(self, now_ms: Callable[[], int], wake: Callable[[], None]) -> None:
-        self._table: SlotTable
-        self._slot_count = 0
+    def __init__(
+        self, table: SlotTable, slot_count: int, now_ms: Callable[[], int], wake: Callable[[], None]
+    ) -> None:
+        self._table = table
+        self._slot_count = slot_count
         self._wake = wake
         self._now_ms = now_ms
         self._watchers: dict[Listener, Watcher] = {}
         self.starting: dict[Watcher, None] = {}
         self.leaving: deque[tuple[Watcher, int]] = deque()
         self._disconnected: dict[Listener, int] = {}
-
-    def begin(self, table: SlotTable, slot_count: int) -> None:
-        """Accept watches from now on: the cluster is founded.
-
-        Args:
-            table: The core.
-            slot_count: Slots that hold keys, which can be watched.
-        """
-        self._table, self._slot_count = table, slot_count
 
     @property
     def count(self) -> int:
@@ -156,9 +151,6 @@ class Watching:
 
     def take(self, listener: Listener, watch: Watch, access: Access = EVERYTHING) -> None:
         """Begin a watch, or add slots to it; a malformed request ends the watch."""
-        if not self._slot_count:
-            listener.refuse("unavailable", "this node waits for the other founders of its cluster")
-            return
         watcher = self._watchers.get(listener)
         fault = self._fault(watcher, watch)
         if fault is not None:

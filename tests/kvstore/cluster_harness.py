@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.topology.document import Node as Member
+from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.storage.datadir import DataDir
@@ -49,7 +50,7 @@ class Site:
         rejoin: bool = False,
         restored: bool = False,
     ) -> None:
-        """Create a node that listens, without starting it."""
+        """Listen, without looking for the cluster yet."""
         self._disk = DataDir.open(self.directory)
         store = open_store(
             self._disk,
@@ -68,36 +69,39 @@ class Site:
             rejoin=rejoin,
             restored=restored,
         )
-        self.node = Node(
+        self._running = self.lobby = Lobby(
             *(self.member, entry, store.engine, store.commit, lambda _: None),
             security=self.security,
         )
-        await self.node.server.bind(HOST, self.port, "--port")
-        await self.node.server.serve()
+        await self.lobby.port.bind(HOST, self.port, "--port")
+        await self.lobby.port.serve()
         self.up = True
+
+    async def enter(self) -> None:
+        """Find the cluster, and start the node."""
+        self._running = self.node = await Node.start(self.lobby)
 
     async def start(self, founders: tuple[str, ...] = (), *, restored: bool = False) -> None:
         """Start a node on the existing disk."""
         await self.open(founders, restored=restored)
-        await self.node.start()
+        await self.enter()
 
     async def join(self, member: Site, *, replaces: str = "", rejoin: bool = False) -> None:
         """Start a node that joins the cluster through a member."""
         await self.open(join=member, replaces=replaces, rejoin=rejoin)
         async with asyncio.timeout(WAIT_S):
-            await self.node.start()
+            await self.enter()
 
     async def stop(self) -> None:
         """Stop the node and keep its disk."""
         if self.up:
             self.up = False
-            await self.node.close()
+            await self._running.close()
             self._disk.close()
 
     @property
     def topology(self) -> Topology:
         """The newest topology that the node knows."""
-        assert self.node.topology is not None
         return self.node.topology
 
 
@@ -153,7 +157,7 @@ async def running_cluster(
         for site in cluster.sites:
             await site.open(founders)
         async with asyncio.timeout(WAIT_S):
-            await asyncio.gather(*(site.node.start() for site in cluster.sites))
+            await asyncio.gather(*(site.enter() for site in cluster.sites))
             await asyncio.gather(*(site.node.wait_ready() for site in cluster.sites))
         yield cluster
 

@@ -120,7 +120,7 @@ class FakeNode(DictStore):
         self.fail: Callable[[Operation], Result | None] = lambda op: None
         self.ready = True
         self.room_bytes: int | None = None
-        self.watching: Watching = FakeWatching(now_ms, lambda: None)
+        self.watching: Watching = FakeWatching(None, slot_count, now_ms, lambda: None)
         self.traffic = Traffic()
         self.operator_ = FakeOperator(lambda op: self.fail(op))
 
@@ -137,9 +137,7 @@ class FakeNode(DictStore):
     security = NodeSecurity()
 
     @property
-    def topology(self) -> Topology | None:
-        if not self.slot_count:  # not founded yet
-            return None
+    def topology(self) -> Topology:
         return msgspec.structs.replace(self.operator_.document, slot_count=self.slot_count)
 
     async def submit(self, request: Request, access: Access = EVERYTHING) -> Response:

@@ -23,6 +23,7 @@ from kvstore.cluster.topology.document import Node as Member
 from kvstore.http.app import App
 from kvstore.http.server import start_http
 from kvstore.http.settings import HttpSettings
+from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.storage.datadir import DataDir
@@ -43,7 +44,7 @@ from kvstore.wire.protocol import (
 from tests.waiting import WAIT_S
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
     from kvstore.cluster.operations import Operation, Result
@@ -157,7 +158,7 @@ class Wire:
 class Harness:
     """The node and its ports."""
 
-    node: Node
+    lobby: Lobby
     port: int
     http_port: int
     metrics: Metrics
@@ -167,6 +168,9 @@ class Harness:
     """Ends the watches of the HTTP port, as a stopping node does."""
     raised: list[object] = field(default_factory=list)
     """Exceptions that reached the event loop."""
+    node: Node = field(init=False)
+    found: Callable[[], Awaitable[None]] = field(init=False)
+    """Starts the node, if `running` has not."""
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Wire]:
@@ -201,33 +205,35 @@ async def running(data_dir: Path | None = None, *, founded: bool = True) -> Asyn
 
     with reserved_port() as port, reserved_port() as http_port, _opened(data_dir) as store:
         member = Member(MEMBER_ID, "n1", f"{HOST}:{port}", f"{HOST}:{http_port}")
-        node = Node(
-            member,
-            ClusterEntry(CLUSTER_NAME, SLOT_COUNT, replicas=1),
-            store.engine,
-            store.commit,
-            on_refused,
-        )
-        harness = Harness(node, port, http_port, metrics, refused)
+        entry = ClusterEntry(CLUSTER_NAME, SLOT_COUNT, replicas=1)
+        running = lobby = Lobby(member, entry, store.engine, store.commit, on_refused)
+        harness = Harness(lobby, port, http_port, metrics, refused)
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: harness.raised.append(context.get("exception") or context["message"])
         )
         try:
-            await node.server.bind(HOST, port, "--port")
-            await node.server.serve()
-            app = App(node, metrics, HttpSettings())
-            harness.end_watches = app.door.client.end_watches
+            await lobby.port.bind(HOST, port, "--port")
+            await lobby.port.serve()
+            app = App(lobby, metrics, HttpSettings())
             http = await start_http(app, HOST, http_port)
-            try:
+
+            async def found() -> None:
+                nonlocal running
                 async with asyncio.timeout(WAIT_S):
-                    if founded:
-                        await node.start()
-                        await node.wait_ready()
+                    running = harness.node = await Node.start(lobby)
+                    app.hand_over(running)
+                    harness.end_watches = app.door.client.end_watches
+                    await running.wait_ready()
+
+            harness.found = found
+            try:
+                if founded:
+                    await found()
                 yield harness
             finally:
                 await http.cleanup()
         finally:
-            await node.close()
+            await running.close()
 
 
 @contextmanager
@@ -300,12 +306,12 @@ class Site:
 
     async def alone(self) -> None:
         """Wait until only the good client's connection is left."""
-        server = self.harness.node.server
+        port = self.harness.node.port
         for _ in range(1_000):
-            if server.connections == 1:
+            if port.connections == 1:
                 break
             await asyncio.sleep(0.001)
-        assert server.connections == 1
+        assert port.connections == 1
         assert self.harness.node.router.in_flight == 0
 
 

@@ -101,8 +101,8 @@ def test_a_data_directory_that_was_deleted_under_its_node_is_a_problem(tmp_path:
     disk = tmp_path / "disk"
     disk.mkdir()
     engine = MemoryEngine()
-    health = Health(DiskSpace(disk, 1), engine, 0, str, Clock())
-    health.begin(SlotTable(1, 1, TickStore(engine), Random(0)))
+    table = SlotTable(1, 1, TickStore(engine), Random(0))
+    health = Health(table, DiskSpace(disk, 1), engine, str, Clock())
     health.tick()
     assert not health.problems()
     disk.rmdir()
@@ -116,8 +116,8 @@ def test_deletes_make_room_on_a_full_disk(tmp_path: Path) -> None:
     space."""
     engine = RocksEngine(tmp_path / "db", cache_bytes=8 * MIB)
     space = DiskSpace(tmp_path, 10 * MIB, lambda: 190 * MIB - engine.stats().disk_bytes)
-    health = Health(space, engine, 0, str, Clock())
-    health.begin(SlotTable(1, 1, TickStore(MemoryEngine()), Random(0)))
+    table = SlotTable(1, 1, TickStore(MemoryEngine()), Random(0))
+    health = Health(table, space, engine, str, Clock())
 
     def is_full() -> bool:
         health.tick()

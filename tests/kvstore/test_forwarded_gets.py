@@ -50,7 +50,7 @@ async def test_a_node_that_has_stopped_serving_answers_no_forwarded_get(tmp_path
 async def test_a_client_cannot_confirm() -> None:
     """Otherwise its gets would miss the check of what the client may read."""
     async with working() as site:
-        (connection,) = site.harness.node.server._connections
+        (connection,) = site.harness.node.port._connections
         connection.access = Access("reader", read=(b"a:",))
         slot = site.harness.node.table.slots[slot_of(b"before", SLOT_COUNT)]
         assert slot is not None

@@ -90,7 +90,7 @@ async def test_a_slot_that_others_have_held_is_not_founded_again(tmp_path: Path)
         for site in sites:
             await site.open(tuple(site.address for site in sites))
         early, late = others[:2], others[2:]
-        await asyncio.gather(*(site.node.start() for site in (first, *early)))
+        await asyncio.gather(*(site.enter() for site in (first, *early)))
         founded = owners(first.topology)
 
         async def led_by(present: list[Site]) -> set[int]:
@@ -107,7 +107,7 @@ async def test_a_slot_that_others_have_held_is_not_founded_again(tmp_path: Path)
         await first.node.membership.change(heavier, TIMEOUT_MS)
         for site in early:
             await site.stop()
-        await asyncio.gather(*(site.node.start() for site in late))
+        await asyncio.gather(*(site.enter() for site in late))
         await led_by([first, *late])
         for site in early:
             await site.start()

@@ -109,7 +109,7 @@ async def test_a_closed_connection_leaves_no_reference_cycles(
         await until(
             lambda: (
                 not (
-                    harness.node.server.connections
+                    harness.node.port.connections
                     or harness.node.watching.count
                     or harness.metrics.http.open["http"]
                 )

@@ -6,7 +6,6 @@ import pytest
 
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import Unavailable
-from tests.kvstore.fake_node import FakeNode
 from tests.kvstore.http_harness import Harness, serving
 
 if TYPE_CHECKING:
@@ -64,13 +63,6 @@ async def test_live_and_ready_are_separate_health_checks(http: Harness) -> None:
     assert (answer.status, answer.problem) == (503, "not-ready")
     assert answer.json["detail"] == "slot 5 has no primary"
     assert (await http.ask("GET", "/health/live")).status == 200
-
-
-async def test_requests_are_unavailable_before_the_cluster_is_founded() -> None:
-    async with serving(FakeNode(slot_count=0)) as http:
-        for target in ("/v1/kv?timeout=0.1", "/v1/cluster/slots"):
-            assert (await http.ask("GET", target)).problem == "unavailable"
-        assert (await http.ask("GET", "/v1/cluster")).json["slot_count"] == 0
 
 
 async def test_a_removed_node_answers_503_for_quorums(

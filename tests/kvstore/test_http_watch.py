@@ -271,7 +271,7 @@ async def test_a_watch_that_has_not_begun_when_the_node_stops_is_refused() -> No
             asked.set()
 
     node = FakeNode()
-    node.watching = Mute(lambda: 1, lambda: None)
+    node.watching = Mute(None, 64, lambda: 1, lambda: None)
     async with serving(node) as http:
         answer = asyncio.create_task(http.ask("GET", "/v1/watch"))
         await asked.wait()

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.cluster.operations import ABSENT, Get, Incr, Put
 from kvstore.http.exposition import expose
 from kvstore.node.views.cluster_report import ClusterReport, NodeRow
-from kvstore.traffic import LATENCY_BOUNDS_SECONDS, Metrics, Tally
+from kvstore.traffic import LATENCY_BOUNDS_SECONDS, Metrics, Tally, Traffic
 from tests.kvstore.fake_node import FakeNode
 from tests.kvstore.node_harness import RAW, running
 from tests.waiting import until
@@ -27,7 +27,7 @@ REPORT = ClusterReport(
 
 
 def scraped(metrics: Metrics, node, report: ClusterReport = REPORT) -> dict[str, float]:
-    text = expose(metrics, node, report)[0].decode()
+    text = expose(metrics, node.traffic, node.board.status(), report)[0].decode()
     samples = {}
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
@@ -86,7 +86,7 @@ def test_the_state_of_the_node_is_exposed() -> None:
 
 
 def test_metric_names_have_our_prefix_and_base_units() -> None:
-    text = expose(Metrics(), FakeNode(), REPORT)[0].decode()
+    text = expose(Metrics(), Traffic(), FakeNode().status(), REPORT)[0].decode()
     names = re.findall(r"^# TYPE (\S+)", text, re.MULTILINE)
     own = [name for name in names if not name.startswith(("python_", "process_"))]
     assert own
@@ -126,7 +126,7 @@ async def test_requests_and_connections_of_the_client_port_are_counted() -> None
         assert samples["kvstore_connections{door=client}"] == 1
         others = {"kvstore_watches", "kvstore_peer_sent_bytes_total", "kvstore_loop_stalls_total"}
         assert others | {"kvstore_loop_stall_longest_seconds"} <= samples.keys()
-        await until(lambda: harness.node.server.connections == 0, "it is closed")
+        await until(lambda: harness.node.port.connections == 0, "it is closed")
         samples = scraped(harness.metrics, harness.node)
         assert samples["kvstore_connections{door=client}"] == 0
         assert samples["kvstore_connections_accepted_total{door=client}"] == 1

@@ -98,7 +98,7 @@ async def test_nodes_with_new_addresses_find_each_other_through_the_one_that_all
         ]
         for site in after:
             await site.open(join=known)
-        await asyncio.gather(*(site.node.start() for site in after))
+        await asyncio.gather(*(site.enter() for site in after))
         for site in after:
             await all_know(cluster, site)
 

@@ -119,7 +119,7 @@ async def test_another_cluster_name_is_refused(tmp_path: Path) -> None:
         newcomer = cluster.add()
         await newcomer.open(join=cluster.sites[0], cluster="other")
         with pytest.raises(SetupError, match=f"this is cluster '{CLUSTER_NAME}', not 'other'"):
-            await newcomer.node.start()
+            await newcomer.enter()
 
 
 async def test_another_protocol_version_is_refused(tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ async def test_a_joining_node_waits_for_a_member_that_is_down(tmp_path: Path) ->
         member, newcomer = cluster.sites[0], cluster.add()
         await member.stop()
         await newcomer.open(join=member)
-        joining = asyncio.ensure_future(newcomer.node.start())
+        joining = asyncio.ensure_future(newcomer.enter())
         await asyncio.sleep(0.05)
         await member.start()
         async with asyncio.timeout(WAIT_S):
@@ -167,7 +167,7 @@ async def test_a_running_node_is_not_replaced_until_it_has_stopped(tmp_path: Pat
         newcomer = cluster.add(name="n3x")
         newcomer.name = "n3"
         await newcomer.open(join=first, replaces="n3")
-        joining = asyncio.ensure_future(newcomer.node.start())
+        joining = asyncio.ensure_future(newcomer.enter())
         question = ChangeTopology(1, Join(newcomer.member, "n3"))
         hello = Hello(PROTOCOL_VERSION, "client", "", CLUSTER_NAME, 0, "")
         answer = await ask(first.address, hello, question, PLAIN)

@@ -162,7 +162,6 @@ async def test_a_node_leaves_while_it_joins(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster, counter_load(cluster):
         fourth = cluster.add()
         await fourth.join(cluster.sites[0])
-        await until(lambda: fourth.node.topology is not None, "it is in")
         await change(cluster, Leave("n4"))
         await until(lambda: len(cluster.sites[0].topology.nodes) == 3, "it has taken itself out")
         await wait_until_moved(cluster, cluster.sites[0].topology)

@@ -274,11 +274,11 @@ async def test_idle_clients_leave_room_for_nodes() -> None:
     """Otherwise a node could not renew a broken link, and would count as dead."""
     node = Hello(PROTOCOL_VERSION, "node", "", CLUSTER_NAME, MEMBER_ID + 1, "n2")
     async with running() as harness, AsyncExitStack() as idle:
-        harness.node.server.connections_max = 8
+        harness.node.port.connections_max = 8
         for _ in range(8):
             await idle.enter_async_context(harness.client())
         async with harness.connect() as wire:
             await wire.send_bytes(MAGIC + encode_frame(CLIENT))
             assert "8 connections" in (await wire.refusal()).detail
         async with harness.client(node):
-            assert harness.node.server.connections == 9
+            assert harness.node.port.connections == 9

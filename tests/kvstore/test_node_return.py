@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 async def test_connections_are_refused_until_the_slots_are_read(tmp_path: Path) -> None:
     """The client then tries another node instead of waiting for this one."""
     async with running_cluster(tmp_path, "") as cluster:
-        server = cluster.sites[0].node.server
+        server = cluster.sites[0].node.port
         with reserved_port() as port:
             await server.close()
             await server.bind(HOST, port, "--port")
@@ -57,7 +57,7 @@ async def test_an_error_during_the_start_is_the_one_that_is_reported(monkeypatch
 async def test_a_port_taken_between_bind_and_serving_ends_the_start(tmp_path: Path) -> None:
     """Two programs can bind to the same port, and the first one that listens gets it."""
     async with running_cluster(tmp_path, "") as cluster:
-        server = cluster.sites[0].node.server
+        server = cluster.sites[0].node.port
         with reserved_port() as port:
             await server.close()
             await server.bind(HOST, port, "--port")
@@ -120,7 +120,7 @@ def data_links(node: Node) -> set[Connection]:
     """Return the data connections from other nodes to this one."""
     return {
         connection
-        for connection in node.server._connections
+        for connection in node.port._connections
         if isinstance(connection.peer, Hello) and connection.peer.role == "node"
     }
 

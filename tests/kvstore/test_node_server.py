@@ -25,7 +25,7 @@ from kvstore.cluster.operations import (
 from kvstore.cluster.replication.messages import Confirm, Confirmed, Prepare, SlotMessage
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY
 from kvstore.http.exposition import expose
-from kvstore.node.ports import server
+from kvstore.node.ports import port
 from kvstore.wire.frames import LENGTH_BYTES, encode_frame
 from kvstore.wire.protocol import (
     MAGIC,
@@ -145,7 +145,8 @@ async def test_refusals_show_in_the_metrics(site: Site) -> None:
         async with site.harness.connect() as wire:
             await wire.send_bytes(hello(version=99))
             await wire.refusal()
-    text, _ = expose(site.harness.metrics, site.harness.node, REPORT)
+    node = site.harness.node
+    text, _ = expose(site.harness.metrics, node.traffic, node.board.status(), REPORT)
     assert b'kvstore_refused_total{reason="version"} 3.0' in text
 
 
@@ -420,7 +421,7 @@ async def test_repeated_refusals_are_logged_only_a_few_times(
                 await wire.send_bytes(b"noise")
                 await wire.refusal()
         assert caplog.text.count("connection refused") == 1
-        monkeypatch.setattr(server, "REFUSAL_LOG_INTERVAL_S", 0)
+        monkeypatch.setattr(port, "REFUSAL_LOG_INTERVAL_S", 0)
         async with harness.connect() as wire:
             await wire.send_bytes(b"noise")
             await wire.refusal()

@@ -45,7 +45,7 @@ async def change(site: Site, how: Callable[[Topology], Topology], *, tell: bool)
 
 
 def member_of(site: Site) -> Member:
-    return Member(site.node.id, site.name, site.address, site.http_address)
+    return Member(site.member.id, site.name, site.address, site.http_address)
 
 
 def rezoned(site: Site, zone: str) -> Callable[[Topology], Topology]:
@@ -113,8 +113,8 @@ async def test_a_returning_node_catches_up_although_all_others_were_replaced(
         old = assign_owners(
             msgspec.structs.replace(changed, epoch=1, nodes=(*gone, member_of(away)))
         )
-        store_arrival(away.node.engine, old)
-        await away.node.start()
+        store_arrival(away.lobby.parts.engine, old)
+        await away.enter()
         assert away.topology == old
         await all_at(cluster, changed)
 
@@ -134,8 +134,8 @@ async def test_a_returning_node_asks_new_members_at_the_old_addresses(tmp_path: 
         old = assign_owners(
             msgspec.structs.replace(changed, epoch=1, nodes=(*gone, member_of(away)))
         )
-        store_arrival(away.node.engine, old)
-        await away.node.start()
+        store_arrival(away.lobby.parts.engine, old)
+        await away.enter()
         assert away.topology == old
         await all_at(cluster, changed)
         assert "not a member" in away.node.board.status().not_ready_reason

@@ -154,7 +154,7 @@ async def test_a_watcher_that_does_not_read_the_reason_is_dropped(
     async with working() as site, watching_connection(site.harness):
         while site.harness.node.watching.count:
             await site.good.ask([Put(b"k", VALUE)])
-        server = site.harness.node.server
+        server = site.harness.node.port
         await until(lambda: server.connections == 1, "it is dropped")
 
 

@@ -67,7 +67,7 @@ async def assert_refused(
     site.directory = directory
     await site.open(cluster=cluster)
     with pytest.raises(SetupError, match=match):
-        await site.node.start()
+        await site.enter()
     await site.stop()
     assert rows(directory) == before
     assert (directory / "IDENTITY").read_bytes() == identity
@@ -123,7 +123,7 @@ async def test_a_node_that_left_its_cluster_does_not_join_another_with_its_old_d
         ):
             await gone.open(join=member, cluster=name, rejoin=True)
             with pytest.raises(SetupError, match=reason):
-                await gone.node.start()
+                await gone.enter()
             await gone.stop()
         assert member.topology.epoch == 1
 

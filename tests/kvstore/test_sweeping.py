@@ -42,14 +42,14 @@ async def harness(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
 
 
 async def all_gone(harness: Harness) -> None:
-    await until(lambda: harness.node.server.connections == 0, "all are closed")
+    await until(lambda: harness.node.port.connections == 0, "all are closed")
 
 
 async def test_a_client_on_a_loop_connects_again(harness: Harness) -> None:
     async with kvstore.connect_async(f"kv://{HOST}:{harness.port}") as db:
         for number in range(1, 4):
             assert await db.incr("n") == number
-            assert harness.node.server.connections == 1
+            assert harness.node.port.connections == 1
             await all_gone(harness)
     assert harness.refused == {}
 
@@ -58,7 +58,7 @@ async def test_a_blocking_client_connects_again(harness: Harness) -> None:
     with kvstore.connect(f"kv://{HOST}:{harness.port}") as db:
         for number in range(1, 4):
             assert await asyncio.to_thread(db.incr, "n") == number
-            assert harness.node.server.connections == 1
+            assert harness.node.port.connections == 1
             await all_gone(harness)
     assert harness.refused == {}
 
@@ -82,7 +82,7 @@ async def test_only_idle_clients_are_disconnected(
             await asyncio.sleep(0.01)
         assert ended.result() is None
         assert isinstance(await watch.receive(), Watched)
-        assert harness.node.server.connections == 3
+        assert harness.node.port.connections == 3
 
 
 def may_vanish() -> bool:
@@ -102,7 +102,7 @@ async def test_the_link_of_a_vanished_node_is_closed(
     monkeypatch.setattr(connection, "PROBE_AFTER_S", 1)
     async with harness.client(msgspec.structs.replace(CLIENT, role="node", node=MEMBER_ID)) as link:
         link.vanish()
-        assert harness.node.server.connections == 1
+        assert harness.node.port.connections == 1
         await all_gone(harness)
 
 
@@ -127,7 +127,7 @@ async def test_the_slowest_client_is_disconnected_if_partial_frames_take_too_muc
     frame = encode_frame(Request(1, 1, 1, False, 2_000, 0, [Put(b"k", value)], []))
     monkeypatch.setattr(sweeping, "PARTIAL_BYTES_MAX", 100_000)
     monkeypatch.setattr(sweeping, "IDLE_TIMEOUT_S", 900)
-    connections = harness.node.server._connections
+    connections = harness.node.port._connections
     async with harness.client() as slow, harness.client() as quick:
         await slow.send_bytes(frame[:-1])
         await until(lambda: any(c.partial_since for c in connections), "it has begun")
@@ -149,7 +149,7 @@ async def test_a_frame_is_not_late_while_the_server_does_not_read(
         await wire.ask([Put(b"large", value)])
         gets = [Request(n, 1, n, False, 9_000, 0, [Get(b"large")], []) for n in range(1, 65)]
         frames = b"".join(map(encode_frame, gets))
-        (connection,) = harness.node.server._connections
+        (connection,) = harness.node.port._connections
         with monkeypatch.context() as impatient:
             impatient.setattr(sweeping, "FRAME_TIMEOUT_S", 0.2)
             await wire.send_bytes(frames[:-1])

@@ -539,7 +539,7 @@ async def test_a_node_without_a_list_of_tokens_asks_callers_to_try_again(certs, 
         async with client(site, certs, "any.token") as db:
             with pytest.raises(Unavailable, match="does not know the access tokens yet"):
                 await db.get("k", timeout=0.5)
-        async with listening(site.node) as port, aiohttp.ClientSession() as session:
+        async with listening(site.lobby) as port, aiohttp.ClientSession() as session:
             url, context = f"https://127.0.0.1:{port}/v1/kv/k", client_context(certs / "client")
             headers = {"Authorization": "Bearer any.token"}
             async with session.get(url, headers=headers, ssl=context) as answer:

@@ -56,7 +56,7 @@ class CalmCluster:
     @staticmethod
     def _is_ready(machine: Machine) -> bool:
         node = machine.node
-        return node is not None and node.topology is not None and not node.board.not_ready_reason()
+        return node is not None and not node.board.not_ready_reason()
 
     def pass_time(self, seconds: float) -> None:
         self.universe.run(self.universe.now + seconds)

@@ -14,6 +14,7 @@ from kvstore.client.routing import NOBODY, RoutingTable
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import SetupError
+from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry, NoMember
 from kvstore.node.membership.old_copies import OldCopy
 from kvstore.node.node import Node
@@ -92,6 +93,7 @@ class Machine:
         self.clock = SimClock(universe)
         self.process: Process | None = None
         self.node: Node | None = None
+        """None also while the process looks for its cluster."""
         self.starts = 0
         self.started_at = 0.0
         self.replaces = ""
@@ -132,7 +134,7 @@ class Machine:
         member = Member(self.id, self.host, address, f"{self.host}:{HTTP_PORT}", "", 1.0)
         disk, settings = self.disk, self.settings
         join = tuple(a for a in self.everyone if a != address) if self.joins else ()
-        node = self.node = Node(
+        lobby = self._lobby = Lobby(
             member,
             ClusterEntry(
                 *("sim", settings.slot_count, 3, () if self.joins else self.founders, join),
@@ -144,18 +146,17 @@ class Machine:
             clock=self.clock,
             rng=Random(self.rng.getrandbits(64)),
             offload=partial(_beside, disk),
-            space=DiskSpace(Path(self.host), RESERVE_BYTES, lambda: disk.free_bytes),
-            scrub_bytes_per_s=settings.scrub_bytes_per_s,
         )
+        space = DiskSpace(Path(self.host), RESERVE_BYTES, lambda: disk.free_bytes)
 
         async def serve() -> None:
-            await node.server.bind(self.host, PORT, "--port")  # in the order of `kvstore.process`
-            if node.membership.is_founded:
-                await node.start()
-                await node.server.serve()
-            else:
-                await node.server.serve()
-                await node.start()
+            await lobby.port.bind(self.host, PORT, "--port")  # in the order of `kvstore.process`
+            if not (is_founded := lobby.is_founded):
+                await lobby.port.serve()
+            scrub = settings.scrub_bytes_per_s
+            self.node = await Node.start(lobby, space=space, scrub_bytes_per_s=scrub)
+            if is_founded:
+                await lobby.port.serve()
 
         def started(task: asyncio.Task[None]) -> None:
             if task.cancelled() or self.process is not process:
@@ -175,7 +176,8 @@ class Machine:
             elif error is not None:
                 raise error
 
-        process.create_task(serve()).add_done_callback(started)
+        self._starting = process.create_task(serve())
+        self._starting.add_done_callback(started)
 
     def _disk_failed(self, error: Exception) -> None:
         """End the process after a failed sync, as `kvstore.process` does."""
@@ -193,14 +195,17 @@ class Machine:
 
     def stop(self) -> None:
         """Stop the node properly (SIGTERM); the process ends when the node has closed."""
-        process, node = self.process, self.node
-        if process is None or node is None or process.paused:
+        process = self.process
+        if process is None or process.paused:
             return
 
         async def end() -> None:
-            if node.topology is not None:
-                await node.retire()
-            await node.close()
+            if self.node is None:
+                self._starting.cancel()
+                await self._lobby.close()
+            else:
+                await self.node.retire()
+                await self.node.close()
 
         def gone(_: asyncio.Task[None]) -> None:
             if self.process is process:

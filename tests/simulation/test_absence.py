@@ -60,9 +60,8 @@ class Site:
 
     def knows(self, machine: Machine, state: str) -> bool:
         """Whether all running nodes list the node in this state."""
-        nodes = [m.node for m in self.machines if m.node is not None]
-        topologies = [node.topology for node in nodes]
-        listed = [t.node(machine.id) if t is not None else None for t in topologies]
+        nodes = [m.node for m in self.machines if m.running]
+        listed = [node and node.topology.node(machine.id) for node in nodes]
         return all(node is not None and node.state == state for node in listed)
 
     def held(self) -> list[int]:
@@ -90,7 +89,7 @@ def test_a_node_that_stays_dead_is_replaced_and_comes_back_as_a_member() -> None
     assert min(site.held()) == 2, "its slots wait for it"
     site.until(lambda: site.knows(lost, AWAY), PATIENCE_S)
     site.until(site.is_settled, 30)
-    epochs = {m.node.topology.epoch for m in site.machines if m.node and m.node.topology}
+    epochs = {m.node.topology.epoch for m in site.machines if m.node}
     assert epochs == {3}, "one epoch, however many nodes keep the time"
     site.machines[0].crash(silently=False)
     assert site.call(db.get_many(list(written))) == written

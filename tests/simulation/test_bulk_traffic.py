@@ -111,7 +111,7 @@ def test_a_lost_disk_is_filled_again_within_seconds_beside_a_load() -> None:
 
     def is_full() -> bool:
         node = machine.node
-        if node is None or node.topology is None:
+        if node is None:
             return False
         return all(slot is not None and slot.holds_state for slot in node.table.slots[:slots])
 

@@ -85,7 +85,7 @@ def test_a_run_that_differs_from_its_repetition_is_reported(
 
 def test_a_growing_table_of_a_node_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def receive(self: SlotTable, sender: NodeId, messages: list[SlotMessage]) -> None:
-        vars(self).setdefault("forgotten", []).append(messages)
+        vars(self).setdefault("forgotten", []).extend([messages] * 10)  # whatever the seed
         original(self, sender, messages)
 
     original = SlotTable.receive

@@ -219,12 +219,12 @@ class World:
             if machine.out:
                 continue
             if node is None:
-                if not machine.start_is_due:
+                if not machine.running and not machine.start_is_due:
                     self.start_later(machine, 1.0)
             elif node.membership.old_copies.reason:
                 machine.crash(silently=False)
                 machine.disk.lost = True
-            elif node.topology is not None and newest and newest.node(machine.id) is None:
+            elif newest and newest.node(machine.id) is None:
                 self.universe.note("left", machine.host)
                 machine.crash(silently=False)
                 machine.out = True
@@ -337,8 +337,4 @@ class World:
 
     def nodes(self) -> list[tuple[Machine, Any]]:
         """Return the running nodes that are part of the cluster."""
-        return [
-            (machine, machine.node)
-            for machine in self.machines
-            if machine.node is not None and machine.node.topology is not None
-        ]
+        return [(machine, machine.node) for machine in self.machines if machine.node is not None]

@@ -90,14 +90,13 @@ class AutomaticChanges:
                 )
 
     def _leads_system_slot(self) -> bool:
-        topology = self._membership.topology
-        return topology is not None and self._table.leader_of(topology.system_slot) == self._me
+        return self._table.leader_of(self._membership.topology.system_slot) == self._me
 
     def _due(self) -> Readdress | Remove | Back | Away | None:
         """The change that this node should make now, if any."""
         topology = self._membership.topology
-        me = topology.node(self._me) if topology is not None else None
-        if topology is None or me is None:
+        me = topology.node(self._me)
+        if me is None:
             return None
         arrival = self._membership.arrival
         if arrival.moved or (me.address, me.http_address) != arrival.addresses:
@@ -127,7 +126,7 @@ class AutomaticChanges:
     async def _removal(self) -> Remove | None:
         """The removal of a dead node that was leaving, if all others confirm it."""
         topology = self._membership.topology
-        if topology is None or not self._leads_system_slot():
+        if not self._leads_system_slot():
             return None
         up = [m for m in topology.nodes if not self._neighbours.is_down(m.id)]
         gone = [m for m in topology.nodes if m.state == LEAVING and m not in up]

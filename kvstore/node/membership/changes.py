@@ -115,7 +115,7 @@ class TopologyChanges:
 
 
 def check_stopped(
-    topology: Topology | None, is_down: Callable[[NodeId], bool], change: TopologyChange
+    topology: Topology, is_down: Callable[[NodeId], bool], change: TopologyChange
 ) -> None:
     """Refuse a change that removes or replaces a running node: slots may rely on its copies.
 
@@ -129,7 +129,7 @@ def check_stopped(
         Unavailable: a new node wants the name of a node that may be stopping right now.
     """
     match change:
-        case Remove(node=name) | Join(replaces=name) if name and topology is not None:
+        case Remove(node=name) | Join(replaces=name) if name:
             pass
         case _:
             return

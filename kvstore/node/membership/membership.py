@@ -1,6 +1,6 @@
 """The cluster's topology, as this node follows it.
 
-`Arrival` finds the node's first topology, `TopologySync` keeps it at the newest one, and
+`Arrival` has found the node's first topology, `TopologySync` keeps it at the newest one, and
 `TopologyChanges` makes new ones. This module keeps the newest topology, answers questions about it,
 and applies each new one to the node: to the disk, the links, gossip, and the core's moves.
 """
@@ -20,10 +20,8 @@ from kvstore.cluster.topology.document import LEAVING, TopologyError
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY, owners
 from kvstore.errors import Unavailable
 from kvstore.log import get_logger
-from kvstore.node.membership.arrival import Arrival
 from kvstore.node.membership.changes import TopologyChanges, check_stopped, failure_of
-from kvstore.node.membership.moved_nodes import check_moved, find_moved_nodes, tell_members
-from kvstore.node.membership.old_copies import OldCopies
+from kvstore.node.membership.moved_nodes import find_moved_nodes
 from kvstore.node.membership.topology_record import TopologyRecord
 from kvstore.node.membership.topology_sync import TopologySync
 from kvstore.node.recovery import store_topology
@@ -46,11 +44,12 @@ if TYPE_CHECKING:
     from kvstore.cluster.topology.changes import TopologyChange
     from kvstore.cluster.topology.document import Node as Member
     from kvstore.cluster.topology.document import Topology
-    from kvstore.node.membership.founding import ClusterEntry
+    from kvstore.node.membership.arrival import Arrival
+    from kvstore.node.membership.old_copies import OldCopies
     from kvstore.node.neighbours import Neighbours, PeerLinks
     from kvstore.node.parts import Parts
     from kvstore.node.tasks import Tasks
-    from kvstore.wire.protocol import Founding, Request, Response
+    from kvstore.wire.protocol import Request, Response
 
 log = get_logger(__name__)
 
@@ -63,9 +62,13 @@ class Membership:
     """Keeps one node's view of its cluster.
 
     Args:
-        me: This node as it was started.
-        entry: The cluster, and how this node enters it.
+        me: This node.
+        topology: The first one, as `Arrival` found it.
+        arrival: Knows how this node was started.
+        old_copies: Knows the starts of this node and of the others.
         parts: What all parts of the node share.
+        table: The core.
+        links: Connections to the peers.
         neighbours: Connects to the nodes of each new topology.
         submit: Carries out a request on the system slot (`Node.submit`).
         tasks: Run what this object does in the background.
@@ -76,8 +79,12 @@ class Membership:
     def __init__(
         self,
         me: Member,
-        entry: ClusterEntry,
+        topology: Topology,
+        arrival: Arrival,
+        old_copies: OldCopies,
         parts: Parts,
+        table: SlotTable,
+        links: PeerLinks,
         neighbours: Neighbours,
         submit: Callable[[Request], Awaitable[Response]],
         tasks: Tasks,
@@ -85,73 +92,30 @@ class Membership:
         stop_serving: Callable[[], None],
     ) -> None:
         self._me = me.id
-        self.name = me.name
+        self.name = (topology.node(me.id) or me).name
         """The name of this node; when it joined, it may have been started with another one."""
-        self._entry = entry
-        self._dialler = parts.dialler
-        self._tasks = tasks
-        self.arrival = Arrival(me, entry, parts.engine, parts.rng, parts.dialler)
-        self._neighbours = neighbours
+        self.topology = topology
+        """The newest topology that this node knows."""
+        self.arrival = arrival
+        self.old_copies = old_copies
         self._engine = parts.engine
         self._commit = parts.commit
-        self._clock = parts.clock
-        self._offload = parts.offload
-        self._table: SlotTable
-        self._links: PeerLinks
+        self._table = table
+        self._links = links
+        self._neighbours = neighbours
+        self._tasks = tasks
         self._wake = wake
         self._stop_serving = stop_serving
-        self.topology: Topology | None = None
-        """The newest topology that this node knows; None before the cluster is founded."""
         self.record = TopologyRecord(submit, parts.clock, parts.rng)
-        self.old_copies = OldCopies(parts.engine, parts.commit, parts.clock.now_ms, parts.rng)
         self._moved: dict[str, Readdress] = {}
         """The new addresses of nodes, by their ids, that are not in the topology yet."""
-        self._sync: TopologySync | None = None
+        self._sync = TopologySync(self, self.record.read, parts.offload, parts.clock)
         self._changes = TopologyChanges(parts, self.record, self.on_committed, tasks)
-
-    # -- start and stop --------------------------------------------------------------------------
-
-    @property
-    def is_founded(self) -> bool:
-        """Whether the disk already belongs to a cluster, so that the node can start alone."""
-        return self.arrival.stored() is not None
-
-    async def arrive(self) -> tuple[Topology, bool]:
-        """Find the first topology; returns it, and whether this node founds the cluster with it.
-
-        Raises:
-            SetupError: the cluster refuses this node, or the disk belongs to another cluster.
-        """
-        hello, restored = self.hello("node"), self._entry.restored
-        topology, founding = await self.arrival.arrive(hello)
-        former_address, me = self.arrival.former_address, topology.node(self._me)
-        if former_address and me is not None:
-            await check_moved(former_address, me, hello, self._dialler)
-        await self.old_copies.begin(topology, self._me, hello, self._dialler, restored=restored)
-        if former_address and me is not None:
-            await tell_members(topology, me, hello, self._dialler)
-        return topology, founding
-
-    def begin(self, topology: Topology, table: SlotTable, links: PeerLinks) -> None:
-        """Take the first topology.
-
-        Args:
-            topology: As `Arrival` found it.
-            table: The core.
-            links: Connections to the peers.
-        """
-        self.topology = topology
-        self._table, self._links = table, links
-        listed = topology.node(self._me)
-        if listed is not None:
-            self.name = listed.name
         self._remember_nodes(topology)
 
     def start(self) -> None:
         """Begin to follow the topology."""
         topology = self.topology
-        assert topology is not None, "`begin` comes first"
-        self._sync = TopologySync(self, self.record.read, self._offload, self._clock)
         self._tasks.start(endless(self._sync.run, "topology"), "topology")
         self._configure_moves(topology)
         me = topology.node(self._me)
@@ -169,15 +133,10 @@ class Membership:
 
     # -- handshakes ------------------------------------------------------------------------------
 
-    @property
-    def cluster(self) -> tuple[str, str]:
-        """The id of the cluster, empty before it is founded, and its name."""
-        cluster_id = self.topology.cluster_id if self.topology is not None else ""
-        return cluster_id, self._entry.cluster_name
-
     def hello(self, role: str) -> Hello:
         """Make the first frame of a connection to another node."""
-        return Hello(PROTOCOL_VERSION, role, *self.cluster, self._me, self.name, takes_answers=True)
+        cluster = self.topology.cluster_id, self.topology.cluster_name
+        return Hello(PROTOCOL_VERSION, role, *cluster, self._me, self.name, takes_answers=True)
 
     def welcome(self, guest: NodeId) -> Welcome:
         """Make the answer to a `Hello`.
@@ -187,7 +146,8 @@ class Membership:
         """
         epoch = 0 if self._neighbours.knows(guest) else self.epoch()
         remembered = self.old_copies.remembered(guest)
-        return Welcome(PROTOCOL_VERSION, *self.cluster, self._me, self.name, epoch, remembered)
+        cluster = self.topology.cluster_id, self.topology.cluster_name
+        return Welcome(PROTOCOL_VERSION, *cluster, self._me, self.name, epoch, remembered)
 
     def may_take_part(self, welcome: Welcome) -> bool:
         """Stop serving if a peer remembers a later state of this node's data."""
@@ -200,15 +160,7 @@ class Membership:
 
     def not_serving(self) -> Failed | None:
         """Why this node carries out no requests, or None if it does."""
-        if self.topology is None:
-            return Failed(Code.UNAVAILABLE, f"{self.waits_for()}; try again", 200)
         return None if self._neighbours.knows(self._me) else _NO_MEMBER
-
-    def waits_for(self) -> str:
-        """What this node waits for before the cluster is founded."""
-        missing = [f"{address}: {why}" for address, why in self.arrival.missing.items()]
-        which = f" ({'; '.join(missing)})" if missing else ""
-        return f"this node waits for the other founders of its cluster{which}"
 
     def is_surveyed(self) -> bool:
         """Whether the number of slots that still have to move is known.
@@ -216,17 +168,17 @@ class Membership:
         Each primary counts the moves of its own slots. So the number is known when each slot has a
         primary, and this node has compared the slots that it leads with the newest topology.
         """
-        if self.topology is None or not self._table.moves.is_surveyed:
+        if not self._table.moves.is_surveyed:
             return False
         return None not in self._table.leaders_of(range(self.topology.system_slot + 1))
 
     def epoch(self) -> int:
-        """The epoch of the newest topology; 0 before the cluster is founded."""
-        return self.topology.epoch if self.topology is not None else 0
+        """The epoch of the newest topology."""
+        return self.topology.epoch
 
     def document(self) -> bytes:
-        """The newest topology, encoded; empty before the cluster is founded."""
-        return encode_topology(self.topology) if self.topology is not None else b""
+        """The newest topology, encoded."""
+        return encode_topology(self.topology)
 
     def report(self) -> TopologyDocument:
         """The newest topology, and whether the slots that this node leads have followed it.
@@ -234,8 +186,6 @@ class Membership:
         It has the addresses that nodes have asked to be listed at: these nodes and the one that
         asks may have to find each other before the topology can be changed.
         """
-        if self.topology is None:
-            return TopologyDocument(b"")
         arrived = self.is_surveyed() and not self._table.moves.pending
         topology = self.topology
         for change in self._moved.values():
@@ -248,21 +198,15 @@ class Membership:
         """The topology for a peer that is at this epoch; None if the peer needs no newer one."""
         return TopologyDocument(self.document()) if epoch < self.epoch() else None
 
-    def on_founding(self) -> Founding:
-        """Answer another founder that asks whether this node is founded."""
-        return self.arrival.on_founding(self.topology)
-
     # -- new topologies --------------------------------------------------------------------------
 
     def on_epoch(self, sender: NodeId, epoch: int) -> None:
         """Note the epoch of a peer's topology, from its gossip."""
-        if self._sync is not None:
-            self._sync.on_epoch(sender, epoch)
+        self._sync.on_epoch(sender, epoch)
 
     def on_document(self, document: bytes) -> None:
         """Take a peer's topology."""
-        if self._sync is not None:
-            self._sync.on_document(document)
+        self._sync.on_document(document)
 
     def on_change(self, asked: ChangeTopology, reply: Callable[[TopologyChanged], None]) -> None:
         """Make a change that was requested over the peer port."""
@@ -294,8 +238,7 @@ class Membership:
 
     def on_committed(self, topology: Topology) -> None:
         """Follow a topology that this node has made, before an operator can ask for its moves."""
-        if self._sync is not None:
-            asyncio.get_running_loop().call_soon(self._sync.adopt, topology)
+        asyncio.get_running_loop().call_soon(self._sync.adopt, topology)
 
     # -- what `TopologySync` needs (`membership.topology_sync.Host`) -----------------------------
 
@@ -305,7 +248,6 @@ class Membership:
 
     def local_record(self) -> bytes | None:
         """The topology record in this node's copy of the system slot."""
-        assert self.topology is not None
         found = self._table.read_replica(self.topology.system_slot, Get(TOPOLOGY_KEY))
         return found.record if isinstance(found, Found) else None
 

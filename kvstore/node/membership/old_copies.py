@@ -92,7 +92,7 @@ class OldCopies:
 
     # -- this node -----------------------------------------------------------------------------
 
-    async def begin(
+    async def check_start(
         self, topology: Topology, me: NodeId, hello: Hello, dialler: Dialler, *, restored: bool
     ) -> None:
         """Compare this node's data with what the others remember, and record another start.

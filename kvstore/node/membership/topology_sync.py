@@ -50,7 +50,7 @@ class Host(Protocol):
     """What `TopologySync` needs from its node."""
 
     @property
-    def topology(self) -> Topology | None:
+    def topology(self) -> Topology:
         """The newest topology that the node follows."""
 
     def adopt(self, topology: Topology) -> None:
@@ -92,17 +92,11 @@ class TopologySync:
         self._failed = False
         """Whether the last attempt to read the committed document failed."""
 
-    @property
-    def _topology(self) -> Topology:
-        topology = self._host.topology
-        assert topology is not None
-        return topology
-
     def on_epoch(self, sender: NodeId, epoch: int) -> None:
         """Ask a peer for its topology if its gossip names a newer epoch."""
         now_ms = self._clock.now_ms()
         if (
-            epoch > self._topology.epoch
+            epoch > self._host.topology.epoch
             and now_ms - self._asked_ms >= ASK_AGAIN_MS
             and self._host.ask_for_topology(sender)
         ):
@@ -138,7 +132,7 @@ class TopologySync:
 
     def adopt(self, topology: Topology) -> None:
         """Adopt a committed topology if it is newer than the current one."""
-        mine = self._topology
+        mine = self._host.topology
         if topology.epoch <= mine.epoch:
             return
         if (topology.cluster_id, topology.slot_count) != (mine.cluster_id, mine.slot_count):

@@ -110,7 +110,7 @@ class Connection(asyncio.Protocol):
         listening: bool,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._on_frames = on_frames
+        self.on_frames = on_frames
         self._on_open = on_open
         self._on_close = on_close
         self._on_behind: Callable[[bool], None] | None = None
@@ -188,7 +188,7 @@ class Connection(asyncio.Protocol):
         if self._pauses or self._arrived:
             self._arrived += frames
         elif frames:
-            self._on_frames(self, frames)
+            self.on_frames(self, frames)
 
     def _limit_burst(self, size: int) -> None:
         self._burst_bytes += size
@@ -313,7 +313,7 @@ class Connection(asyncio.Protocol):
     def _pass_on(self) -> None:
         if self.is_open and self._arrived and not self._pauses:
             frames, self._arrived = self._arrived, []
-            self._on_frames(self, frames)
+            self.on_frames(self, frames)
 
     def expect(self, count: int) -> None:
         """Count requests of the other side. With too many, a client waits until some are done."""

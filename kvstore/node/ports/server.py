@@ -1,9 +1,7 @@
-"""The port for clients and peers: accept connections, and pass each frame to the part it is for.
+"""Passes each frame of a client or peer to the part of the node that it is for.
 
-The first frame of a connection says who connects (`Hello`). The server refuses another cluster,
-another protocol version and anything that is not a frame: it sends the reason, counts the refusal,
-and closes. After that, slot messages and summaries of leaders go to the core, gossip to the failure
-detector (answered at once, before any data), and requests, once admitted, to the router.
+The port (`ports.port`) has done the handshake. Slot messages and summaries of leaders go to the
+core, gossip to the failure detector (answered at once, before any data), and requests to the desk.
 
 If a client has too many unanswered requests, the server stops reading from it until some are
 answered. It never stops reading from a node: the link carries acknowledgements as well as forwarded
@@ -12,36 +10,23 @@ requests, and without the acknowledgements those requests might never be answere
 
 from __future__ import annotations
 
-import asyncio
-import os
-import socket
-from errno import EADDRINUSE
 from functools import partial
-from socket import SO_ACCEPTCONN, SOL_SOCKET
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.limits import CONNECTION_REQUESTS_IN_FLIGHT_MAX
 from kvstore.cluster.operations import Code, Failed, Get, Put
 from kvstore.cluster.replication.messages import Malformed
 from kvstore.cluster.topology.system_slot import TOKENS_KEY
-from kvstore.errors import SetupError, system_reason
 from kvstore.log import get_logger
-from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.gets import CONFIRMATIONS
-from kvstore.node.ports.idle_connections import IdleConnections
-from kvstore.node.ports.listening import open_sockets
 from kvstore.node.ports.load_shedding import LoadShedder
 from kvstore.node.tasks import background
 from kvstore.security.access import visible
-from kvstore.security.guard import WRONG_TOKEN, Refusal
 from kvstore.security.identity import NODE_NAME
-from kvstore.security.listener import TlsListener
-from kvstore.traffic import Traffic
-from kvstore.wire.frames import FrameError, encode_frame
+from kvstore.wire.frames import FrameError
 from kvstore.wire.packing import unpack
 from kvstore.wire.protocol import (
     OLD_COPY,
-    PROTOCOL_VERSION,
     ChangeTopology,
     Founding,
     Gossip,
@@ -50,7 +35,6 @@ from kvstore.wire.protocol import (
     Leads,
     MomentQuery,
     MomentReply,
-    NoMoment,
     Packed,
     Refused,
     Report,
@@ -80,9 +64,11 @@ if TYPE_CHECKING:
     from kvstore.node.membership.membership import Membership
     from kvstore.node.moments import Moments
     from kvstore.node.neighbours import Neighbours
+    from kvstore.node.ports.connection import Connection
     from kvstore.node.ports.desk import Desk
     from kvstore.node.ports.gets import Gets
     from kvstore.node.ports.peers import Peers
+    from kvstore.node.ports.port import Port
     from kvstore.node.routing.admission import Admission
     from kvstore.node.routing.disk_room import DiskRoom
     from kvstore.node.watch_relay import WatchRelay
@@ -92,11 +78,6 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-CLOSE_S: Final = 0.01
-"""When a node stops, queued frames get this long to leave, and connections that are being accepted
-to arrive."""
-CONNECTIONS_MAX: Final = 10_000
-"""Limit for clients. Nodes may use an eighth more, so a broken link can always be opened again."""
 TURN_FRAMES_MAX: Final = 128
 """Frames of one connection handled in one event loop turn: a millisecond if all are refused."""
 TOGETHER_MAX: Final = 512
@@ -105,44 +86,27 @@ less, and under a flood of requests they must not wait here, where `Admission` d
 TURN_BYTES_MAX: Final = 1_048_576
 """Bytes that these frames may read from the store, plus one request at most: a few milliseconds."""
 
-REFUSAL_LOG_INTERVAL_S: Final = 10.0
-"""Between two log lines about refusals of one kind: a refused client may retry for days."""
-
 FOR_NODES: Final = frozenset((SlotMessages, LargeSlotMessages, Packed, Leads, Gossip))
 """Frames that only a node of this cluster may send; so are requests on the system slot."""
-
-FOR_ADMINISTRATORS: Final = (ChangeTopology, Founding, TopologyQuery)
-"""Frames that a client may only send as an administrator."""
 
 NO_ADMINISTRATOR: Final = (
     "access tokens are for administrators who show a certificate (KVSTORE_CERTS) or a token "
     "(KVSTORE_TOKEN); a cluster without certificates needs none"
 )
 
-NO_NODE: Final = "only the certificate of a node makes a node of this cluster"
-
-NO_TLS: Final = (
-    "this cluster speaks TLS only: say where its certificates are (KVSTORE_CERTS, or "
-    "kv://HOST/?certs=FOLDER)"
-)
-
-
-class ClusterParts(NamedTuple):
-    """What the port needs of a node in a cluster; before that, none of it exists."""
-
-    core: CoreLoop
-    desk: Desk
-    gets: Gets
-    reads: Reads
-    content: IncomingContent
-    gossip: GossipDriver
-    moments: Moments
-
 
 class Server:
-    """Listens on the port for clients and peers.
+    """Serves the connections of a node's port; see `ports.port.Host`.
 
     Args:
+        port: Has the connections.
+        core: Takes the messages of other nodes.
+        desk: Takes requests.
+        gets: Takes plain gets before they are decoded, and their confirmations.
+        reads: Counts the bytes that were read from the store.
+        content: Takes messages with the parts of large values.
+        gossip: The failure detector.
+        moments: Answers the questions of backups.
         admission: Refuses requests when the node is overloaded.
         neighbours: Know which nodes are in the cluster.
         peers: Are told when a peer connects, so that they connect back at once.
@@ -150,15 +114,21 @@ class Server:
         disk_room: Learns from gossip how much room the other nodes have.
         watching: Takes watches.
         relay: Passes on watches of other nodes to clients that cannot reach those nodes.
-        on_refusal: Called with the kind of each refusal.
-        welcome: Makes this node's answer to the handshake of a node or client.
         routes: Makes the routing table for a client (`Node.routes`).
         report: Makes this node's report for a dashboard (`views.report`), from a time on.
-        security: Recognises callers, and knows what each may do.
+        security: Knows the tokens, and has the audit log.
     """
 
     def __init__(
         self,
+        port: Port,
+        core: CoreLoop,
+        desk: Desk,
+        gets: Gets,
+        reads: Reads,
+        content: IncomingContent,
+        gossip: GossipDriver,
+        moments: Moments,
         admission: Admission,
         neighbours: Neighbours,
         peers: Peers,
@@ -166,15 +136,18 @@ class Server:
         disk_room: DiskRoom,
         watching: Watching,
         relay: WatchRelay,
-        on_refusal: Callable[[str], None],
-        welcome: Callable[[NodeId], Welcome],
         routes: Callable[[int, int, int], Routes],
         report: Callable[[int], Awaitable[bytes]],
         security: NodeSecurity,
     ) -> None:
-        self._report = report
-        self._security = security
-        self._tls: TlsListener | None = None
+        self._port = port
+        self._core = core
+        self._desk = desk
+        self._gets = gets
+        self._reads = reads
+        self._content = content
+        self._gossip = gossip
+        self._moments = moments
         self._admission = admission
         self._neighbours = neighbours
         self._peers = peers
@@ -182,156 +155,47 @@ class Server:
         self._disk_room = disk_room
         self._watching = watching
         self._relay = relay
-        self._on_refusal = on_refusal
-        self._welcome = welcome
         self._routes = routes
-        self._parts: ClusterParts | None = None
-        """None until the cluster is founded. Until then no node is known."""
-        self._loop = asyncio.get_running_loop()
-        self._server: asyncio.Server | None = None
-        self._connections: dict[Connection, float] = {}
-        self._idle = IdleConnections(self._connections, self._is_member)
-        self._refusals: dict[str, tuple[float, int]] = {}
-        """Kind of refusal -> when it was logged last, and how many there were since then."""
-        self._closed = False
-        self._port = 0
-        self._load_shedder = LoadShedder(admission, on_refusal)
-        self.connections_max = CONNECTIONS_MAX
-        self.traffic = Traffic()
-
-    def begin(self, parts: ClusterParts) -> None:
-        """Serve a cluster, as it is founded now."""
-        self._parts = parts
-        for connection in self._connections:
-            if connection.door:
-                parts.gets.serve(connection)
-
-    @property
-    def connections(self) -> int:
-        """Open connections, of clients and nodes."""
-        return len(self._connections)
-
-    async def bind(self, address: str, port: int, flag: str) -> None:
-        """Take the port; connections are refused until `serve` is called.
-
-        Raises:
-            SetupError: the port cannot be taken; the message names `flag`, which changes it.
-        """
-        credentials, self._port = self._security.credentials, port
-        try:
-            if credentials is None:
-                everywhere = address == "::"  # asyncio would listen on IPv6 only
-                self._server = await self._loop.create_server(
-                    self._make,
-                    None if everywhere else address,
-                    port,
-                    backlog=1024,
-                    start_serving=False,
-                )
-            else:
-                self._tls = TlsListener(
-                    open_sockets(address, port),
-                    self._make,
-                    credentials.server,
-                    allows_plain=self._security.allows_plain,
-                    refusal=encode_frame(Refused("auth", NO_TLS)),
-                )
-        except OSError as error:
-            reason = system_reason(error)
-            if error.errno == EADDRINUSE:
-                reason += f"; is another node running there? {flag} changes the port"
-            raise SetupError(f"cannot listen on {address}:{port}: {reason}") from error
-
-    async def serve(self) -> None:
-        """Accept connections from now on.
-
-        Raises:
-            SetupError: another program has taken the port since `bind`. Two programs can bind to a
-                port, but only one can listen on it.
-        """
-        try:
-            if self._tls is not None:
-                self._tls.serve()
-            else:
-                assert self._server is not None, "bound before"
-                await _listen(self._server)
-        except OSError as error:
-            raise SetupError(
-                f"cannot listen on port {self._port}: another program took it while this node was "
-                f"starting ({system_reason(error)})"
-            ) from error
-        self._idle.start()
-
-    def _make(self) -> Connection:
-        return Connection(self._on_frames, self._on_open, self._on_close, listening=True)
-
-    async def close(self) -> None:
-        """Stop listening and close all connections."""
-        self._idle.close()
-        self._closed = True
-        if self._tls is not None:
-            await self._tls.close()
-        if self._server is not None:
-            # CPython's `Server.close` leaks a connection that is accepted but has no transport yet
-            # (gh-109564). So stop accepting, and let one event loop turn pass first.
-            for listener in self._server.sockets:
-                self._loop.remove_reader(listener.fileno())
-            await asyncio.sleep(0)
-            self._server.close()
-        for connection in list(self._connections):
-            connection.close("this node stops")
-        await asyncio.sleep(CLOSE_S)
-        for connection in list(self._connections):
-            connection.abort("this node stops")
-        await asyncio.sleep(0)
+        self._report = report
+        self._security = security
+        self._load_shedder = LoadShedder(admission, port.on_refusal)
 
     # -- connections -------------------------------------------------------------------------
 
-    def _on_open(self, connection: Connection) -> None:
-        if self._closed:  # it was being accepted when the node stopped
-            connection.abort("this node stops")
-        if len(self._connections) >= self.connections_max + self.connections_max // 8:
-            self._refuse_over_limit(connection)
-        self._connections[connection] = self._loop.time()
+    def welcome(self, guest: NodeId) -> Welcome:
+        """Make this node's answer to the handshake of a node or client."""
+        return self._membership.welcome(guest)
 
-    def _refuse_over_limit(self, connection: Connection) -> None:
-        detail = f"this node has reached its limit of {self.connections_max} connections"
-        connection.refuse("overloaded", detail, kind="connections")
+    def admit(self, connection: Connection, hello: Hello) -> None:
+        """Begin to serve a connection."""
+        self._gets.serve(connection)
+        connection.shed_load(self._admission, partial(self._load_shedder.refuse, connection))
+        if not connection.is_client:
+            self._peers.heard_from(hello.node)
+        if hello.role == "node" and hello.takes_answers:
+            self._peers.answer_over(connection)
 
-    def _on_close(self, connection: Connection, reason: str) -> None:
-        self._connections.pop(connection, None)
+    def leave(self, connection: Connection) -> None:
+        """End the watches of a closed connection."""
         self._watching.leave(connection)
         self._relay.leave(connection)
-        if connection.door:
-            self.traffic.connection_closed(connection.door)
-        if connection.refusal:
-            self._on_refusal(connection.refusal)
-            self._log_refusal(connection, reason)
 
-    def _log_refusal(self, connection: Connection, reason: str) -> None:
-        logged_at, unlogged = self._refusals.get(connection.refusal, (-REFUSAL_LOG_INTERVAL_S, 0))
-        if (now := self._loop.time()) - logged_at < REFUSAL_LOG_INTERVAL_S:
-            self._refusals[connection.refusal] = logged_at, unlogged + 1
-            return
-        self._refusals[connection.refusal] = now, 0
-        log.warning(
-            "connection refused", remote=connection.remote, reason=reason, not_logged=unlogged
-        )
-
-    def _is_member(self, connection: Connection) -> bool:
+    def is_member(self, connection: Connection) -> bool:
         """Whether the other side is a node of this cluster."""
         hello = connection.peer
         if not isinstance(hello, Hello) or hello.role == "client":
             return False
         return self._neighbours.knows(hello.node)
 
-    def _on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+    # -- frames ------------------------------------------------------------------------------
+
+    def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
         """Handle received frames, some in each event loop turn: gossip must get through."""
-        parts, read_bytes_max = self._parts, 0
-        if len(frames) > 1 and parts is not None:
-            read_bytes_max = parts.reads.taken_bytes + TURN_BYTES_MAX
+        read_bytes_max = 0
+        if len(frames) > 1:
+            read_bytes_max = self._reads.taken_bytes + TURN_BYTES_MAX
             if connection.is_client:
-                frames = self._take_together(connection, parts.desk, frames)
+                frames = self._take_together(connection, frames)
         for place, frame in enumerate(frames):
             if place:
                 if not connection.is_open:
@@ -339,30 +203,27 @@ class Server:
                 if (
                     place == TURN_FRAMES_MAX
                     or connection.is_paused
-                    or (parts is not None and parts.reads.taken_bytes > read_bytes_max)
+                    or self._reads.taken_bytes > read_bytes_max
                 ):
                     connection.postpone(frames[place:])
                     return
-            if parts is None:
-                self._on_rare_frame(connection, frame)
-            elif type(frame) is SlotMessages and connection.node in self._neighbours.members:
+            if type(frame) is SlotMessages and connection.node in self._neighbours.members:
                 messages = frame.messages
                 try:
                     if len(messages) == 1 and type(messages[0]) in CONFIRMATIONS:
-                        parts.gets.receive(connection.node, messages[0])
-                    elif parts.content.held:
-                        parts.content.receive(connection.node, messages)
+                        self._gets.receive(connection.node, messages[0])
+                    elif self._content.held:
+                        self._content.receive(connection.node, messages)
                     else:
-                        parts.core.receive(connection.node, messages)
+                        self._core.receive(connection.node, messages)
                 except Malformed as error:
                     connection.refuse("frame", str(error))
-            elif type(frame) is Request and connection.door and not frame.system:
-                parts.desk.take(connection, [frame])
+            elif type(frame) is Request and not frame.system:
+                self._desk.take(connection, [frame])
             else:
                 self._on_rare_frame(connection, frame)
 
-    @staticmethod
-    def _take_together(connection: Connection, desk: Desk, frames: list[Frame]) -> list[Frame]:
+    def _take_together(self, connection: Connection, frames: list[Frame]) -> list[Frame]:
         """Carry out the requests of many tasks, if they come first; returns the other frames."""
         room = min(TOGETHER_MAX, CONNECTION_REQUESTS_IN_FLIGHT_MAX - connection.in_flight)
         together: list[Request] = []
@@ -372,96 +233,16 @@ class Server:
             together.append(frame)
         if len(together) < 2:
             return frames
-        left = desk.take(connection, together)
+        left = self._desk.take(connection, together)
         if not connection.is_open:  # one of them was refused
             return []
         return [*left, *frames[len(together) :]]
 
-    def _on_hello(self, connection: Connection, hello: Hello) -> None:
-        mine = self._welcome(hello.node)
-        if hello.version != PROTOCOL_VERSION:
-            connection.refuse(
-                "version",
-                f"this node speaks protocol version {PROTOCOL_VERSION}, you speak {hello.version}: "
-                "run the same release on both sides",
-            )
-        elif hello.role not in ("client", "node", "gossip"):
-            connection.refuse("frame", f"unknown role {hello.role!r}")
-        elif hello.role == "client" and len(self._connections) > self.connections_max:
-            self._refuse_over_limit(connection)
-        elif refusal := self._identify(connection, hello):  # before it learns anything
-            if refusal.is_for_now:  # the word that makes clients of all releases try again
-                connection.refuse("overloaded", refusal.detail, kind="not_ready")
-            else:
-                connection.refuse("auth", refusal.detail)
-        elif hello.cluster_name and hello.cluster_name != mine.cluster_name:
-            connection.refuse(
-                "cluster", f"this is cluster {mine.cluster_name!r}, not {hello.cluster_name!r}"
-            )
-        elif hello.cluster_id and mine.cluster_id and hello.cluster_id != mine.cluster_id:
-            connection.refuse(
-                "cluster",
-                f"this node belongs to another cluster with the same name (id {mine.cluster_id}, "
-                f"not {hello.cluster_id})",
-            )
-        elif hello.cluster_id and not mine.cluster_id and hello.role != "client":
-            # The other founders are ready sooner. Nothing is wrong: they connect again.
-            connection.close(f"this node is not founded yet, {hello.name} is")
-        else:
-            connection.peer = hello
-            connection.is_client = hello.role == "client"
-            connection.node = 0 if connection.is_client else hello.node  # a client may claim any id
-            connection.door = "client" if connection.is_client else "peer"
-            self.traffic.connection_opened(connection.door)
-            connection.welcome_frames()
-            if self._parts is not None:
-                self._parts.gets.serve(connection)
-            connection.shed_load(self._admission, partial(self._load_shedder.refuse, connection))
-            if not connection.is_client:
-                connection.break_when_vanished()
-            connection.send(mine)
-            if not connection.is_client:
-                self._peers.heard_from(hello.node)
-            if hello.role == "node" and hello.takes_answers:
-                self._peers.answer_over(connection)
-
-    def _identify(self, connection: Connection, hello: Hello) -> Refusal | None:
-        """Find out what the other side may do; returns why it is refused, if it is."""
-        guard = self._security.guard
-        if hello.role != "client":
-            is_node = connection.certificate == NODE_NAME or guard.is_open
-            return None if is_node else Refusal(NO_NODE)
-        address = connection.remote.rpartition(":")[0]
-        admitted = guard.admit(hello.token, connection.certificate, address)
-        if isinstance(admitted, Refusal):
-            return admitted
-        connection.access = admitted
-        return None
-
-    def end_revoked(self) -> None:
-        """Close the connections of clients whose token does not hold any more."""
-        for connection in list(self._connections):
-            if not self._security.guard.still_admits(connection.access):
-                connection.refuse("auth", WRONG_TOKEN)
-
-    def break_links(self) -> int:
-        """Close the data links from other nodes, with all unread frames; returns how many."""
-        known = ((c, c.peer) for c in self._connections)
-        links = [c for c, peer in known if isinstance(peer, Hello) and peer.role == "node"]
-        for link in links:
-            link.abort("its frames are out of date: this node was frozen")
-        return len(links)
-
-    # -- frames ------------------------------------------------------------------------------
-
     def _on_rare_frame(self, connection: Connection, frame: Frame) -> None:
-        if isinstance(connection.peer, Hello):
-            if self._may_send(connection, connection.peer, frame):
-                self._on_permitted(connection, connection.peer, frame)
-        elif isinstance(frame, Hello):
-            self._on_hello(connection, frame)
-        else:
-            connection.refuse("frame", f"{type(frame).__name__} before the handshake")
+        hello = connection.peer
+        assert isinstance(hello, Hello), "the port has done the handshake"
+        if self._may_send(connection, hello, frame):
+            self._on_permitted(connection, hello, frame)
 
     def _on_permitted(self, connection: Connection, hello: Hello, frame: Frame) -> None:
         match frame:
@@ -470,7 +251,7 @@ class Server:
             case Packed():
                 self._on_packed(connection, frame)
             case Request():
-                self._on_request(connection, frame)
+                self._desk.carry_out([(connection, [frame])])
             case Gossip():
                 self._on_gossip(hello.node, frame)
             case Leads():
@@ -480,7 +261,7 @@ class Server:
             case Watch():
                 self._on_watch(connection, frame)
             case Founding():
-                connection.send(self._membership.on_founding())
+                connection.send(self._membership.arrival.on_founding(self._membership.topology))
             case TopologyQuery():
                 connection.send(self._membership.report())
             case TopologyDocument() if hello.role != "client" and hello.cluster_id:
@@ -505,24 +286,15 @@ class Server:
             ):
                 connection.refuse("frame", f"{type(frame).__name__} is not for a server")
 
-    def _on_request(self, connection: Connection, request: Request) -> None:
-        if self._parts is not None:
-            self._parts.desk.carry_out([(connection, [request])])
-            return
-        not_serving = self._membership.not_serving()
-        assert not_serving is not None
-        connection.send(Response(request.id, [not_serving] * len(request.ops), {}))
-
     def _on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
-        assert self._parts is not None, "it comes from a member"
-        self._parts.gossip.receive(sender, gossip.message)
+        self._gossip.receive(sender, gossip.message)
         self._disk_room.note(sender, gossip.room_bytes, gossip.disk)
         self._membership.on_epoch(sender, gossip.epoch)
         self._membership.old_copies.remember(sender, gossip.start)
 
     def _on_refused(self, connection: Connection, hello: Hello, reason: str) -> None:
         """Note that another node does not take part, because its data is an old copy."""
-        if reason != OLD_COPY or not self._is_member(connection):
+        if reason != OLD_COPY or not self.is_member(connection):
             connection.refuse("frame", "Refused is not for a server")
             return
         self._membership.old_copies.reported.add(hello.node)
@@ -547,27 +319,16 @@ class Server:
         connection.send(Report(query.id, report))
 
     async def _answer_backup(self, connection: Connection, query: MomentQuery) -> None:
-        if self._parts is None:
-            connection.send(MomentReply(query.id, NoMoment("this node has no cluster yet")))
-        else:
-            connection.send(await self._parts.moments.answer(query))
+        connection.send(await self._moments.answer(query))
 
     def _may_send(self, connection: Connection, hello: Hello, frame: Frame) -> bool:
         """Whether the other side may send a frame of this type; refuses it otherwise."""
-        access = connection.access
         if type(frame) is Request and frame.system:
             return self._may_use_system_slot(connection, hello, frame)
-        if type(frame) in FOR_NODES and not self._is_member(connection):
+        if type(frame) in FOR_NODES and not self.is_member(connection):
             self._on_stranger(connection, hello)
-        elif isinstance(frame, FOR_ADMINISTRATORS) and not access.admin:
-            self._security.audit.write("refused", by=access.name, why="no administrator")
-            connection.refuse("forbidden", f"{access.name!r} is no administrator")
-        elif isinstance(frame, MomentQuery) and not access.backup:
-            self._security.audit.write("refused", by=access.name, why="no token for backups")
-            connection.refuse("forbidden", f"{access.name!r} may not take backups")
-        else:
-            return True
-        return False
+            return False
+        return self._port.permits(connection, frame)
 
     def _may_use_system_slot(self, connection: Connection, hello: Hello, request: Request) -> bool:
         """Whether the other side may send a request on the system slot; refuses it otherwise.
@@ -588,7 +349,7 @@ class Server:
             forbidden = Failed(Code.FORBIDDEN, NO_ADMINISTRATOR)
             connection.send(Response(request.id, [forbidden] * len(request.ops), {}))
         elif not changes or connection.certificate == NODE_NAME:
-            if self._is_member(connection):
+            if self.is_member(connection):
                 return True
             self._on_stranger(connection, hello)
             return False
@@ -610,9 +371,8 @@ class Server:
 
         If it is a node of this cluster, send it the topology first: one of the two may be old.
         """
-        document = self._membership.document()
-        if hello.role != "client" and hello.cluster_id and document:  # the ids were compared
-            connection.send(TopologyDocument(document))
+        if hello.role != "client" and hello.cluster_id:  # the ids were compared
+            connection.send(TopologyDocument(self._membership.document()))
             connection.close(f"{hello.name} is not in this node's topology")
             return
         connection.refuse("cluster", "only nodes of this cluster may send this", kind="stranger")
@@ -623,14 +383,13 @@ class Server:
         except FrameError as error:
             connection.refuse("frame", str(error))
         else:
-            self._on_frames(connection, [frame])
+            self.on_frames(connection, [frame])
 
     def _on_large_messages(
         self, connection: Connection, sender: NodeId, messages: list[SlotMessage]
     ) -> None:
-        assert self._parts is not None, "they come from a member"
         try:
-            self._parts.content.receive(sender, messages)
+            self._content.receive(sender, messages)
         except Malformed as error:
             connection.refuse("frame", str(error))
 
@@ -639,15 +398,3 @@ class Server:
             self._neighbours.on_leads(sender, leads)
         except ValueError as error:
             connection.refuse("frame", str(error))
-
-
-async def _listen(server: asyncio.Server) -> None:
-    """Start a server; raises an OSError also under uvloop, which only logs that it failed."""
-    listeners = [socket.socket(fileno=os.dup(s.fileno())) for s in server.sockets]
-    try:
-        await server.start_serving()
-        if not all(s.getsockopt(SOL_SOCKET, SO_ACCEPTCONN) for s in listeners):
-            raise OSError(EADDRINUSE, os.strerror(EADDRINUSE))
-    finally:
-        for listener in listeners:
-            listener.close()

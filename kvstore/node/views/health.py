@@ -53,36 +53,30 @@ class Health:
     """Reports the health of one node's disk and copies.
 
     Args:
+        table: The core.
         space: The free space of the data directory; None without one.
         engine: The store.
-        scrub_bytes_per_s: How fast the core compares copies.
         name_of: Gives the name of a member.
         clock: The node's clocks.
     """
 
     def __init__(
         self,
+        table: SlotTable,
         space: DiskSpace | None,
         engine: Engine,
-        scrub_bytes_per_s: int,
         name_of: Callable[[NodeId], str],
         clock: Clock,
     ) -> None:
-        self._table: SlotTable
+        self._table = table
         self._space = space
         self._engine = engine
-        self._scrub_bytes_per_s = scrub_bytes_per_s
         self._name_of = name_of
         self._clock = clock
         self._checked_ms = -LOOK_INTERVAL_MS
         self._flushed_ms = clock.now_ms()
         self._repaired = 0
         self._repaired_ms = 0
-
-    def begin(self, table: SlotTable) -> None:
-        """Take the core, which exists once the cluster is founded."""
-        self._table = table
-        table.scrub.bytes_per_s = self._scrub_bytes_per_s
 
     def with_disk(self, figures: NodeStatus) -> NodeStatus:
         """Add the figures of the disk, if there is one."""

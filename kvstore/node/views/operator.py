@@ -57,6 +57,7 @@ class OperatorBoard:
     Args:
         me: The node.
         parts: What all parts of the node share.
+        table: The core.
         membership: Has the topology, and makes changes to it.
         neighbours: Know the names and states of the nodes.
     """
@@ -65,6 +66,7 @@ class OperatorBoard:
         self,
         me: NodeId,
         parts: Parts,
+        table: SlotTable,
         membership: Membership,
         neighbours: Neighbours,
     ) -> None:
@@ -73,13 +75,9 @@ class OperatorBoard:
         self._neighbours = neighbours
         self._now_ms = parts.clock.now_ms
         self._offload = parts.offload
-        self._table: SlotTable
+        self._table = table
         self._pace = MovePace()
         self._slot_size = MeanSlotSize(parts.store, parts.clock.now_ms)
-
-    def begin(self, table: SlotTable) -> None:
-        """Take the core, which exists once the cluster is founded."""
-        self._table = table
 
     def tick(self) -> None:
         """Record the progress of moves; called by the node's timer."""
@@ -97,14 +95,13 @@ class OperatorBoard:
         """
         return _status(await self._membership.change_checked(change, timeout_ms))
 
-    def topology(self) -> TopologyStatus | None:
-        """The newest topology; None before the cluster is founded."""
-        topology = self._membership.topology
-        return None if topology is None else _status(topology)
+    def topology(self) -> TopologyStatus:
+        """The newest topology."""
+        return _status(self._membership.topology)
 
     async def moves(self) -> MovesStatus:
         """The moves in progress."""
-        topology = self._founded()
+        topology = self._own_topology()
         core = self._table.moves
         moves = core.list_pending(MOVES_SHOWN_MAX)
         copies = core.copies_pending
@@ -132,7 +129,7 @@ class OperatorBoard:
 
     def quorums(self) -> QuorumsStatus:
         """The nodes that the slots need."""
-        topology, table = self._founded(), self._table
+        topology, table = self._own_topology(), self._table
         led: Counter[tuple[SlotConfig, bool]] = Counter()
         unled: Counter[tuple[SlotConfig, bool]] = Counter()
         leaders = table.leaders_of(range(topology.system_slot + 1))
@@ -181,7 +178,7 @@ class OperatorBoard:
         Raises:
             TopologyError: the change would be refused.
         """
-        topology = self._founded()
+        topology = self._own_topology()
         wanted = Join(_imagined(change)) if isinstance(change, Newcomer) else change
         changed = await self._offload(apply_change, topology, wanted)
         found = plan(owners_of(topology), owners_of(changed))
@@ -206,12 +203,12 @@ class OperatorBoard:
         )
 
     async def _mean_slot_bytes(self) -> float:
-        return await self._slot_size.estimate(self._table.slots[: self._founded().slot_count])
+        return await self._slot_size.estimate(self._table.slots[: self._own_topology().slot_count])
 
-    def _founded(self) -> Topology:
-        not_serving = self._membership.not_serving()
-        if not_serving is not None or self._membership.topology is None:
-            raise Unavailable(not_serving.detail if not_serving is not None else "not founded")
+    def _own_topology(self) -> Topology:
+        """Return the topology; raises `Unavailable` if it does not list this node any more."""
+        if (not_serving := self._membership.not_serving()) is not None:
+            raise Unavailable(not_serving.detail)
         return self._membership.topology
 
     def _names(self, nodes: Iterable[NodeId]) -> list[str]:

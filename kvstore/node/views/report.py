@@ -64,7 +64,7 @@ async def make_report(
     try:
         moves = total_moves([await operator.moves()])
         quorums = operator.quorums()
-    except Unavailable:  # before the cluster is founded, and after this node has left it
+    except Unavailable:  # this node has left the cluster
         return NodeReport(board.status(), samples, events)
     return NodeReport(
         board.status(),

@@ -71,6 +71,10 @@ class StatusBoard:
     Args:
         me: The node.
         parts: What all parts of the node share.
+        table: The core.
+        router: Counts the requests.
+        key_count: Counts the keys.
+        moments: Know of the last backup.
         membership: Has the topology, and the name of the node.
         neighbours: Know the names and states of the nodes.
         links: Connections to the peers.
@@ -84,6 +88,10 @@ class StatusBoard:
         self,
         me: NodeId,
         parts: Parts,
+        table: SlotTable,
+        router: Router,
+        key_count: KeyCount,
+        moments: Moments,
         membership: Membership,
         neighbours: Neighbours,
         links: Peers,
@@ -96,43 +104,31 @@ class StatusBoard:
         self._membership = membership
         self._neighbours = neighbours
         self._links = links
-        self._engine = parts.engine
-        self._commit = parts.commit
+        self._parts = parts
         self._watching = watching
         self._stalls = stalls
         self._health = health
         self._security = security
         self._clock = parts.clock
         self._started_ms = parts.clock.now_ms()
-        self._table: SlotTable
-        self._router: Router
-        self._key_count: KeyCount
-        self._moments: Moments
+        self._table = table
+        self._router = router
+        self._key_count = key_count
+        self._moments = moments
         self._unled = ALL_LED
         self._unled_since: dict[int, int] = {}
         """Slots that had a quorum but no primary at the last count -> since when."""
         self._is_ready = False
         """Whether the last report said that the node is ready."""
 
-    def begin(
-        self, table: SlotTable, router: Router, key_count: KeyCount, moments: Moments
-    ) -> None:
-        """Take the parts that exist once the cluster is founded."""
-        self._table, self._router, self._key_count = table, router, key_count
-        self._moments = moments
-
     def totals(self) -> Totals:
         """The counters for this node's history."""
-        if self._membership.topology is None:
-            return Totals()
         router, scrub = self._router, self._table.scrub
         return Totals(router.reads_total, router.writes_total, scrub.repaired_total)
 
     def states(self) -> dict[NodeId, str]:
         """The state of every node of the topology by gossip."""
         topology = self._membership.topology
-        if topology is None:
-            return {}
         known = self._neighbours.gossip_members()
         states = {listed.id: "alive" for listed in topology.nodes}
         for listed in topology.nodes:
@@ -149,8 +145,6 @@ class StatusBoard:
         until another one leads them: to count all takes milliseconds.
         """
         topology = self._membership.topology
-        if topology is None:
-            return []
         now_ms, announced = self._clock.now_ms(), self._table.leaders.announced
         led = Counter(announced.values())
         if topology.system_slot in announced:
@@ -213,8 +207,6 @@ class StatusBoard:
 
     def _reason(self) -> str:
         topology = self._membership.topology
-        if topology is None:
-            return f"the cluster is not founded yet: {self._membership.waits_for()}"
         if reason := self._membership.old_copies.reason:
             return reason
         if not self._neighbours.knows(self._me):
@@ -254,44 +246,33 @@ class StatusBoard:
 
     def status(self) -> NodeStatus:
         """This node's own figures."""
-        commit, clock, stalls = self._commit, self._clock, self._stalls
-        stats = self._engine.stats()
-        reason = self.not_ready_reason()
-        figures = NodeStatus(
-            id=self._me,
-            name=self._membership.name,
-            version=_version(),
-            ready=not reason,
-            not_ready_reason=reason,
-            uptime_ms=clock.now_ms() - self._started_ms,
-            keys_estimate=stats.records_count,
-            disk_bytes=stats.disk_bytes,
-            memory_bytes=_memory_bytes(),
-            slots_led=0,
-            slots_held=0,
-            requests_in_flight=0,
-            reads_total=0,
-            writes_total=0,
-            syncs_total=commit.syncs,
-            sync_ms_mean=self._sync_ms_mean(),
-            problems=self._problems(),
+        table, router, membership = self._table, self._router, self._membership
+        stalls, name_of = self._stalls, self._neighbours.name_of
+        figures = process_status(
+            self._me,
+            membership.name,
+            self.not_ready_reason(),
+            self._clock.now_ms() - self._started_ms,
+            self._parts,
+            self._security,
+        )
+        held = [
+            slot is not None and slot.holds_state
+            for slot in table.slots[: membership.topology.slot_count]
+        ]
+        mine = self.slots()
+        keys, keys_exact = self._key_count.estimate(figures.keys_estimate)
+        return msgspec.structs.replace(
+            self._health.with_disk(figures),
+            problems=[
+                *figures.problems,
+                *membership.old_copies.problems(name_of),
+                *self._health.problems(),
+            ],
             peer_sent_bytes_total=self._links.sent_bytes,
             watches=self._watching.count,
             loop_stalls_total=stalls.total,
             loop_stall_longest_ms=stalls.longest_ms,
-            certificate_days=self._security.certificate_days(),
-            refused_certificates=self._security.refused_addresses(),
-            insecure=self._security.insecure,
-        )
-        topology = self._membership.topology
-        if topology is None:
-            return figures
-        data, table, router = range(topology.slot_count), self._table, self._router
-        held = [slot is not None and slot.holds_state for slot in table.slots[: len(data)]]
-        mine = self.slots()
-        keys, keys_exact = self._key_count.estimate(stats.records_count)
-        return msgspec.structs.replace(
-            self._health.with_disk(figures),
             keys_estimate=keys,
             keys_exact=keys_exact,
             slots_led=int.from_bytes(mine.served).bit_count(),
@@ -314,7 +295,6 @@ class StatusBoard:
     def slots(self) -> HeldSlots:
         """The slots that this node serves, and those of its copies that nobody serves."""
         table, topology = self._table, self._membership.topology
-        assert topology is not None
         reachable, me = table.reachable, self._me
         usable: dict[int, bool] = {}
         served: list[int] = []
@@ -365,17 +345,39 @@ class StatusBoard:
             if not up and node in known and known[node].state_since_ms <= before_ms
         ]
 
-    def _sync_ms_mean(self) -> float:
-        commit = self._commit
-        return 1_000 * commit.sync_seconds_total / commit.syncs if commit.syncs else 0.0
 
-    def _problems(self) -> list[str]:
-        """What is wrong with this node itself; `views.judge` looks at the cluster."""
-        problems = self._security.problems()
-        if self._membership.topology is None:
-            return problems
-        problems += self._membership.old_copies.problems(self._neighbours.name_of)
-        return problems + self._health.problems()
+def process_status(
+    me: NodeId,
+    name: str,
+    not_ready_reason: str,
+    uptime_ms: int,
+    parts: Parts,
+    security: NodeSecurity,
+) -> NodeStatus:
+    """Return the figures that a node has without a cluster, too."""
+    stats, commit = parts.engine.stats(), parts.commit
+    return NodeStatus(
+        id=me,
+        name=name,
+        version=_version(),
+        ready=not not_ready_reason,
+        not_ready_reason=not_ready_reason,
+        uptime_ms=uptime_ms,
+        keys_estimate=stats.records_count,
+        disk_bytes=stats.disk_bytes,
+        memory_bytes=_memory_bytes(),
+        slots_led=0,
+        slots_held=0,
+        requests_in_flight=0,
+        reads_total=0,
+        writes_total=0,
+        syncs_total=commit.syncs,
+        sync_ms_mean=1_000 * commit.sync_seconds_total / commit.syncs if commit.syncs else 0.0,
+        problems=security.problems(),
+        certificate_days=security.certificate_days(),
+        refused_certificates=security.refused_addresses(),
+        insecure=security.insecure,
+    )
 
 
 def _count_equal(configs: list[SlotConfig]) -> Iterator[tuple[SlotConfig, int]]:

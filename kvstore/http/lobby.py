@@ -1,0 +1,80 @@
+"""The HTTP port of a process that has no cluster yet (`kvstore.node.lobby`).
+
+Health checks, metrics and reports say what the process waits for, and pages are served as always.
+Requests for keys wait for the node.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvstore.http.admin import metrics_answer
+from kvstore.http.dashboard import page_for
+from kvstore.http.door import json_answer
+from kvstore.http.openapi import document_answer
+from kvstore.http.problems import ProblemError
+from kvstore.node.views.cluster_report import ClusterReport
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from kvstore.http.door import Route
+    from kvstore.http.messages import Answer
+    from kvstore.http.settings import HttpSettings
+    from kvstore.node.lobby import Lobby
+    from kvstore.traffic import Metrics
+
+
+class LobbyDoor(NamedTuple):
+    """Answers the requests that need no node."""
+
+    lobby: Lobby
+    metrics: Metrics
+    settings: HttpSettings
+    members: tuple[()] = ()
+    """No nodes are known yet."""
+
+    async def answer(self, route: Route, request: web.BaseRequest) -> Answer | None:
+        """Answer a request; None if it has to wait for the node.
+
+        Raises:
+            ProblemError: 503.
+        """
+        lobby = self.lobby
+        match route.operation:
+            case "live":
+                return json_answer({"status": "live"})
+            case "ready" | "cluster_live":
+                raise ProblemError("not-ready", lobby.status().not_ready_reason)
+            case "node":
+                return json_answer(lobby.status())
+            case "cluster":
+                return json_answer(self._report())
+            case "metrics":
+                traffic = lobby.port.traffic
+                return await metrics_answer(self.metrics, traffic, lobby.status(), self._report())
+            case "front_page" | "page":
+                return page_for(request, self.settings)
+            case "openapi":
+                return document_answer()
+            case _ if route.path.startswith("/v1/cluster/"):
+                raise self.unavailable()
+            case _:
+                return None
+
+    def unavailable(self) -> ProblemError:
+        """Return the answer to a request that needs a cluster."""
+        return ProblemError("unavailable", f"There is no cluster yet: {self.lobby.waits_for()}.")
+
+    def _report(self) -> ClusterReport:
+        reason = self.lobby.status().not_ready_reason
+        return ClusterReport(
+            cluster=self.lobby.entry.cluster_name,
+            cluster_id="",
+            epoch=0,
+            slot_count=0,
+            node=self.lobby.me.name,
+            level="problem",
+            headline=reason,
+            problems=[reason],
+        )

@@ -1,0 +1,194 @@
+"""A process before it is a node: it has its disk and its port, but no cluster yet.
+
+The founders of a cluster ask each other, so each has to listen before it knows its slots. The lobby
+answers them. It tells all other callers what it waits for. Once it has found the first topology
+(`membership.arrival`), `Node.start` makes a whole node, which takes over the port and the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvstore.cluster.operations import Code, Failed
+from kvstore.node.clock import SystemClock
+from kvstore.node.dialling import Dialler
+from kvstore.node.membership.arrival import Arrival
+from kvstore.node.membership.moved_nodes import check_moved, tell_members
+from kvstore.node.membership.old_copies import OldCopies
+from kvstore.node.parts import Parts
+from kvstore.node.ports.port import Port
+from kvstore.node.views.report import NodeReport
+from kvstore.node.views.status import process_status
+from kvstore.security.node_security import NodeSecurity
+from kvstore.storage.tick_store import TickStore
+from kvstore.wire.protocol import (
+    PROTOCOL_VERSION,
+    ChangeTopology,
+    Founding,
+    Hello,
+    MomentQuery,
+    MomentReply,
+    NoMoment,
+    Report,
+    ReportQuery,
+    Request,
+    Response,
+    RouteQuery,
+    Routes,
+    TopologyChanged,
+    TopologyDocument,
+    TopologyQuery,
+    Watch,
+    Welcome,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.topology.document import Node as Member
+    from kvstore.cluster.topology.document import Topology
+    from kvstore.node.clock import Clock
+    from kvstore.node.membership.founding import ClusterEntry
+    from kvstore.node.ports.connection import Connection
+    from kvstore.node.tasks import Offload
+    from kvstore.node.views.node_status import NodeStatus
+    from kvstore.storage.engine import Engine
+    from kvstore.storage.group_commit import Commit
+    from kvstore.wire.protocol import Frame
+
+RETRY_AFTER_MS: Final = 200
+
+
+class Lobby:
+    """Finds a node's cluster, and serves the port meanwhile (`ports.port.Host`).
+
+    Args:
+        me: This node as it was started, with the addresses that it advertises.
+        entry: The cluster, and how this node enters it.
+        engine: The store, open and used by this node alone.
+        commit: Makes the store's writes durable.
+        on_refusal: Called with the kind of each input that a port refuses.
+        clock: The machine's clocks if None.
+        rng: For jitter and the cluster's id; seeded by the system if None.
+        offload: Computes what would block the event loop (`kvstore.node.tasks.Offload`).
+        security: Certificates and access; None lets every caller do everything.
+    """
+
+    def __init__(
+        self,
+        me: Member,
+        entry: ClusterEntry,
+        engine: Engine,
+        commit: Commit,
+        on_refusal: Callable[[str], None],
+        *,
+        clock: Clock | None = None,
+        rng: random.Random | None = None,
+        offload: Offload = asyncio.to_thread,
+        security: NodeSecurity | None = None,
+    ) -> None:
+        clock, rng = clock or SystemClock(), rng or random.Random()
+        self.me = me
+        self.entry = entry
+        self.security = security or NodeSecurity()
+        dialler = Dialler(self.security.credentials, allows_plain=self.security.allows_plain)
+        self.parts = Parts(clock, rng, engine, TickStore(engine), commit, offload, dialler)
+        self.arrival = Arrival(me, entry, engine, rng, dialler)
+        self.old_copies = OldCopies(engine, commit, clock.now_ms, rng)
+        self.port = Port(self, self.security, on_refusal)
+        self._started_ms = clock.now_ms()
+
+    @property
+    def is_founded(self) -> bool:
+        """Whether the disk already belongs to a cluster, so that the node can start alone."""
+        return self.arrival.stored() is not None
+
+    async def arrive(self) -> tuple[Topology, bool]:
+        """Find the first topology; returns it, and whether this node founds the cluster with it.
+
+        Raises:
+            SetupError: the cluster refuses this node, or the disk belongs to another cluster.
+        """
+        me, entry, dialler = self.me, self.entry, self.parts.dialler
+        hello = Hello(PROTOCOL_VERSION, "node", "", entry.cluster_name, me.id, me.name)
+        topology, founding = await self.arrival.arrive(hello)
+        former_address, listed = self.arrival.former_address, topology.node(me.id)
+        if former_address and listed is not None:
+            await check_moved(former_address, listed, hello, dialler)
+        await self.old_copies.check_start(topology, me.id, hello, dialler, restored=entry.restored)
+        if former_address and listed is not None:
+            await tell_members(topology, listed, hello, dialler)
+        return topology, founding
+
+    async def close(self) -> None:
+        """Close the port and the disk, if no node has taken them over."""
+        self.security.close()
+        await self.port.close()
+        await self.parts.commit.close()
+        self.parts.engine.close()
+
+    def status(self) -> NodeStatus:
+        """The figures of this process, and why it is not ready."""
+        reason = f"the cluster is not founded yet: {self.waits_for()}"
+        uptime_ms = self.parts.clock.now_ms() - self._started_ms
+        me = self.me
+        return process_status(me.id, me.name, reason, uptime_ms, self.parts, self.security)
+
+    def waits_for(self) -> str:
+        """Say which founders are missing, and why."""
+        missing = [f"{address}: {why}" for address, why in self.arrival.missing.items()]
+        which = f" ({'; '.join(missing)})" if missing else ""
+        return f"this node waits for the other founders of its cluster{which}"
+
+    # -- the port's host ---------------------------------------------------------------------
+
+    def welcome(self, guest: NodeId) -> Welcome:
+        """Make the answer to a `Hello`: it has neither the id of a cluster nor an epoch."""
+        me, remembered = self.me, self.old_copies.remembered(guest)
+        return Welcome(PROTOCOL_VERSION, "", self.entry.cluster_name, me.id, me.name, 0, remembered)
+
+    def admit(self, connection: Connection, hello: Hello) -> None:
+        """Keep nothing for a connection."""
+
+    def leave(self, connection: Connection) -> None:
+        """Forget nothing of it."""
+
+    def is_member(self, connection: Connection) -> bool:
+        """Know no members yet."""
+        return False
+
+    def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+        """Answer each frame at once."""
+        for frame in frames:
+            if connection.is_open and self.port.permits(connection, frame):
+                self._answer(connection, frame)
+
+    def _answer(self, connection: Connection, frame: Frame) -> None:
+        not_yet = Failed(Code.UNAVAILABLE, f"{self.waits_for()}; try again", RETRY_AFTER_MS)
+        match frame:
+            case Founding():
+                connection.send(self.arrival.on_founding(None))
+            case TopologyQuery():
+                connection.send(TopologyDocument(b""))
+            case RouteQuery():
+                connection.send(Routes(frame.id, "", self.entry.cluster_name, 0, 0, [], b"", b""))
+            case ReportQuery():
+                report = NodeReport(self.status(), [], [])
+                connection.send(Report(frame.id, msgspec.json.encode(report)))
+            case Request():
+                connection.send(Response(frame.id, [not_yet] * len(frame.ops), {}))
+            case ChangeTopology():
+                connection.send(TopologyChanged(frame.id, b"", not_yet))
+            case MomentQuery():
+                connection.send(MomentReply(frame.id, NoMoment("this node has no cluster yet")))
+            case Watch():
+                connection.refuse("unavailable", self.waits_for())
+            case _:
+                connection.refuse(
+                    "frame", f"{type(frame).__name__} is not for a node without a cluster"
+                )

@@ -1,0 +1,338 @@
+"""The port for clients and peers: it accepts connections, and finds out who is on each.
+
+The first frame of a connection says who connects (`Hello`). The port refuses another cluster,
+another protocol version, a caller without the right credentials, and anything that is not a frame:
+it sends the reason, counts the refusal, and closes. All later frames go to the port's host. That is
+the lobby until the node knows its cluster, and from then on the server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from errno import EADDRINUSE
+from socket import SO_ACCEPTCONN, SOL_SOCKET
+from typing import TYPE_CHECKING, Final, Protocol
+
+from kvstore.errors import SetupError, system_reason
+from kvstore.log import get_logger
+from kvstore.node.ports.connection import Connection
+from kvstore.node.ports.idle_connections import IdleConnections
+from kvstore.node.ports.listening import open_sockets
+from kvstore.security.guard import WRONG_TOKEN, Refusal
+from kvstore.security.identity import NODE_NAME
+from kvstore.security.listener import TlsListener
+from kvstore.traffic import Traffic
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.protocol import (
+    PROTOCOL_VERSION,
+    ChangeTopology,
+    Founding,
+    Hello,
+    MomentQuery,
+    Refused,
+    TopologyQuery,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.security.node_security import NodeSecurity
+    from kvstore.wire.protocol import Frame, Welcome
+
+log = get_logger(__name__)
+
+CLOSE_S: Final = 0.01
+"""When a node stops, queued frames get this long to leave, and connections that are being accepted
+to arrive."""
+CONNECTIONS_MAX: Final = 10_000
+"""Limit for clients. Nodes may use an eighth more, so a broken link can always be opened again."""
+
+REFUSAL_LOG_INTERVAL_S: Final = 10.0
+"""Between two log lines about refusals of one kind: a refused client may retry for days."""
+
+FOR_ADMINISTRATORS: Final = (ChangeTopology, Founding, TopologyQuery)
+"""Frames that a client may only send as an administrator."""
+
+NO_NODE: Final = "only the certificate of a node makes a node of this cluster"
+
+NO_TLS: Final = (
+    "this cluster speaks TLS only: say where its certificates are (KVSTORE_CERTS, or "
+    "kv://HOST/?certs=FOLDER)"
+)
+
+
+class Host(Protocol):
+    """Serves the connections of the port after their handshake."""
+
+    def welcome(self, guest: NodeId) -> Welcome:
+        """Make this node's answer to the handshake of a node or client."""
+
+    def admit(self, connection: Connection, hello: Hello) -> None:
+        """Begin to serve a connection."""
+
+    def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+        """Handle the frames that one read has completed."""
+
+    def leave(self, connection: Connection) -> None:
+        """Forget a closed connection."""
+
+    def is_member(self, connection: Connection) -> bool:
+        """Whether the other side is a node of this cluster."""
+
+
+class Port:
+    """Listens for clients and peers.
+
+    Args:
+        host: Serves the connections until `hand_over` names another host.
+        security: Recognises callers, and knows what each may do.
+        on_refusal: Called with the kind of each refusal.
+    """
+
+    def __init__(
+        self, host: Host, security: NodeSecurity, on_refusal: Callable[[str], None]
+    ) -> None:
+        self._host = host
+        self._security = security
+        self.on_refusal = on_refusal
+        self._loop = asyncio.get_running_loop()
+        self._server: asyncio.Server | None = None
+        self._tls: TlsListener | None = None
+        self._connections: dict[Connection, float] = {}
+        self._idle = IdleConnections(self._connections, lambda one: self._host.is_member(one))
+        self._refusals: dict[str, tuple[float, int]] = {}
+        """Kind of refusal -> when it was logged last, and how many there were since then."""
+        self._closed = False
+        self._port = 0
+        self.connections_max = CONNECTIONS_MAX
+        self.traffic = Traffic()
+
+    def hand_over(self, host: Host) -> None:
+        """Let another host serve all connections, also those that are open."""
+        self._host = host
+        for connection in self._connections:
+            if connection.is_open and isinstance(connection.peer, Hello):
+                self._admit(connection, connection.peer)
+
+    @property
+    def connections(self) -> int:
+        """Open connections, of clients and nodes."""
+        return len(self._connections)
+
+    async def bind(self, address: str, port: int, flag: str) -> None:
+        """Take the port; connections are refused until `serve` is called.
+
+        Raises:
+            SetupError: the port cannot be taken; the message names `flag`, which changes it.
+        """
+        credentials, self._port = self._security.credentials, port
+        try:
+            if credentials is None:
+                everywhere = address == "::"  # asyncio would listen on IPv6 only
+                self._server = await self._loop.create_server(
+                    self._make,
+                    None if everywhere else address,
+                    port,
+                    backlog=1024,
+                    start_serving=False,
+                )
+            else:
+                self._tls = TlsListener(
+                    open_sockets(address, port),
+                    self._make,
+                    credentials.server,
+                    allows_plain=self._security.allows_plain,
+                    refusal=encode_frame(Refused("auth", NO_TLS)),
+                )
+        except OSError as error:
+            reason = system_reason(error)
+            if error.errno == EADDRINUSE:
+                reason += f"; is another node running there? {flag} changes the port"
+            raise SetupError(f"cannot listen on {address}:{port}: {reason}") from error
+
+    async def serve(self) -> None:
+        """Accept connections from now on.
+
+        Raises:
+            SetupError: another program has taken the port since `bind`. Two programs can bind to a
+                port, but only one can listen on it.
+        """
+        try:
+            if self._tls is not None:
+                self._tls.serve()
+            else:
+                assert self._server is not None, "bound before"
+                await _listen(self._server)
+        except OSError as error:
+            raise SetupError(
+                f"cannot listen on port {self._port}: another program took it while this node was "
+                f"starting ({system_reason(error)})"
+            ) from error
+        self._idle.start()
+
+    def _make(self) -> Connection:
+        return Connection(self._on_first_frames, self._on_open, self._on_close, listening=True)
+
+    async def close(self) -> None:
+        """Stop listening and close all connections."""
+        self._idle.close()
+        self._closed = True
+        if self._tls is not None:
+            await self._tls.close()
+        if self._server is not None:
+            # CPython's `Server.close` leaks a connection that is accepted but has no transport yet
+            # (gh-109564). So stop accepting, and let one event loop turn pass first.
+            for listener in self._server.sockets:
+                self._loop.remove_reader(listener.fileno())
+            await asyncio.sleep(0)
+            self._server.close()
+        for connection in list(self._connections):
+            connection.close("this node stops")
+        await asyncio.sleep(CLOSE_S)
+        for connection in list(self._connections):
+            connection.abort("this node stops")
+        await asyncio.sleep(0)
+
+    # -- connections -------------------------------------------------------------------------
+
+    def _on_open(self, connection: Connection) -> None:
+        if self._closed:  # it was being accepted when the node stopped
+            connection.abort("this node stops")
+        if len(self._connections) >= self.connections_max + self.connections_max // 8:
+            self._refuse_over_limit(connection)
+        self._connections[connection] = self._loop.time()
+
+    def _refuse_over_limit(self, connection: Connection) -> None:
+        detail = f"this node has reached its limit of {self.connections_max} connections"
+        connection.refuse("overloaded", detail, kind="connections")
+
+    def _on_close(self, connection: Connection, reason: str) -> None:
+        self._connections.pop(connection, None)
+        self._host.leave(connection)
+        if connection.door:
+            self.traffic.connection_closed(connection.door)
+        if connection.refusal:
+            self.on_refusal(connection.refusal)
+            self._log_refusal(connection, reason)
+
+    def _log_refusal(self, connection: Connection, reason: str) -> None:
+        logged_at, unlogged = self._refusals.get(connection.refusal, (-REFUSAL_LOG_INTERVAL_S, 0))
+        if (now := self._loop.time()) - logged_at < REFUSAL_LOG_INTERVAL_S:
+            self._refusals[connection.refusal] = logged_at, unlogged + 1
+            return
+        self._refusals[connection.refusal] = now, 0
+        log.warning(
+            "connection refused", remote=connection.remote, reason=reason, not_logged=unlogged
+        )
+
+    # -- the handshake -----------------------------------------------------------------------
+
+    def _on_first_frames(self, connection: Connection, frames: list[Frame]) -> None:
+        first, *later = frames
+        if isinstance(first, Hello):
+            self._on_hello(connection, first)
+        else:
+            connection.refuse("frame", f"{type(first).__name__} before the handshake")
+        if later and connection.is_open:
+            connection.on_frames(connection, later)
+
+    def _on_hello(self, connection: Connection, hello: Hello) -> None:
+        mine = self._host.welcome(hello.node)
+        if hello.version != PROTOCOL_VERSION:
+            connection.refuse(
+                "version",
+                f"this node speaks protocol version {PROTOCOL_VERSION}, you speak {hello.version}: "
+                "run the same release on both sides",
+            )
+        elif hello.role not in ("client", "node", "gossip"):
+            connection.refuse("frame", f"unknown role {hello.role!r}")
+        elif hello.role == "client" and len(self._connections) > self.connections_max:
+            self._refuse_over_limit(connection)
+        elif refusal := self._identify(connection, hello):  # before it learns anything
+            if refusal.is_for_now:  # the word that makes clients of all releases try again
+                connection.refuse("overloaded", refusal.detail, kind="not_ready")
+            else:
+                connection.refuse("auth", refusal.detail)
+        elif hello.cluster_name and hello.cluster_name != mine.cluster_name:
+            connection.refuse(
+                "cluster", f"this is cluster {mine.cluster_name!r}, not {hello.cluster_name!r}"
+            )
+        elif hello.cluster_id and mine.cluster_id and hello.cluster_id != mine.cluster_id:
+            connection.refuse(
+                "cluster",
+                f"this node belongs to another cluster with the same name (id {mine.cluster_id}, "
+                f"not {hello.cluster_id})",
+            )
+        elif hello.cluster_id and not mine.cluster_id and hello.role != "client":
+            # The other founders are ready sooner. Nothing is wrong: they connect again.
+            connection.close(f"this node is not founded yet, {hello.name} is")
+        else:
+            connection.peer = hello
+            connection.is_client = hello.role == "client"
+            connection.node = 0 if connection.is_client else hello.node  # a client may claim any id
+            connection.door = "client" if connection.is_client else "peer"
+            self.traffic.connection_opened(connection.door)
+            connection.welcome_frames()
+            if not connection.is_client:
+                connection.break_when_vanished()
+            connection.send(mine)
+            self._admit(connection, hello)
+
+    def _admit(self, connection: Connection, hello: Hello) -> None:
+        connection.on_frames = self._host.on_frames
+        self._host.admit(connection, hello)
+
+    def _identify(self, connection: Connection, hello: Hello) -> Refusal | None:
+        """Find out what the other side may do; returns why it is refused, if it is."""
+        guard = self._security.guard
+        if hello.role != "client":
+            is_node = connection.certificate == NODE_NAME or guard.is_open
+            return None if is_node else Refusal(NO_NODE)
+        address = connection.remote.rpartition(":")[0]
+        admitted = guard.admit(hello.token, connection.certificate, address)
+        if isinstance(admitted, Refusal):
+            return admitted
+        connection.access = admitted
+        return None
+
+    def permits(self, connection: Connection, frame: Frame) -> bool:
+        """Whether the caller has the right to send a frame of this type; refuses it otherwise."""
+        access = connection.access
+        if isinstance(frame, FOR_ADMINISTRATORS) and not access.admin:
+            self._security.audit.write("refused", by=access.name, why="no administrator")
+            connection.refuse("forbidden", f"{access.name!r} is no administrator")
+        elif isinstance(frame, MomentQuery) and not access.backup:
+            self._security.audit.write("refused", by=access.name, why="no token for backups")
+            connection.refuse("forbidden", f"{access.name!r} may not take backups")
+        else:
+            return True
+        return False
+
+    def end_revoked(self) -> None:
+        """Close the connections of clients whose token does not hold any more."""
+        for connection in list(self._connections):
+            if not self._security.guard.still_admits(connection.access):
+                connection.refuse("auth", WRONG_TOKEN)
+
+    def break_links(self) -> int:
+        """Close the data links from other nodes, with all unread frames; returns how many."""
+        known = ((c, c.peer) for c in self._connections)
+        links = [c for c, peer in known if isinstance(peer, Hello) and peer.role == "node"]
+        for link in links:
+            link.abort("its frames are out of date: this node was frozen")
+        return len(links)
+
+
+async def _listen(server: asyncio.Server) -> None:
+    """Start a server; raises an OSError also under uvloop, which only logs that it failed."""
+    listeners = [socket.socket(fileno=os.dup(s.fileno())) for s in server.sockets]
+    try:
+        await server.start_serving()
+        if not all(s.getsockopt(SOL_SOCKET, SO_ACCEPTCONN) for s in listeners):
+            raise OSError(EADDRINUSE, os.strerror(EADDRINUSE))
+    finally:
+        for listener in listeners:
+            listener.close()
