@@ -3,11 +3,15 @@
 Until the first text of an answer has arrived, the client has seen nothing, and another replica can
 be asked. So an attempt succeeds with the first text. There are three time limits: for connecting,
 for the first text, which includes reading a long prompt, and for the silence between two pieces.
+
+The first text may take minutes, and a machine that has died closes no connection. So while an
+attempt waits, the gateway asks the replica every few seconds whether it is still there.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import aiohttp
@@ -32,6 +36,8 @@ class TimeLimits(NamedTuple):
     silence: float = 60.0
     whole: float = 600.0
     """For an answer that is not streamed: it arrives at once."""
+    sign_of_life: float = 5.0
+    """Between two questions whether a replica is still there, and for its answer."""
 
 
 class TryAnother(Exception):
@@ -130,8 +136,10 @@ async def ask(
     record, response = replica.record, None
     headers = {"Authorization": f"Bearer {record.secret}", "Content-Type": "application/json"}
     seconds = limits.first_text if body.get("stream") else limits.whole
+    limit = asyncio.timeout(seconds)
+    watching = asyncio.create_task(_end_when_gone(http, replica, limit, limits.sign_of_life))
     try:
-        async with asyncio.timeout(seconds):
+        async with limit:
             response = await http.post(
                 f"{record.url}/v1/{path}", data=msgspec.json.encode(body), headers=headers
             )
@@ -145,11 +153,40 @@ async def ask(
         replica.calls -= 1
         if response is not None:
             response.close()
+        if isinstance(error, TimeoutError) and watching.done():
+            raise TryAnother("it gives no sign of life") from error
         if isinstance(error, TimeoutError):
             raise TryAnother(f"no text within {seconds:g} s", had_request=True) from error
         if isinstance(error, aiohttp.ClientError | msgspec.DecodeError):
             raise TryAnother(str(error), had_request=response is not None) from error
         raise
+    finally:
+        watching.cancel()
+
+
+async def _end_when_gone(
+    http: aiohttp.ClientSession, replica: KnownReplica, limit: asyncio.Timeout, seconds: float
+) -> None:
+    """End an attempt at once if its replica gives no sign of life."""
+    while True:
+        await asyncio.sleep(seconds)
+        if time.monotonic() - replica.seen_at >= seconds:  # else another attempt has just asked
+            if not await _is_there(http, replica, seconds):
+                break
+            replica.seen_at = time.monotonic()
+    if not limit.expired():
+        limit.reschedule(asyncio.get_running_loop().time())
+
+
+async def _is_there(http: aiohttp.ClientSession, replica: KnownReplica, seconds: float) -> bool:
+    """Whether a replica answers at all. One that stops refuses connections, but ends its work."""
+    try:
+        async with http.head(replica.record.url, timeout=aiohttp.ClientTimeout(total=seconds)):
+            return True
+    except aiohttp.ClientConnectorError as error:
+        return isinstance(error.os_error, ConnectionError)
+    except (TimeoutError, aiohttp.ClientError) as error:
+        return not isinstance(error, TimeoutError)
 
 
 def has_text(event: Mapping[str, Any]) -> bool:

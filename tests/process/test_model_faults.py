@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import openai
+import psutil
 import pytest
 
 import kvstore
@@ -194,6 +195,20 @@ def test_a_replica_that_hangs_is_left_for_another_one(guide, client):
         other, stream = begin(client, "slow")
         stream.close()
         hanging.engine().resume()
+    assert other != place
+
+
+@pytest.mark.long
+def test_a_whole_answer_does_not_wait_for_a_replica_that_gives_no_sign_of_life(guide, client):
+    guide.publish(Tokyo="Japan")
+    place = ask(client, "Tokyo")[2]
+    frozen = psutil.Process(guide.at(place).process.pid)
+    frozen.suspend()
+    try:
+        answer, _, other = ask(client, "Tokyo")
+    finally:
+        frozen.resume()
+    assert answer == "Japan "
     assert other != place
 
 
