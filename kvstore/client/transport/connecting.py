@@ -114,7 +114,7 @@ class Connecting:
                 pass_on_time_limit(error)
                 if not self._places:
                     raise
-            except RefusedByNode:
+            except BaseException:  # a refusal, or what a signal handler raises
                 self.sock.close()
                 raise
 
