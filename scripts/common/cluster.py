@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import signal
 import socket
 import sys
@@ -23,7 +24,6 @@ CLIENT_TIMEOUT_S: Final = 30.0
 BLOCK_PORTS: Final = 400
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
-_holders: list[socket.socket] = []
 _unused_ports = range(0)
 
 
@@ -112,7 +112,7 @@ def _take_block() -> range:
         except OSError:
             holder.close()
             continue
-        _holders.append(holder)
+        atexit.register(holder.close)
         return range(first + 1, first + BLOCK_PORTS)
     raise click.ClickException("all blocks of ports are in use")
 

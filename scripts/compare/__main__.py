@@ -8,7 +8,6 @@ the report names the command that installs it, and the other stores are compared
 from __future__ import annotations
 
 import shutil
-import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -16,10 +15,9 @@ from typing import TYPE_CHECKING, Final
 import click
 from rich.console import Console
 
-from kvstore.errors import KVError
-from scripts.common.cluster import exit_on_signals
-from scripts.common.loops import WRK_MISSING, PhaseFailed
+from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
+from scripts.common.runner import dir_option, measuring
 from scripts.compare import plots
 from scripts.compare.bulk import run_bulk
 from scripts.compare.cases import CASES, MAIN, SIZES
@@ -115,12 +113,7 @@ PAGE: Final = "comparison.md"
     show_default=True,
     help="Directory for the page and its plots.",
 )
-@click.option(
-    "--dir",
-    "parent",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Create the temporary directory here.  [default: the system's own place for them]",
-)
+@dir_option
 def compare(
     rounds: int,
     seconds: float,
@@ -134,14 +127,12 @@ def compare(
     parent: Path | None,
 ) -> None:
     """Compare ringkv with Redis Cluster, etcd and memcached on this machine."""
-    exit_on_signals()
     console = Console(stderr=True)
     begun = time.monotonic()
     chosen = [part for part in PARTS if part in parts or not (parts or names)]
     cases = choose_cases(chosen, names)
     wanted = [name for name in STORES if not store_names or name in store_names]
-    with tempfile.TemporaryDirectory(prefix="ringkv-compare-", dir=parent) as made:
-        directory = Path(made)
+    with measuring(parent) as directory:
         found = Comparison(
             examine(directory), f"{rounds} rounds, {seconds:g} s per phase, {keys:,} keys"
         )
@@ -149,29 +140,24 @@ def compare(
             found.notes.append(WRK_MISSING)
             cases = [case for case in cases if not case.needs_wrk]
         with console.status("examining the machine") as status:
-            try:
-                stores = make_stores(wanted, directory, found)
-                if cases and stores:
-                    samples, troubles = run_rounds(
-                        stores, cases, keys, rounds, seconds, status.update
-                    )
-                    found.samples += samples
-                    found.notes += troubles
-                if "bulk" in chosen:
-                    found.bulk += many_keys(
-                        [store.name for store in stores if store.name in BULK_STORES],
-                        *(directory, bulk_keys, seconds, found.notes, status.update),
-                    )
-                if "growth" in chosen and "ringkv" in wanted:
-                    found.growth += run_growth(
-                        directory, keys, growth_rate, rounds, 3 * seconds, status.update
-                    )
-                if "large" in chosen and not store_names:
-                    status.update("one large value")
-                    (place := directory / "large").mkdir()
-                    found.large += measure(place, LARGE_MIB)
-            except (KVError, PhaseFailed) as error:
-                raise click.ClickException(str(error)) from error
+            stores = make_stores(wanted, directory, found)
+            if cases and stores:
+                samples, troubles = run_rounds(stores, cases, keys, rounds, seconds, status.update)
+                found.samples += samples
+                found.notes += troubles
+            if "bulk" in chosen:
+                found.bulk += many_keys(
+                    [store.name for store in stores if store.name in BULK_STORES],
+                    *(directory, bulk_keys, seconds, found.notes, status.update),
+                )
+            if "growth" in chosen and "ringkv" in wanted:
+                found.growth += run_growth(
+                    directory, keys, growth_rate, rounds, 3 * seconds, status.update
+                )
+            if "large" in chosen and not store_names:
+                status.update("one large value")
+                (place := directory / "large").mkdir()
+                found.large += measure(place, LARGE_MIB)
     found.settings += f"; {(time.monotonic() - begun) / 60:.0f} minutes in all"
     write(found, out)
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import signal
-import tempfile
 import threading
 import time
 from dataclasses import dataclass
@@ -21,10 +20,9 @@ from typing import TYPE_CHECKING, Final
 import click
 from rich.console import Console
 
-from kvstore.errors import KVError
-from scripts.common.cluster import exit_on_signals
 from scripts.common.loops import PhaseFailed
 from scripts.common.machine import examine
+from scripts.common.runner import measuring
 from scripts.compare.etcd import Etcd
 from scripts.compare.processes import stopping
 from scripts.compare.ratios import spread
@@ -32,6 +30,7 @@ from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.report import table
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
+from scripts.faults.pauses import Call, observe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -100,15 +99,15 @@ class Writer(threading.Thread):
         self._stop_event = stop
         self.done = 0
         self.errors = 0
-        self.longest_s = 0.0
-        self.since = time.perf_counter()
+        self.calls: list[Call] = []
+        self.since = time.monotonic()
 
     def run(self) -> None:
         """Write until the stop event is set."""
         while not self._stop_event.wait(PACE_S):
-            self.since = time.perf_counter()
+            self.since = time.monotonic()
             if self._retry(lambda: self._caller.put(self._key(self.done), b"%d" % self.done)):
-                self.longest_s = max(self.longest_s, time.perf_counter() - self.since)
+                self.calls.append(Call(self.since, time.monotonic()))
                 self.done += 1
             self.since = float("inf")
 
@@ -181,7 +180,7 @@ def run_fault(name: str, store: FaultStore, fault: str) -> FaultRow:
         for writer in writers:
             writer.start()
         time.sleep(BEFORE_S)
-        victim = store.leader_pid()
+        victim, begun = store.leader_pid(), time.monotonic()
         os.kill(victim, FAULTS[fault])
         try:
             wait_until_calm(name, writers)
@@ -191,13 +190,15 @@ def run_fault(name: str, store: FaultStore, fault: str) -> FaultRow:
                 os.kill(victim, signal.SIGCONT)
         for writer in writers:
             writer.join()
+        ended = time.monotonic()
         lost = sum(writer.lost() for writer in writers)
         for writer in writers:
             writer.close()
+    calls = (call for writer in writers for call in writer.calls)
     return FaultRow(
         name,
         fault,
-        max(writer.longest_s for writer in writers),
+        observe(calls, begun, ended).longest_ms / 1_000,
         sum(writer.errors for writer in writers),
         sum(writer.done for writer in writers),
         lost,
@@ -210,8 +211,8 @@ def wait_until_calm(name: str, writers: list[Writer]) -> None:
     Raises:
         PhaseFailed: This does not happen in time.
     """
-    begun = calm_since = time.perf_counter()
-    while (now := time.perf_counter()) - calm_since < CALM_S:
+    begun = calm_since = time.monotonic()
+    while (now := time.monotonic()) - calm_since < CALM_S:
         if now - begun > LIMIT_S:
             raise PhaseFailed(f"{name} does not serve {LIMIT_S:g} s after the fault")
         if now - min(writer.since for writer in writers) > LATE_S:
@@ -244,24 +245,20 @@ def page(machine: Machine, versions: Iterable[str], notes: list[str], rows: list
 )
 def main(out: Path) -> None:
     """Kill and freeze a server of ringkv, etcd and a Redis Cluster under a small load."""
-    exit_on_signals()
     stores: dict[str, FaultStore] = {}
     notes: list[str] = []
-    with tempfile.TemporaryDirectory(prefix="ringkv-faults-") as made:
-        machine = examine(Path(made))
+    with measuring() as directory:
+        machine = examine(directory)
         for place, (name, make) in enumerate(STORES.items()):
-            directory = Path(made, str(place))
-            directory.mkdir()
+            folder = directory / str(place)
+            folder.mkdir()
             try:
-                stores[name] = make(directory)
+                stores[name] = make(folder)
             except Missing as missing:
                 notes.append(f"{name}: not compared. {missing}")
         versions = [store.version for store in stores.values()]
         with Console(stderr=True).status("starting") as status:
-            try:
-                rows = run_faults(stores, status.update)
-            except (KVError, PhaseFailed) as error:
-                raise click.ClickException(str(error)) from error
+            rows = run_faults(stores, status.update)
     text = page(machine, versions, notes, rows)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(text)

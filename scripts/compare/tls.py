@@ -13,21 +13,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from multiprocessing import get_context
-from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import kvstore
-from scripts.common.cluster import CLIENT_TIMEOUT_S, exit_on_signals
+from scripts.common.cluster import CLIENT_TIMEOUT_S
 from scripts.common.loops import TASKS
 from scripts.common.machine import examine
+from scripts.common.runner import measuring
 from scripts.compare.cases import CASES, make_load
 from scripts.compare.large import redis_seconds, ringkv_seconds
 from scripts.compare.processes import stopping
@@ -39,6 +38,7 @@ from scripts.compare.store import Missing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from pathlib import Path
 
 STORES: Final[dict[str, tuple[Any, Any]]] = {
     "ringkv": (RingKV, ringkv_seconds),
@@ -80,16 +80,15 @@ def tls(
     clients: int,
 ) -> None:
     """Measure what TLS costs on this machine."""
-    exit_on_signals()
-    with tempfile.TemporaryDirectory(prefix="ringkv-tls-") as made:
-        click.echo("\n".join([*examine(Path(made)).lines(), ""]))
+    with measuring() as directory:
+        click.echo("\n".join([*examine(directory).lines(), ""]))
         show("store", "workload", "without TLS", "with TLS", "TLS leaves", "servers' µs")
         show(*["---"] * 6)
         for name in stores or STORES:
             make, large = STORES[name]
             with ExitStack() as stack:
                 try:
-                    pair = [make(_folder(made, name, tls), tls=tls) for tls in (False, True)]
+                    pair = [make(_folder(directory, name, tls), tls=tls) for tls in (False, True)]
                 except Missing as missing:
                     click.echo(f"{name}: not compared. {missing}\n")
                     continue
@@ -114,8 +113,8 @@ def show(*cells: str) -> None:
     click.echo(f"| {' | '.join(cells)} |")
 
 
-def _folder(made: str, name: str, tls: bool) -> Path:
-    folder = Path(made, f"{name}-{'tls' if tls else 'plain'}")
+def _folder(parent: Path, name: str, tls: bool) -> Path:
+    folder = parent / f"{name}-{'tls' if tls else 'plain'}"
     folder.mkdir()
     return folder
 

@@ -9,25 +9,24 @@ from __future__ import annotations
 
 import os
 import statistics
-import tempfile
 import time
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 from rich.console import Console
 
-from kvstore.errors import KVError
 from scripts.common import secure_cluster
-from scripts.common.cluster import NODES, exit_on_signals, new_cluster, stop
+from scripts.common.cluster import NODES, new_cluster, stop
 from scripts.common.machine import examine
+from scripts.common.runner import dir_option, measuring
 from scripts.faults.failover_load import Load
 from scripts.faults.recovery import Return, fill, keys_of_few_slots, missed, serves_after_s
 from scripts.faults.scenarios import Rows, freeze, kill, rolling_restart, table, wait_back
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from kvstore.cli.local.local_cluster import LocalCluster
 
@@ -57,12 +56,7 @@ figures are medians of the runs, with the worst beside them."""
     help="Number of stored keys for the timed restarts.",
 )
 @click.option("--tls", is_flag=True, help="Give the nodes certificates.")
-@click.option(
-    "--dir",
-    "parent",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Create the temporary directory here.  [default: the system's own place for them]",
-)
+@dir_option
 def bench(
     runs: int,
     parts: tuple[str, ...],
@@ -71,21 +65,16 @@ def bench(
     parent: Path | None,
 ) -> None:
     """Measure failover on this machine, with three nodes."""
-    exit_on_signals()
     chosen = [part for part in PARTS if not parts or part in parts]
-    with tempfile.TemporaryDirectory(prefix="ringkv-failover-", dir=parent) as made:
-        directory = Path(made)
+    with measuring(parent) as directory:
         machine = examine(directory)
         click.echo("\n".join([*machine.lines(), f"load before  {os.getloadavg()[0]:.1f}", ""]))
-        try:
-            rows = Rows()
-            if "faults" in chosen:
-                faults(directory / "faults", runs, rows, tls=tls)
-                click.echo(f"{table(rows)}\n{LEGEND}\n")
-            if "recovery" in chosen:
-                recovery(directory / "recovery", keys, tls=tls)
-        except KVError as error:
-            raise click.ClickException(str(error)) from error
+        rows = Rows()
+        if "faults" in chosen:
+            faults(directory / "faults", runs, rows, tls=tls)
+            click.echo(f"{table(rows)}\n{LEGEND}\n")
+        if "recovery" in chosen:
+            recovery(directory / "recovery", keys, tls=tls)
 
 
 def faults(directory: Path, runs: int, rows: Rows, *, tls: bool) -> None:

@@ -1,18 +1,10 @@
-"""A load of writers that measures every pause and finds lost writes.
+"""The load under which faults are measured. It notes each call, and finds lost writes.
 
 It has one key in each slot, and writes these keys over and over with clients in their default
 settings: tasks of an asyncio client put single keys, and threads with blocking clients put many
 keys at a time. A value is the number of the round in which it was written. In the end each key must
 hold the newest acknowledged number, or a newer one whose write got no answer.
-
-There are three figures, because each of them can hide something:
-
-- *Gap*: the longest time in which no write of the whole load was acknowledged.
-- *Longest write*: the longest time that one caller waited, from call to return. This is what an
-  application notices when no node serves a slot.
-- *Slot gap*: the longest time between two acknowledged writes to the same slot. It includes the
-time
-  until the load reaches the slot again, so compare it with the same figure of a quiet time.
+`scripts.faults.pauses` says what the callers noticed.
 """
 
 from __future__ import annotations
@@ -20,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from dataclasses import dataclass
+from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Final, Self
 
@@ -28,9 +20,10 @@ import kvstore
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import KVError, PartialFailure
+from scripts.faults.pauses import Call, Observation, observe
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable
 
     from kvstore.client import AsyncClient
 
@@ -38,26 +31,6 @@ TASKS: Final = 8
 THREADS: Final = 2
 BATCH_KEYS: Final = 64
 VALUE_PADDING: Final = "x" * 88
-
-
-@dataclass(frozen=True)
-class Call:
-    """An acknowledged call: its begin and end on the monotonic clock, and the slots written."""
-
-    begin: float
-    end: float
-    slots: Sequence[int]
-
-
-@dataclass(frozen=True)
-class Observation:
-    """What the load measured in a window of time."""
-
-    writes: int
-    gap_ms: float
-    longest_ms: float
-    slot_gap_ms: float
-    errors: int
 
 
 def one_key_per_slot(slot_count: int, prefix: str) -> list[str]:
@@ -72,15 +45,28 @@ def one_key_per_slot(slot_count: int, prefix: str) -> list[str]:
 
 
 class Load:
-    """The writers, as a context manager.
+    """The callers, as a context manager.
 
     Args:
         url: The cluster.
         slot_count: Its number of slots.
-        rest_s: How long a writer rests after each call.
+        rest_s: How long a caller rests after each call.
+        small: Make only the calls of single keys, and let half of them be gets.
+        per_second: Begin so many of these a second. Each is timed from the moment when it was due,
+            so a pause of the cluster counts in full.
     """
 
-    def __init__(self, url: str, slot_count: int = SLOT_COUNT_DEFAULT, rest_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        url: str,
+        slot_count: int = SLOT_COUNT_DEFAULT,
+        rest_s: float = 0.0,
+        *,
+        small: bool = False,
+        per_second: float = 0.0,
+    ) -> None:
+        self._is_small = small
+        self._interval_s = TASKS / per_second if per_second else 0.0
         self._url = url
         self._rest_s = rest_s
         self._slot_count = slot_count
@@ -94,43 +80,53 @@ class Load:
         self.attempted: dict[str, int] = {}
 
     def __enter__(self) -> Self:
-        """Start the writers."""
+        """Start the callers."""
         self._threads = [threading.Thread(target=asyncio.run, args=(self._singles(),))]
-        self._threads += [threading.Thread(target=self._batches, args=(n,)) for n in range(THREADS)]
+        for number in range(0 if self._is_small else THREADS):
+            self._threads.append(threading.Thread(target=self._batches, args=(number,)))
         for thread in self._threads:
             thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop the writers after the calls that are in progress."""
+        """Stop the callers after the calls that are in progress."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
 
     async def _singles(self) -> None:
         async with kvstore.connect_async(self._url) as client:
-            await asyncio.gather(*(self._put_singles(client, n) for n in range(TASKS)))
+            await asyncio.gather(*(self._call_singles(client, n) for n in range(TASKS)))
 
-    async def _put_singles(self, client: AsyncClient, mine: int) -> None:
+    async def _call_singles(self, client: AsyncClient, mine: int) -> None:
         slots = list(range(mine, self._slot_count, TASKS))
-        Random(mine).shuffle(slots)
-        number = 0
-        while True:
-            number += 1
+        rng = Random(mine)
+        rng.shuffle(slots)
+        due = time.monotonic() + self._interval_s * mine / TASKS
+        for number in count(1):
             for slot in slots:
                 if self._stopping.is_set():
                     return
-                key = self._single[slot]
-                self.attempted[key] = number
-                begin = time.monotonic()
+                if self._interval_s:
+                    due += self._interval_s
+                    await asyncio.sleep(due - time.monotonic())
+                begin = due if self._interval_s else time.monotonic()
+                is_read = self._is_small and rng.random() < 0.5
                 try:
-                    await client.put(key, [number, VALUE_PADDING])
+                    await self._call(client, self._single[slot], number, is_read=is_read)
                 except KVError as error:
                     self.errors.append((begin, str(error)))
                     continue
-                self.calls.append(Call(begin, time.monotonic(), (slot,)))
-                self.acknowledged[key] = number
+                self.calls.append(Call(begin, time.monotonic(), (slot,), is_read))
                 await asyncio.sleep(self._rest_s)
+
+    async def _call(self, client: AsyncClient, key: str, number: int, *, is_read: bool) -> None:
+        if is_read:
+            await client.get(key)
+            return
+        self.attempted[key] = number
+        await client.put(key, [number, VALUE_PADDING])
+        self.acknowledged[key] = number
 
     def _batches(self, mine: int) -> None:
         slots = list(range(mine, self._slot_count, THREADS))
@@ -161,31 +157,20 @@ class Load:
                     self.acknowledged.update(dict.fromkeys(keys, number))
                     time.sleep(self._rest_s)
 
-    def observe(self, begin: float, end: float) -> Observation:
-        """Evaluate all calls that overlap with this window."""
-        calls = sorted(
-            (call for call in self.calls.copy() if call.end >= begin and call.begin <= end),
-            key=lambda call: call.end,
-        )
-        last_any = min([begin, *(call.end for call in calls[:1])])
-        gap = slot_gap = longest = 0.0
-        last: dict[int, float] = {}
-        for call in calls:
-            gap = max(gap, call.end - last_any)
-            last_any = call.end
-            longest = max(longest, call.end - call.begin)
-            for slot in call.slots:
-                if slot in last:
-                    slot_gap = max(slot_gap, call.end - last[slot])
-                last[slot] = call.end
-        gap = max(gap, end - last_any)
-        errors = sum(begin <= at <= end for at, _ in self.errors)
-        writes = sum(len(call.slots) for call in calls)
-        return Observation(writes, 1_000 * gap, 1_000 * longest, 1_000 * slot_gap, errors)
+    def observe(self, begin: float, end: float, *, reads: bool | None = None) -> Observation:
+        """Evaluate the calls that overlap with a window: all, or only the reads or the writes."""
+        calls = (call for call in self.calls.copy() if reads in (None, call.is_read))
+        return observe(calls, begin, end, sum(begin <= at <= end for at, _ in self.errors))
+
+    def during(self, work: Callable[[], object]) -> Observation:
+        """Call a function, and evaluate the calls of that time."""
+        begin = time.monotonic()
+        work()
+        return self.observe(begin, time.monotonic())
 
     def summary(self, lost: list[str]) -> str:
         """Say how many writes there were, with the result of `lost` and the first errors."""
-        writes = sum(len(call.slots) for call in self.calls)
+        writes = sum(len(call.slots) for call in self.calls if not call.is_read)
         lines = [f"{writes:,} acknowledged writes, {len(lost)} lost, {len(self.errors)} errors"]
         return "\n".join([*lines, *(f"    {error}" for _, error in self.errors[:3])])
 

@@ -7,12 +7,11 @@ callers see no error, wait at most `TIMES_MAX` times as long as in quiet (p99) a
 `WAIT_MS_MAX`, and no node suspects another one or takes over a slot. The exit status is 1 if one of
 these does not hold.
 
-Every client is a process of its own, as it would be for users.
+Each transfer is a process of its own, as it would be for users.
 """
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import os
@@ -24,29 +23,31 @@ import time
 from collections import Counter
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 import click
 
 import kvstore
 from kvstore.errors import KVError
-from scripts.common.cluster import NODES, exit_on_signals, leaders, new_cluster, running
-from scripts.common.figures import MIB, percentile
+from scripts.common.cluster import NODES, leaders, new_cluster, running
+from scripts.common.figures import MIB
+from scripts.common.runner import dir_option, measuring
+from scripts.faults.failover_load import Load
 
 if TYPE_CHECKING:
-    from kvstore.cli.local.local_cluster import LocalCluster
-    from kvstore.client import AsyncClient
+    from pathlib import Path
 
-CALLERS: Final = 8
+    from kvstore.cli.local.local_cluster import LocalCluster
+    from scripts.faults.pauses import Observation
+
 BATCH_VALUES: Final = 100
 COPIED_BATCHES: Final = 10
 VALUE: Final = os.urandom(MIB - 1_024)
 BAD_REQUEST: Final = 400
 TIMES_MAX: Final = 10
 WAIT_MS_MAX: Final = 1_000
-WARM_UP_S: Final = 1.0
+WARM_UP_S: Final = 0.5
 
 _SIGNS: Final = {
     "frozen": "was frozen",
@@ -55,35 +56,6 @@ _SIGNS: Final = {
     "peer behind": "does not read",
 }
 """Lines in the logs of nodes that take load for a failure."""
-
-
-async def call(db: AsyncClient, number: int, until: float, outcome: dict[str, Any]) -> None:
-    """Put and get small values, one at a time."""
-    count = 0
-    while time.monotonic() < until:
-        count += 1
-        key = f"small:{number}:{count % 500}"
-        begin = time.monotonic()
-        try:
-            if count % 2:
-                await db.put(key, {"count": count, "text": "x" * 80})
-            else:
-                await db.get(key)
-        except KVError as error:
-            outcome["errors"][f"{type(error).__name__}: {error}"[:160]] += 1
-        outcome["latencies_ms"].append(1_000 * (time.monotonic() - begin))
-
-
-async def small_calls(url: str, seconds: float) -> dict[str, Any]:
-    """Return the latencies and errors of all callers."""
-    outcome: dict[str, Any] = {"latencies_ms": [], "errors": Counter()}
-    async with kvstore.connect_async(url) as db:
-        await call(
-            db, 0, time.monotonic() + WARM_UP_S / 2, {"latencies_ms": [], "errors": Counter()}
-        )
-        until = time.monotonic() + seconds
-        await asyncio.gather(*(call(db, number, until, outcome) for number in range(CALLERS)))
-    return outcome
 
 
 def put_many(url: str, batch: int) -> None:
@@ -164,21 +136,10 @@ def transfer(part: str, url: str) -> None:
         click.echo(json.dumps({"seconds": time.monotonic() - begin, "error": error}))
 
 
-def start(part: str, url: str, seconds: float = 1.0) -> subprocess.Popen[str]:
-    """Run one part of the load in a process of its own."""
+def start(part: str, url: str) -> subprocess.Popen[str]:
+    """Run a transfer in a process of its own."""
     command = [sys.executable, "-m", "scripts.faults.fairness", "--part", part, "--url", url]
-    return subprocess.Popen(
-        [*command, "--seconds", str(seconds)], stdout=subprocess.PIPE, text=True
-    )
-
-
-def result(process: subprocess.Popen[str]) -> dict[str, Any]:
-    """Wait for the small calls, and return what they measured."""
-    text = process.communicate()[0]
-    if process.returncode:
-        raise click.ClickException("a part of the load failed")
-    found: dict[str, Any] = json.loads(text)
-    return found
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
 
 def stop(part: str, process: subprocess.Popen[str], first: str) -> bool:
@@ -199,23 +160,20 @@ def signs(cluster: LocalCluster) -> Counter[str]:
     return Counter({name: len(re.findall(sign, text)) for name, sign in _SIGNS.items()})
 
 
-def describe(name: str, outcome: dict[str, Any]) -> tuple[float, float]:
-    """Print the latencies and errors of the callers; return p99 and maximum."""
-    latencies = sorted(outcome["latencies_ms"])
-    p50, p99, longest = (percentile(latencies, percent) for percent in (50, 99, 100))
-    click.echo(
-        f"{name:<8} {len(latencies):>7,} calls  p50 {p50:>7.1f} ms  p99 {p99:>7.1f} ms  "
-        f"max {longest:>8.1f} ms  errors {sum(outcome['errors'].values())}"
-    )
-    for error, count in outcome["errors"].items():
+def small_calls(name: str, url: str, seconds: float) -> Observation:
+    """Let the callers work for some time, and print what they noticed."""
+    with Load(url, small=True) as load:
+        time.sleep(WARM_UP_S)
+        noticed = load.during(lambda: time.sleep(seconds))
+    click.echo(f"{name:<8} {noticed}")
+    for error, count in Counter(error[:160] for _, error in load.errors).items():
         click.echo(f"         {count} x {error}")
-    return p99, longest
+    return noticed
 
 
 def measure(cluster: LocalCluster, seconds: float, parts: tuple[str, ...]) -> bool:
     """Run both phases; return whether bulk traffic gave way."""
-    quiet = result(start("small", cluster.url, seconds))
-    quiet_p99, _ = describe("quiet", quiet)
+    quiet = small_calls("quiet", cluster.url, seconds)
     led, before = leaders(cluster), signs(cluster)
     bulk: dict[str, subprocess.Popen[str]] = {}
     first: dict[str, str] = {}
@@ -227,10 +185,9 @@ def measure(cluster: LocalCluster, seconds: float, parts: tuple[str, ...]) -> bo
             stream = bulk[part].stdout
             assert stream is not None
             first[part] = stream.readline()
-        busy = result(start("small", cluster.url, seconds))
+        busy = small_calls("busy", cluster.url, seconds)
     finally:
         failed = [stop(part, process, first[part]) for part, process in bulk.items()]
-    busy_p99, longest = describe("busy", busy)
     moved = sum(leader != led[slot] for slot, leader in leaders(cluster).items())
     wrong = signs(cluster) - before
     click.echo(f"nodes    {moved} slots taken over, signs of failure: {dict(wrong) or 'none'}")
@@ -238,8 +195,8 @@ def measure(cluster: LocalCluster, seconds: float, parts: tuple[str, ...]) -> bo
         status = node.fetch("/v1/cluster/node") or {}
         stall = status.get("loop_stall_longest_ms", -1)
         click.echo(f"{node.name:<8} longest event loop turn {stall:.0f} ms")
-    fair = busy_p99 <= TIMES_MAX * quiet_p99 and longest <= WAIT_MS_MAX
-    return fair and not (busy["errors"] or moved or wrong or any(failed))
+    fair = busy.p99_ms <= TIMES_MAX * quiet.p99_ms and busy.longest_ms <= WAIT_MS_MAX
+    return fair and not (busy.errors or moved or wrong or any(failed))
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -252,23 +209,19 @@ def measure(cluster: LocalCluster, seconds: float, parts: tuple[str, ...]) -> bo
     show_default=True,
     help="What goes on beside the small calls; repeatable.",
 )
-@click.option("--part", type=click.Choice(["small", *TRANSFERS]), hidden=True)
+@click.option("--part", type=click.Choice(list(TRANSFERS)), hidden=True)
 @click.option("--url", hidden=True, default="")
-@click.option("--dir", "parent", type=click.Path(file_okay=False, exists=True, path_type=Path))
+@dir_option
 def main(
     seconds: float, bulk: tuple[str, ...], part: str | None, url: str, parent: Path | None
 ) -> None:
     """Measure small calls beside bulk traffic."""
-    if part == "small":
-        click.echo(json.dumps(asyncio.run(small_calls(url, seconds))))
-        return
     if part is not None:
         transfer(part, url)
         return
-    exit_on_signals()
     with (
-        tempfile.TemporaryDirectory(prefix="ringkv-fairness-", dir=parent) as made,
-        running(new_cluster(Path(made))) as cluster,
+        measuring(parent) as directory,
+        running(new_cluster(directory)) as cluster,
     ):
         fair = measure(cluster, seconds, bulk)
     click.echo("bulk traffic gives way" if fair else "bulk traffic HURTS others")

@@ -22,25 +22,25 @@ import json
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 import psutil
 
 from kvstore.cluster.placement.slots import slot_of
-from scripts.common.cluster import exit_on_signals, leaders, new_cluster, running
+from scripts.common.cluster import leaders, new_cluster, running
 from scripts.common.figures import MIB, percentile
+from scripts.common.runner import dir_option, measuring
 from scripts.faults.overload_load import KEYS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
@@ -200,13 +200,12 @@ def silence_s(figures: Figures, slots: set[int], killed_at: float) -> float:
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--seconds", type=click.FloatRange(min=1), default=6.0, show_default=True)
 @click.option("--times", type=click.FloatRange(min=1), default=5.0, show_default=True)
-@click.option("--dir", "parent", type=click.Path(file_okay=False, exists=True, path_type=Path))
+@dir_option
 def main(seconds: float, times: float, parent: Path | None) -> None:
     """Measure a cluster of three nodes under too much load."""
-    exit_on_signals()
     with (
-        tempfile.TemporaryDirectory(prefix="ringkv-overload-", dir=parent) as made,
-        running(new_cluster(Path(made))) as cluster,
+        measuring(parent) as directory,
+        running(new_cluster(directory)) as cluster,
     ):
         measure(cluster, seconds, times)
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.cli.local.local_cluster import LocalNode
-    from scripts.faults.failover_load import Observation
+    from scripts.faults.pauses import Observation
 
 REST_S: Final = 0.02
 """Ten writers with this rest leave the nodes time for their work, and still notice each pause."""

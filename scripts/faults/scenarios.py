@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-    from scripts.faults.failover_load import Load, Observation
+    from scripts.faults.failover_load import Load
+    from scripts.faults.pauses import Observation
 
 WATCHED_S: Final = 3.0
 """How long the load is observed after a fault. All effects should be over by then."""

@@ -11,21 +11,22 @@ measured. The nodes are stopped whatever happens.
 from __future__ import annotations
 
 import shutil
-import tempfile
-from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 from rich.console import Console
 
-from kvstore.errors import KVError
-from scripts.common.cluster import NODES, exit_on_signals
+from scripts.common.cluster import NODES
 from scripts.common.figures import Meter, Row, table
-from scripts.common.loops import WRK_MISSING, PhaseFailed
+from scripts.common.loops import WRK_MISSING
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
+from scripts.common.runner import dir_option, measuring
 from scripts.speed.loaded_cluster import loaded_cluster
 from scripts.speed.phases import NEEDS_WRK, PHASES
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 WARM_UP_SHARE: Final = 0.2
 KEYS_MIN: Final = 1_000
@@ -62,12 +63,7 @@ own event loop for the tasks), or wrk with one node for HTTP."""
     show_default=True,
     help="Number of keys that are stored first; the phases choose from them.",
 )
-@click.option(
-    "--dir",
-    "parent",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="Create the temporary directory here.  [default: the system's own place for them]",
-)
+@dir_option
 @click.option("--durability", type=click.Choice(["disk", "os"]), default="disk", show_default=True)
 def bench(
     seconds: float,
@@ -78,7 +74,6 @@ def bench(
     durability: str,
 ) -> None:
     """Measure a cluster of three nodes on this machine."""
-    exit_on_signals()
     chosen = [name for name in PHASES if not names or name in names]
     notes = []
     if shutil.which("wrk") is None and any(name in NEEDS_WRK for name in chosen):
@@ -86,18 +81,14 @@ def bench(
         chosen = [name for name in chosen if name not in NEEDS_WRK]
         if not chosen:
             raise click.ClickException(WRK_MISSING)
-    with tempfile.TemporaryDirectory(prefix="ringkv-bench-", dir=parent) as name:
-        directory = Path(name)
+    with measuring(parent) as directory:
         machine = examine(directory)
         setting = (
             f"{NODES} nodes, durability {durability}, {key_count:,} keys, {seconds:g} s per phase"
         )
         conditions = [*machine.lines(), f"cluster      {setting}", ""]
         click.echo("\n".join(conditions))
-        try:
-            rows = measure(directory, chosen, seconds, key_count, durability)
-        except (KVError, PhaseFailed) as error:
-            raise click.ClickException(str(error)) from error
+        rows = measure(directory, chosen, seconds, key_count, durability)
     figures = [table(rows), *notes, LEGEND]
     click.echo("\n".join(figures))
     if page is not None:

@@ -7,10 +7,8 @@ stopped and started again. A figure is the median of the rounds.
 from __future__ import annotations
 
 import statistics
-import tempfile
 import time
 from collections import defaultdict
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -21,10 +19,12 @@ import kvstore
 from scripts.common.cluster import CLIENT_TIMEOUT_S, NODES, READY_TIMEOUT_S, new_cluster
 from scripts.common.figures import Meter, columns
 from scripts.common.machine import examine
+from scripts.common.runner import measuring
 from scripts.speed.phases import PHASES, Target, shuffled_keys, store_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from kvstore.cli.local.local_cluster import LocalCluster
 
@@ -44,13 +44,13 @@ def bench_slots(rounds: int, seconds: float, keys: int) -> None:
     """Compare clusters of three nodes with different numbers of slots."""
     found: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
     console = Console(stderr=True)
-    with tempfile.TemporaryDirectory(prefix="ringkv-bench-") as made:
-        click.echo("\n".join(examine(Path(made)).lines()))
+    with measuring() as directory:
+        click.echo("\n".join(examine(directory).lines()))
         for number in range(rounds):
             for count in COUNTS[:: 1 if number % 2 else -1]:
-                directory = Path(made) / f"{count}-{number}"
+                folder = directory / f"{count}-{number}"
                 with console.status(f"round {number + 1} of {rounds}, {count:,} slots"):
-                    for name, value in measure(directory, count, seconds, keys):
+                    for name, value in measure(folder, count, seconds, keys):
                         found[name][count].append(value)
     lines = [["", *(f"{count:,} SLOTS" for count in COUNTS)]]
     for name, values in found.items():

@@ -15,7 +15,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from functools import partial
@@ -26,12 +25,11 @@ import click
 import psutil
 from rich.console import Console
 
-from kvstore.errors import KVError
-from scripts.common.cluster import exit_on_signals, new_cluster, running
+from scripts.common.cluster import new_cluster, running
 from scripts.common.figures import columns
-from scripts.common.loops import PhaseFailed
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
+from scripts.common.runner import measuring
 from scripts.speed.events import Events
 from scripts.speed.limits import OF_PHASES
 from scripts.speed.limits import table as limits_table
@@ -101,22 +99,17 @@ only a limited number of slots is taken over at a time. join is limited to 32 Mi
 @page_option
 def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -> None:
     """Show where the processor time of three nodes goes, and compare with the machine's limits."""
-    exit_on_signals()
     spy = shutil.which("py-spy") or shutil.which("py-spy", path=str(Path(sys.executable).parent))
     if spy is None:
         raise click.ClickException("py-spy is not installed: make bench-stages installs it")
     phases = [name for name in names if name in PHASES]
     events: list[str] = [name for name in Events.NAMES if name in names]
     stage_us: dict[str, dict[str, float]] = {}
-    with tempfile.TemporaryDirectory(prefix="ringkv-stages-") as made:
-        directory = Path(made)
+    with measuring() as directory:
         machine = examine(directory)
         sampler = Sampler(spy, directory)
-        try:
-            timings = measure_phases(sampler, phases, seconds, keys, stage_us) if phases else {}
-            happened = measure_events(sampler, events, keys, stage_us) if events else {}
-        except (KVError, PhaseFailed) as error:
-            raise click.ClickException(str(error)) from error
+        timings = measure_phases(sampler, phases, seconds, keys, stage_us) if phases else {}
+        happened = measure_events(sampler, events, keys, stage_us) if events else {}
     order = sorted(
         {s for by in stage_us.values() for s in by}, key=lambda s: -stage_us[names[0]].get(s, 0)
     )

@@ -117,7 +117,7 @@ def test_a_writer_repeats_failed_writes_and_finds_lost_keys() -> None:
     stop.set()
     writer.join()
     assert writer.errors == 1
-    assert writer.longest_s >= PAUSE_S
+    assert max(call.end - call.begin for call in writer.calls) >= PAUSE_S
     assert store.kept["fault:7:2"] == b"2"
     assert writer.lost() == 1
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 
-from scripts.faults.failover_load import Call, Load
+from scripts.faults.failover_load import Load
+from scripts.faults.pauses import Call, observe
 from tests.waiting import wait_for
 
 
@@ -21,8 +22,7 @@ def test_a_call_in_which_every_key_failed_does_not_end_a_pause() -> None:
 
 
 def test_a_pause_lasts_from_one_acknowledged_write_to_the_next() -> None:
-    load = Load("kv://127.0.0.1:1", 64)
-    load.calls = [Call(0.0, 1.0, (1,)), Call(1.0, 1.5, (2,)), Call(1.2, 4.0, (1, 2))]
-    found = load.observe(0.0, 4.2)
-    assert (found.writes, found.gap_ms, found.longest_ms) == (4, 2_500, 2_800)
+    calls = [Call(0.0, 1.0, (1,)), Call(1.0, 1.5, (2,)), Call(1.2, 4.0, (1, 2))]
+    found = observe(calls, 0.0, 4.2)
+    assert (found.calls, found.gap_ms, found.longest_ms) == (3, 2_500, 2_800)
     assert found.slot_gap_ms == 3_000
