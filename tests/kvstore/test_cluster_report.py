@@ -100,8 +100,8 @@ def test_two_dead_nodes_are_one_problem_with_cause_effect_and_remedy() -> None:
     percent = round(100 * stopped / SLOTS)
     assert report.problems == [
         f"2 of 5 nodes are down: n2 and n3. {percent} % of the keys cannot be used until one of "
-        "them is back: start them, or check their network if they run (lost for good? kvstore dump "
-        "--data-dir)"
+        "them is back: start them, or check their network if they run (lost for good? `kvstore "
+        "dump saved.jsonl --data-dir DIR`)"
     ]
     assert report.diagnosis[0].nodes == ["n2", "n3"]
 
@@ -121,13 +121,13 @@ def test_a_dead_node_that_the_others_replace_is_a_warning() -> None:
     (problem,) = site.report.problems
     assert problem.startswith(
         "n5 is dead. The other nodes serve all keys: start it, or check its network if it runs "
-        "(disk lost? kvstore replace n5)"
+        "(disk lost? `kvstore replace n5 --name n5 --join h:1`)"
     )
     site.away = "n5"
     (problem,) = site.report.problems
     assert problem == (
         "n5 is dead. Other nodes have taken over its copies: start it, or check its network if it "
-        "runs (gone for good? kvstore leave n5)"
+        "runs (gone for good? `kvstore leave n5`)"
     )
 
 

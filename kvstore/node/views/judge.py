@@ -4,6 +4,8 @@ Every rule is a pure function from the report (`views.cluster_report`) to the pr
 finds. A problem names one cause once: what follows from it is its effect, and not another problem.
 So two dead nodes are one problem, although their slots have no quorum, other slots lack copies,
 and the remaining nodes have lost connections.
+
+A command in a remedy is complete and stands in backticks. The dashboard offers to copy it.
 """
 
 from __future__ import annotations
@@ -41,6 +43,8 @@ CLOCK_MS_APART: Final = 2_000
 node takes to answer, which is less than a second."""
 
 SEE_CERTIFICATES: Final = "the lines about certificates say what is wrong with them"
+
+SAVE_WHAT_IS_LEFT: Final = "(lost for good? `kvstore dump saved.jsonl --data-dir DIR`)"
 
 NAMES_MAX: Final = 4
 """Longer lists of nodes are shortened."""
@@ -106,9 +110,9 @@ def _absent(report: ClusterReport) -> list[Trouble]:
         else:
             spare = any(node.stops_slots == 0 for node in report.nodes if node.state not in ABSENT)
             effect = "The other nodes serve all keys" + ("" if spare else ", but none may fail now")
-        disk = f" (disk lost? kvstore replace {missing[0].name})" if one else ""
+        disk = f" (disk lost? `{_replacement(missing[0], report)}`)" if one else ""
         if report.slots.stopped:
-            disk = " (lost for good? kvstore dump --data-dir)"
+            disk = f" {SAVE_WHAT_IS_LEFT}"
         cause = _states(missing, report) + _or_cut_off(report)
         remedy = _start(missing, report) + disk
         if all(any(_refuses(other, node) for other in report.nodes) for node in missing):
@@ -134,7 +138,7 @@ def _absent(report: ClusterReport) -> list[Trouble]:
                 "warning",
                 _states(away, report),
                 f"Other nodes have taken over {'its' if one else 'their'} copies",
-                f"{_start(away, report)} (gone for good? kvstore leave {away[0].name})",
+                f"{_start(away, report)} (gone for good? `kvstore leave {away[0].name}`)",
                 [node.name for node in away],
                 max(node.since_ms for node in away),
             )
@@ -152,6 +156,12 @@ def _start(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
     if len(nodes) == 1:
         return f"start it, or check its network{' and certificate' * has_tls} if it runs"
     return f"start them, or check their network{' and certificates' * has_tls} if they run"
+
+
+def _replacement(lost: NodeRow, report: ClusterReport) -> str:
+    """Return the command that starts a node with an empty disk in the place of a lost one."""
+    living = (node.address for node in report.nodes if node.state not in ABSENT)
+    return f"kvstore replace {lost.name} --name {lost.name} --join {next(living, 'HOST:PORT')}"
 
 
 def _refuses(node: NodeRow, other: NodeRow) -> bool:
@@ -285,7 +295,7 @@ def _stopped(report: ClusterReport) -> list[Trouble]:
             "problem",
             _unusable(report),
             f"They wait for a majority of {join_names(names)}",
-            "start them (lost for good? kvstore dump --data-dir)",
+            f"start them {SAVE_WHAT_IS_LEFT}",
             names,
         )
     ]
@@ -302,7 +312,7 @@ def _short(report: ClusterReport) -> list[Trouble]:
             "warning",
             f"{share} have fewer than {report.replicas} copies",
             "The missing copies are being made" if moving else "",
-            f"kvstore rebalance shows {'the progress' if moving else 'what they wait for'}",
+            f"`kvstore rebalance` shows {'the progress' if moving else 'what they wait for'}",
         )
     ]
 
