@@ -149,8 +149,12 @@ class App:
             route, key = resolve(method, path)
             operation = route.operation
             self._admit(request, route)
-            decoded = decode_percent(key, "The key", "bad-key") if key else b""
-            parsed = Query(query, route.parameters) if query else NO_QUERY
+            if not key and route in keys.ROUTES:  # see `targets`
+                parsed = Query(query, (*route.parameters, "key"))
+                decoded = parsed.get("key", b"")
+            else:
+                decoded = decode_percent(key, "The key", "bad-key") if key else b""
+                parsed = Query(query, route.parameters) if query else NO_QUERY
             response = await self._handle(request, route, decoded, parsed, request_id)
         except ConnectionError:
             raise

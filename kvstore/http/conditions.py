@@ -7,6 +7,10 @@ them when they compress an answer: nginx weakens the tag (``W/"1.2f.9"``), Apach
 The version in it is still that of the value. For a read, a weak tag matches nothing under strong
 comparison. A tag that this server never made matches nothing either; it is not an error.
 
+One rule is not kept. JSON is stored as a value, not as the bytes that were sent, so by 9.3.4 the
+answer to its PUT must have no ETag, not even a weak one. But programs use that ETag as their next
+condition, and a GET to fetch it could return the version of another client's write.
+
 Values have no modification time, so a condition on dates is ignored, as the RFC demands. A write is
 the exception: if it has a condition that is not supported, it is refused with 501. Otherwise it
 could overwrite another client's change.

@@ -97,24 +97,6 @@ def raw_bytes(packed: bytes) -> bytes | None:
     return None if length_bytes is None else packed[1 + length_bytes :]
 
 
-def kind_of(packed: bytes) -> str:
-    """Return the type of a structured value, in the words of JSON.
-
-    >>> [kind_of(msgpack.packb(value)) for value in ({"a": 1}, [1], "text", 1.5, True, None)]
-    ['object', 'list', 'text', 'number', 'true or false', 'null']
-    """
-    code = packed[0]
-    if 0x80 <= code <= 0x8F or code in (0xDE, 0xDF):
-        return "object"
-    if 0x90 <= code <= 0x9F or code in (0xDC, 0xDD):
-        return "list"
-    if 0xA0 <= code <= 0xBF or 0xD9 <= code <= 0xDB:
-        return "text"
-    if code in (0xC2, 0xC3):
-        return "true or false"
-    return "null" if code == 0xC0 else "number"
-
-
 def dump(form: str, value: Any) -> bytes:
     """Encode a value that this server made as JSON or MessagePack, of any size."""
     if form == JSON:

@@ -8,6 +8,9 @@ request is bounded whatever the prefix is. A page may hold few entries, or none,
 
 from __future__ import annotations
 
+import re
+from codecs import getincrementaldecoder
+from datetime import datetime
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,10 +23,11 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.http.door import Call, Route, offload
-from kvstore.http.forms import dump, kind_of, negotiate, raw_bytes
+from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
+from kvstore.json_values import dump_json
 from kvstore.values import unpack_to_show, version_to_text
 
 if TYPE_CHECKING:
@@ -36,13 +40,27 @@ LIMIT_MAX: Final = 1_000
 SLOTS_PER_PAGE_MAX: Final = 4_096
 """After about so many slots a page ends: they take tens of milliseconds of work."""
 
+PREVIEW_BYTES: Final = 160
+
+_CONTROL: Final = re.compile(r"[\x00-\x1f]")
+_KINDS: Final = {
+    dict: "object",
+    list: "list",
+    str: "text",
+    int: "number",
+    float: "number",
+    bool: "true or false",
+    type(None): "null",
+    datetime: "time",
+}
+
 
 async def list_keys(call: Call) -> Answer:
     """Answer with keys, or with entries, and the cursor of the next page.
 
-    With ``values=1`` an entry has its value. With ``values=about`` it has only the value's type and
-    size; while a node is down, slots that do not answer are passed over, and counted. Otherwise
-    they are only late: the page ends before them, and the next one asks again.
+    With ``values=1`` an entry has its value. With ``values=about`` it has only the value's type,
+    size and first characters; while a node is down, slots that do not answer are passed over, and
+    counted. Otherwise they are only late: the page ends before them, and the next one asks again.
     """
     form = negotiate(call.request.headers)
     query, client = call.query, call.door.client
@@ -108,22 +126,39 @@ def described(stored: bytes) -> dict[str, Any]:
 
 
 def _about(stored: bytes) -> dict[str, Any]:
-    """Return the type, size and expiry of a record as a document, without its value.
+    """Return a record as a document, with type, size and first characters in place of the value.
+
+    The size is that of the body with which GET answers.
 
     Raises:
-        ProblemError: 500, the record is damaged.
+        ProblemError: 500, the value cannot be decoded.
     """
-    is_large = is_manifest(stored)
-    record = open_record(stored, MANIFEST_FORMAT if is_large else RECORD_FORMAT)
-    raw = None if is_large else raw_bytes(record.value)
-    size = decode_manifest(record.value).size if is_large else len(raw or record.value)
-    is_raw = is_large or raw is not None
-    kind = (record.content_type or "bytes") if is_raw else kind_of(record.value)
-    about: dict[str, Any] = {"type": kind, "size": size}
-    about["version"] = version_to_text(record.version)
-    if record.expires_at_ms:
-        about["expires_at"] = moment_text(moment_of(record.expires_at_ms))
+    about = described(stored)
+    value = about.pop("value", b"")
+    if isinstance(value, bytes):
+        body, about["type"] = value, about.pop("content_type", "bytes")
+    else:
+        body, about["type"] = dump_json(value), _KINDS.get(type(value), "other")
+    about.setdefault("size", len(body))
+    if preview := _preview(value.encode() if isinstance(value, str) else body):
+        about["preview"] = preview
     return about
+
+
+def _preview(body: bytes) -> str:
+    r"""Return the first characters of a text on one line; nothing for other bytes.
+
+    >>> _preview(b"one\r\n  two"), _preview(b"\x89PNG"), _preview("é".encode() * 500)[-3:]
+    ('one two', '', 'éé…')
+    """
+    try:  # this decoder leaves out a character that is cut in the middle
+        text = getincrementaldecoder("utf-8-sig")().decode(body[:PREVIEW_BYTES])
+    except UnicodeDecodeError:
+        return ""
+    line = " ".join(text.split())
+    if _CONTROL.search(line):
+        return ""
+    return f"{line}…" if len(body) > PREVIEW_BYTES else line
 
 
 def _encoded(

@@ -3,7 +3,8 @@
 A key may hold any byte: slashes, ``..``, ``//``, ``%2F``. So a key is never treated as a path. The
 target is used as it was sent, before any library tidied it up: dots are not resolved, slashes not
 merged, and ``%2e`` is a dot that was meant. Percent-decoding happens once, here. An invalid escape
-is an error, because a guess would store the value under another key.
+is an error, because a guess would store the value under another key. Browsers resolve
+the keys ``.`` and ``..`` however they are written, so a path without a key may have ``?key=``.
 
 In the query ``+`` is a space, as in every form encoder (WHATWG URL,
 "application/x-www-form-urlencoded"); in a key it is a plus. A parameter that is unknown or given

@@ -396,6 +396,7 @@ async def test_a_damaged_record_is_answered_with_a_corrupt_value_problem(http: H
         ("/v1/kv/a%2Fb", b"a/b"),
         ("/v1/kv/a%252Fb", b"a%2Fb"),
         ("/v1/kv/%2e%2E", b".."),
+        ("/v1/kv/?key=..", b".."),
         ("/v1/kv/a+b%20c", b"a+b c"),
         ("/v1/kv/%00%ff", b"\x00\xff"),
         ("/v1/kv/%C3%A4", "ä".encode()),
@@ -409,6 +410,18 @@ async def test_a_key_is_never_a_path(http: Harness, target: str, key: bytes) -> 
     assert (await http.ask("PUT", target, b"v")).status == 201
     assert list(http.node.records) == [key]
     assert (await http.ask("GET", target)).body == b"v"
+
+
+async def test_a_key_is_not_taken_from_the_query_if_the_path_has_one(http: Harness) -> None:
+    assert (await http.ask("PUT", "/v1/kv/a?key=b", b"v")).problem == "bad-parameter"
+
+
+async def test_the_etag_of_a_put_of_json_names_the_value_in_any_spelling(http: Harness) -> None:
+    json = {"Content_Type": "application/json"}
+    etag = (await http.ask("PUT", "/v1/kv/a", b'{ "b": 1 }', **json)).headers["etag"]
+    read = await http.ask("GET", "/v1/kv/a")
+    assert (read.body, read.headers["etag"]) == (b'{"b":1}', etag)
+    assert (await http.ask("PUT", "/v1/kv/a", b"2", If_Match=etag, **json)).status == 200
 
 
 @pytest.mark.parametrize(

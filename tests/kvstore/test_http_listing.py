@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import time
 from typing import TYPE_CHECKING
+from unittest.mock import ANY
 from urllib.parse import quote
 
 import pytest
@@ -218,7 +219,28 @@ async def test_entries_can_have_type_and_size_in_place_of_values(http: Harness) 
     known = {entry.pop("key"): entry for entry in entries}
     assert known["a"].pop("expires_at")
     assert all(entry.pop("version") for entry in known.values())
-    assert known == {"a": {"type": "object", "size": 4}, "b": {"type": "text/plain", "size": 5}}
+    assert known == {
+        "a": {"type": "object", "size": 7, "preview": '{"b":1}'},
+        "b": {"type": "text/plain", "size": 5, "preview": "12345"},
+    }
+
+
+@pytest.mark.parametrize(
+    ("content_type", "body", "kind", "preview"),
+    [
+        ("application/json", b'"two\\nlines"', "text", "two lines"),
+        ("application/json", b"null", "null", "null"),
+        ("application/json", b'{"$datetime":"2024-05-01T12:00:00Z"}', "time", ANY),
+        ("text/plain", ("a" + "é" * 200).encode(), "text/plain", "a" + "é" * 79 + "…"),
+        ("text/plain", b"", "text/plain", None),
+        ("image/png", b"\x89PNG", "image/png", None),
+        ("font/ttf", b"\0\1\0\0", "font/ttf", None),
+    ],
+)
+async def test_size_and_preview_are_those_of_the_body(http, content_type, body, kind, preview):
+    await http.ask("PUT", "/v1/kv/a", body, Content_Type=content_type)
+    (entry,) = (await http.ask("GET", "/v1/kv?values=about")).json["entries"]
+    assert (entry["type"], entry["size"], entry.get("preview")) == (kind, len(body), preview)
 
 
 async def test_keys_are_listed_although_a_slot_has_no_quorum(http: Harness) -> None:
