@@ -94,7 +94,8 @@ def test_the_first_keys_are_there_at_once_with_type_size_and_expiry(page: Page, 
     page.get_by_label("Keys that begin with").fill("!first")
     row = page.locator("#keys li", has_text="!first")
     expect(row).to_contain_text("object")
-    expect(row).to_contain_text("6 B")
+    expect(row).to_contain_text("11 B")
+    expect(row).to_contain_text('{"a":[1,2]}')
     expect(row).to_contain_text(re.compile("in (9|10) minutes"))
 
 
@@ -218,6 +219,72 @@ def test_text_that_was_not_saved_is_not_lost_by_a_click(page: Page, local: Up) -
     page.get_by_role("button", name="Edit").press("Enter")
     page.keyboard.press("Escape")
     expect(page.locator("#value pre")).to_have_text("much work")
+    expect(page.get_by_role("button", name="Edit")).to_be_focused()
+    page.keyboard.press("Escape")
+    expect(page.locator("#value")).to_be_hidden()
+
+
+def test_keys_are_sorted_over_all_pages_and_the_address_opens_any(page: Page, local: Up) -> None:
+    keys = [f"sorted:{number:02}" for number in range(70)]
+    with kvstore.connect(local.url, timeout=60) as db:
+        db.put_many(dict.fromkeys(keys, 1))
+        *_, (last, _) = db.scan("sorted:")
+    expect(page.locator("#keys li[data-name]").first).to_be_visible()
+    page.goto(f"{local.page}#prefix=sorted:&key={last}")  # this does not load the page again
+    expect(page.locator("#value h3")).to_have_text(last)
+    page.get_by_role("button", name="More keys").click()
+    expect(page.locator("#keys li > button")).to_have_text(keys)
+
+
+@pytest.mark.parametrize("key", [".", ".."])
+def test_keys_that_look_like_folders_can_be_opened(page: Page, local: Up, key: str) -> None:
+    put(local, key, "old", "?ttl=600")
+    open_key(page, key)
+    change(page, "old", "new")
+    assert stored(local, key) == b'"new"'
+    page.get_by_role("button", name="Change").click()
+    page.get_by_role("button", name="Never").click()
+    expect(page.locator("#value dl")).to_contain_text("never")
+
+
+def test_all_json_is_indented(page: Page, local: Up) -> None:
+    put(local, "indented", {"a, b": [1.0, {}], "c": 'x": ['})
+    open_key(page, "indented")
+    lines = page.locator("#value pre").inner_text().splitlines()
+    assert lines == ["{", '  "a, b": [', "    1.0,", "    {}", "  ],", '  "c": "x\\": ["', "}"]
+
+
+@pytest.mark.parametrize(
+    "value", ["start " + "é\n" * 100_000, {"start": ["é"] * 100_000}], ids=type
+)
+def test_a_large_value_shows_its_start_and_cannot_be_edited(page: Page, local: Up, value) -> None:
+    put(local, "long", value)
+    open_key(page, "long")
+    expect(page.locator("#value pre")).to_contain_text("start")
+    expect(page.locator("#value")).to_contain_text("This is only the start.")
+    expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+
+
+@pytest.mark.parametrize("width", [375, 1280])
+def test_the_page_does_not_jump_while_it_loads(page: Page, local: Up, width: int) -> None:
+    put(local, "steady", {"a": 1})
+    expect(page.locator("#charts canvas").first).to_be_visible()
+    page.set_viewport_size({"width": width, "height": 800})
+    assert any(layout_shift(page, f"{local.page}#key=steady") < 0.1 for _ in range(3)), (
+        "0.1 is the limit of Lighthouse; a warning that appears meanwhile may spoil one try"
+    )
+
+
+def layout_shift(page: Page, url: str) -> float:
+    page.goto("about:blank")
+    page.goto(url)
+    expect(page.locator("#value pre")).to_be_visible()
+    return page.evaluate("""async () => {
+      await new Promise((drawn) => requestAnimationFrame(() => setTimeout(drawn)));
+      const observer = new PerformanceObserver(() => {});
+      observer.observe({ type: "layout-shift", buffered: true });
+      return observer.takeRecords().reduce((sum, { value }) => sum + value, 0);
+    }""")
 
 
 def test_the_address_leads_to_the_open_key(page: Page, local: Up) -> None:
@@ -245,6 +312,15 @@ def test_no_view_has_known_barriers(page: Page, local: Up, scheme: str, width: i
     barriers(page)
 
 
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+def test_the_form_for_the_token_has_no_known_barriers(page: Page, scheme: str) -> None:
+    page.emulate_media(color_scheme=scheme)
+    page.route("**/v1/cluster/live", lambda route: route.fulfill(status=401))
+    page.reload()
+    expect(page.get_by_role("button", name="Sign in")).to_be_visible()
+    barriers(page)
+
+
 def barriers(page: Page) -> None:
     found = Axe().run(page)
     assert not found.violations_count, found.generate_report()
@@ -258,7 +334,7 @@ def test_saving_changes_nothing_else(page: Page, local: Up) -> None:
     page.get_by_role("button", name="Edit").click()
     page.get_by_role("button", name="Save").click()
     expect(page.locator("#value")).to_contain_text("Saved.")
-    expect(page.locator("#value pre")).to_have_text(f'{{"net":10.0,"id":{2**60}}}')
+    expect(page.locator("#value pre")).to_have_text(f'{{ "net": 10.0, "id": {2**60} }}')
     assert expires.get_attribute("title") == before
 
 
@@ -355,13 +431,19 @@ def test_a_telephone_needs_no_sideways_scrolling(page: Page, local: Up) -> None:
     assert page.evaluate("document.documentElement.scrollWidth") <= 360
 
 
-def test_a_failure_and_a_move_are_seen(page: Page) -> None:
+def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
     """A node is killed and started, and another one joins, all with the page's buttons."""
     verdict = page.locator("#verdict")
     expect(verdict).to_have_text(re.compile("Healthy: 3 nodes, .* 3 copies of each"))
     page.get_by_role("button", name="kill n2").click()
     expect(verdict).to_contain_text("n2")
     expect(page.locator("#nodes")).to_contain_text("dead for")
+    page.get_by_role("button", name="Copy kvstore replace").click()
+    page.get_by_label("Keys that begin with").press("ControlOrMeta+v")
+    expect(page.get_by_label("Keys that begin with")).to_have_value(
+        f"kvstore replace n2 --name n2 --join 127.0.0.1:{local.port}"
+    )
+    barriers(page)
     page.get_by_role("button", name="start n2").click()
     expect(verdict).to_contain_text("Healthy: 3 nodes")
     expect(page.locator("#events")).to_contain_text(re.compile("n2 was dead for .* second"))
@@ -377,6 +459,7 @@ def test_the_page_outlives_its_node(page: Page) -> None:
     expect(page.locator("#advice").get_by_role("link", name="n3")).to_be_visible()
     expect(page.locator("#nodes")).not_to_contain_text("alive")
     expect(page.get_by_text("No node has failed")).not_to_be_visible()
+    barriers(page)
     page.get_by_role("button", name="start n1").click()
     expect(page.locator("#verdict")).to_contain_text("Healthy")
 

@@ -33,12 +33,16 @@ async function explain(response) {
   }
 }
 
-// The path of a key: each byte that could mean something in an address is encoded.
-export const keyPath = (key) => `v1/kv/${encodeURIComponent(key)}`;
+// The address of a key, or of what lies below it. Browsers take "." and ".." in a path for folders.
+export function keyPath(key, query = {}, below = "") {
+  const isDots = key === "." || key === "..";
+  const parameters = String(new URLSearchParams(isDots ? { ...query, key } : query));
+  return `v1/kv/${isDots ? "" : encodeURIComponent(key)}${below}${parameters && `?${parameters}`}`;
+}
 
-// Lists keys with their type and size until there are enough. A page may have none and still have a
-// next one. During an outage some slots do not answer: the others come soon, and are waited for only
-// if there are none.
+// Lists keys with type, size and preview until there are enough. A page may have none and still have
+// a next one. During an outage some slots do not answer: the others come soon, and are waited for
+// only if there are none.
 export async function entriesOf(query, isEnough) {
   const entries = [];
   let skipped = 0;
@@ -50,6 +54,12 @@ export async function entriesOf(query, isEnough) {
     if (!page.next || isEnough(entries)) return { entries, next: page.next, skipped };
     query = { ...query, cursor: page.next };
   }
+}
+
+// The entry of one key as a list has it; undefined if there is no such key.
+export async function entryOf(key) {
+  const isIt = (entry) => entry.key === key;
+  return (await entriesOf({ prefix: key, limit: 1000 }, (found) => found.some(isIt))).entries.find(isIt);
 }
 
 // Reads a stream of server-sent events until it ends. `EventSource` cannot send the token.

@@ -63,7 +63,7 @@ function make({ title, unit, isLogarithmic, series }) {
     scales: { y: isLogarithmic ? { distr: 3 } : { range: (_, low, high) => [0, Math.max(high * 1.1, 1)] } },
     axes: [
       { ...axis, size: 28, values: "{HH}:{mm}", space: 60, incrs: [60, 120, 300, 600, 900, 1800] },
-      { ...axis, size: isLogarithmic ? 76 : 50, values: (_, splits) => splits.map((split) => (split == null ? "" : unit(split))) },
+      { ...axis, size: isLogarithmic ? 76 : 50, values: (_, splits) => splits.map((split) => (split == null || (!isLogarithmic && split % 1) ? "" : unit(split))) },
     ],
     series: [
       { label: "at", value: "{HH}:{mm}:{ss}" },

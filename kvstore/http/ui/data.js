@@ -1,20 +1,18 @@
-// Lists keys by prefix, each with its type, size and expiry. The value opens beside the list, or on a
-// telephone right below its key.
+// Lists keys by prefix, each with its type, size, expiry and first characters. The value opens beside
+// the list, or on a telephone right below its key.
 
-import { entriesOf } from "./api.js";
+import { entriesOf, entryOf } from "./api.js";
 import { $, bytes, element, expiry } from "./text.js";
-import { createValue, mayLeave, openValue } from "./value.js";
+import { closeValue, createValue, mayLeave, openValue } from "./value.js";
 
 const TYPING_MS = 250;
 const narrow = matchMedia("(max-width: 60rem)");
 
 let cursor = null;
-let started = false;
 let asked = 0;
 
-export function startBrowser(state, draw) {
-  if (started) return;
-  started = true;
+// Returns when the first keys are shown, and the value that the address names.
+export async function startBrowser(state, draw) {
   const locate = (place) => {
     state.located = place;
     draw();
@@ -41,19 +39,43 @@ export function startBrowser(state, draw) {
     if (row && !target.closest("#value") && mayLeave()) open(row);
   });
   const open = (row) => {
-    for (const other of $("keys").querySelectorAll("[aria-current]")) other.removeAttribute("aria-current");
+    openRow()?.removeAttribute("aria-current");
     row.setAttribute("aria-current", "true");
     remember(row.dataset.name);
     place(row);
-    openValue(row.about, { locate, changed });
+    return openValue(row.about, { locate, changed });
   };
-  narrow.addEventListener("change", () => place($("keys").querySelector("li[aria-current]")));
-  const wanted = new URLSearchParams(location.hash.slice(1));
-  $("prefix").value = wanted.get("prefix") ?? "";
-  list(false).then(() => {
-    const row = [...$("keys").children].find((one) => one.dataset.name === wanted.get("key"));
-    if (row) open(row);
+  $("browser").addEventListener("keydown", ({ key }) => {
+    if (key !== "Escape" || !mayLeave()) return;
+    (openRow()?.querySelector("button") ?? $("prefix")).focus();
+    openRow()?.removeAttribute("aria-current");
+    remember(null);
+    closeValue();
+    locate(null);
   });
+  narrow.addEventListener("change", () => place(openRow()));
+  const followAddress = async () => {
+    const wanted = new URLSearchParams(location.hash.slice(1));
+    $("prefix").value = wanted.get("prefix") ?? "";
+    await list(false);
+    const key = wanted.get("key");
+    const about = key && (rowOf(key)?.about ?? await entryOf(key).catch(() => null)); // it may be on a later page
+    if (!about) return;
+    changed(key, about);
+    await open(rowOf(key));
+  };
+  addEventListener("hashchange", () => location.hash.includes("=") && mayLeave() && followAddress());
+  await followAddress();
+}
+
+const rowOf = (key) => [...$("keys").children].find((row) => row.dataset.name === key);
+const openRow = () => $("keys").querySelector("li[aria-current]");
+
+// Adds a key to the list, which is sorted by name. The node lists keys by slot.
+function insert(about) {
+  const name = ({ key }) => key.$bytes ?? key;
+  const later = [...$("keys").children].find((row) => !row.about || name(row.about) > name(about));
+  if (!rowOf(about.key)) $("keys").insertBefore(item(about), later ?? null);
 }
 
 // Keeps what is shown in the address, so that it can be sent to somebody and opened again.
@@ -73,13 +95,13 @@ function place(row) {
 
 // Shows a key as it is after a change; null stands for a deleted one.
 function changed(key, about) {
-  const row = [...$("keys").children].find((one) => one.dataset.name === key);
+  const row = rowOf(key);
   if (about && row) {
     const renewed = Object.assign(item(about), { ariaCurrent: row.ariaCurrent });
     if (row.contains($("value"))) renewed.append($("value"));
     row.replaceWith(renewed);
   }
-  else if (about) $("keys").prepend(item(about));
+  else if (about) insert(about);
   else {
     if (row?.contains($("value"))) place(null);
     if (row) row.remove();
@@ -101,9 +123,7 @@ async function list(isMore) {
       place(null);
       $("keys").replaceChildren();
     }
-    const name = ({ key }) => key.$bytes ?? key;
-    page.entries.sort((one, other) => (name(one) < name(other) ? -1 : 1)); // they come by slot
-    $("keys").append(...page.entries.map(item));
+    page.entries.forEach(insert);
     cursor = page.next;
     $("more").hidden = !cursor;
     const lacks = page.skipped ? "Keys whose copies are on dead nodes are not listed." : "";
@@ -123,12 +143,13 @@ function empty() {
 function item(about) {
   if (typeof about.key === "string") return element("li", { "data-name": about.key, about }, cells(about));
   const shown = atob(about.key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`);
-  return element("li", { class: "quiet" }, `${shown} (not UTF-8, so it cannot be opened here)`);
+  return element("li", { class: "quiet", about }, `${shown} (not UTF-8, so it cannot be opened here)`);
 }
 
 function cells(about) {
   return [
     element("button", { type: "button" }, about.key),
+    element("span", { class: "preview" }, about.preview ?? ""),
     element("span", { class: "about" },
       element("span", {}, about.problem ? "damaged" : about.type),
       element("span", {}, bytes(about.size ?? 0)),

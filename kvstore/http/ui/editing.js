@@ -23,17 +23,21 @@ export function restored(stored, edited) {
   return mark + [...lines.slice(0, head), ...changed, ...lines.slice(lines.length - tail)].join("");
 }
 
-// Indents JSON, unless more than white space would change: JavaScript writes 10.0 as 10, for example.
-export function pretty(text) {
-  try {
-    const indented = JSON.stringify(JSON.parse(text), null, 2);
-    return withoutSpace(indented) === withoutSpace(text) ? indented : text;
-  } catch {
-    return text;
-  }
+// Indents JSON, or the start of it. Only white space changes: `JSON.stringify` would write 10.0 as 10.
+export function pretty(json) {
+  let depth = 0;
+  const newLine = () => `\n${"  ".repeat(depth)}`;
+  return json.replace(/"(?:[^"\\]|\\.)*"?|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") depth += 1;
+    else if (token === "}" || token === "]") depth = Math.max(depth - 1, 0);
+    if (["{", "[", ","].includes(token)) return token + newLine();
+    if (["}", "]"].includes(token)) return newLine() + token;
+    return token === ":" ? ": " : token.startsWith('"') ? token : token.replace(/\s/g, "");
+  });
 }
 
-const withoutSpace = (json) => json.replace(/("(?:[^"\\]|\\.)*")|\s+/g, "$1");
+// The text in a JSON string, which may be cut off anywhere.
+export const unquoted = (json) => JSON.parse(`${/^"(?:[^"\\]+|\\u[0-9a-f]{4}|\\[^u])*/.exec(json)[0]}"`);
 
 // Whether a text is more likely meant as JSON than as text: an object or a list.
 export function looksLikeJson(text) {
@@ -44,10 +48,10 @@ export function looksLikeJson(text) {
   }
 }
 
-// The text of some bytes; null if they are not text.
-export function decode(body) {
+// The text of some bytes; null if they are not text. The start of a value may end within a character.
+export function decode(body, isWhole) {
   try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body);
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body, { stream: !isWhole });
     return /[\u0000-\u0008\u000e-\u001f]/.test(text) ? null : text;
   } catch {
     return null;

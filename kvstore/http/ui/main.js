@@ -16,6 +16,7 @@ const RETRY_MS = 1000;
 const state = { nodes: [], history: {}, events: [], chosen: null, located: null };
 let stream = null;
 let silentSince = 0;
+let loading = null;
 
 function take(update) {
   silentSince = 0;
@@ -26,9 +27,13 @@ function take(update) {
     update.history[name] = [...known, ...samples.filter(([at]) => at > last)].slice(-720);
   }
   Object.assign(state, update);
-  draw();
-  startBrowser(state, draw);
+  const drawn = draw();
+  // The page would jump if it was seen while it fills. But during an outage the keys may take long.
+  loading ??= Promise.allSettled([drawn, startBrowser(state, draw)]).then(reveal);
+  if (state.level === "problem") reveal();
 }
+
+const reveal = () => $("board").classList.remove("loading");
 
 function draw() {
   $("board").hidden = false;
@@ -36,17 +41,28 @@ function draw() {
   $("cluster").textContent = `${state.cluster} · seen by ${state.node}`;
   document.title = `${state.level === "good" ? "" : "⚠ "}${state.cluster}`;
   const [worst, ...others] = state.diagnosis;
-  say(state.level, state.headline, worst ? sentence(worst.effect, worst.remedy) : "");
+  say(state.level, state.headline, withCommands(worst ? sentence(worst.effect, worst.remedy) : ""));
   show($("problems"), others.map((problem) => element("li", { class: problem.level },
-    [problem.cause, sentence(problem.effect, problem.remedy)].filter(Boolean).join(". "))));
+    withCommands([problem.cause, sentence(problem.effect, problem.remedy)].filter(Boolean).join(". ")))));
   showRing(state);
   showCharts(state);
   showEvents(state);
-  showServices();
-  showLocal(state).then(() => showNodes(state));
+  return Promise.all([showServices(state), showLocal(state).then(() => showNodes(state))]);
 }
 
 const sentence = (effect, remedy) => [effect, remedy].filter(Boolean).join(": ");
+
+// Shows each command of a text, which stands in backticks, with a button that copies it.
+const withCommands = (text) => text.split(/`(kvstore [^`]+)`/).map((part, at) => (at % 2
+  ? element("span", { class: "command" }, element("code", {}, part), element("button", { type: "button", class: "quiet", "aria-label": `Copy ${part}` }, "Copy"))
+  : part)).filter(Boolean);
+
+$("state").addEventListener("click", ({ target }) => {
+  if (!target.matches(".command button")) return;
+  getSelection().selectAllChildren(target.previousSibling);
+  // Pages without TLS have no `navigator.clipboard`.
+  $("spoken").textContent = document.execCommand("copy") ? "Copied." : "The command is selected.";
+});
 
 // Chooses a node in all parts of the page, or none if it is chosen already.
 function choose(name) {
@@ -71,25 +87,22 @@ $("chart-node").addEventListener("change", (event) => {
 // Screen readers hear a change of state, and not that the estimate of the keys has changed.
 let spoken = "";
 
-function say(level, text, advice = "") {
+function say(level, text, advice = []) {
   if ($("verdict").textContent !== text) $("verdict").textContent = text;
   const state = level + text.replace(/[\d.,~]+/g, "");
   if (spoken !== state) $("spoken").textContent = text;
   spoken = state;
   $("state").className = level;
-  if ($("advice").textContent !== advice) $("advice").textContent = advice;
+  show($("advice"), advice);
 }
 
 function saySilence() {
   silentSince ||= Date.now();
   const others = state.nodes.filter((node) => node.name !== state.node && node.state !== "dead");
-  say("problem", `${state.node ?? "This node"} has not answered for ${duration((Date.now() - silentSince) / 1000)}`);
+  const links = others.slice(0, 5).flatMap((node) => [element("a", { href: `${location.protocol}//${node.http_address}/` }, node.name), " "]);
+  say("problem", `${state.node ?? "This node"} has not answered for ${duration((Date.now() - silentSince) / 1000)}`,
+    links.length ? ["The others may be well. Look from: ", ...links] : []);
   show($("problems"));
-  if (others.length) {
-    show($("advice"), "The others may be well. Look from: ", others.slice(0, 5).flatMap((node) => [
-      element("a", { href: `${location.protocol}//${node.http_address}/` }, node.name), " ",
-    ]));
-  }
   $("board").classList.add("old");
   for (const node of others) node.state = "not known";
   for (const node of state.nodes.filter((one) => one.name === state.node)) node.state = "silent";

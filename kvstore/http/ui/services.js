@@ -9,10 +9,13 @@ const INTERVAL_MS = 5000;
 const COLUMNS = ["Name", "Model", "Serves", "Address"];
 
 let next = 0;
+let keys = null; // how many keys the cluster had at the last look
 
-export async function showServices() {
-  if (Date.now() < next) return;
+export async function showServices(state) {
+  // Each look counts as a read. So the page of an idle cluster without models does not look again.
+  if (Date.now() < next || ($("services-section").hidden && state.keys === keys)) return;
   next = Date.now() + INTERVAL_MS;
+  keys = state.keys;
   const query = new URLSearchParams({ prefix: PREFIX, values: "true", limit: 500 });
   const { entries } = await ask(`v1/kv?${query}`).then((answer) => answer.json(), () => ({ entries: [] }));
   const rows = entries.map(rowOf).filter(Boolean);

@@ -1,11 +1,12 @@
 // Shows one value, and changes it. It is only saved, replaced or deleted if it still has the version
 // that was shown.
 
-import { ask, entriesOf, keyPath, token } from "./api.js";
-import { decode, forEditing, hex, looksLikeJson, pretty, restored } from "./editing.js";
+import { ask, entryOf, keyPath, token } from "./api.js";
+import { decode, forEditing, hex, looksLikeJson, pretty, restored, unquoted } from "./editing.js";
 import { $, bytes, element, expiry } from "./text.js";
 
 const SHOWN_BYTES_MAX = 262144;
+const START_BYTES = 16384; // of a larger value
 const JSON_TYPE = "application/json";
 const RAW_JSON_TYPE = "text/json"; // kept byte for byte, where `application/json` is a value of its own
 const UNITS = [["seconds", 1], ["minutes", 60], ["hours", 3600], ["days", 86400]];
@@ -27,11 +28,6 @@ addEventListener("beforeunload", (event) => {
 export async function openValue(about, on, note = "") {
   const { key } = about;
   current = key;
-  if (key === "." || key === "..") {
-    // Browsers take these for folders, however they are written.
-    $("value").replaceChildren(element("h3", {}, key), failure(`No browser can open this key. On the command line: kvstore get ${key}`));
-    return;
-  }
   try {
     const [head, place] = await Promise.all([
       ask(keyPath(key), { method: "HEAD" }),
@@ -43,17 +39,23 @@ export async function openValue(about, on, note = "") {
       about, key, on, type, version: head.headers.get("ETag"),
       expires_at: head.headers.get("X-KV-Expires-At"), slot: place?.slots?.[0],
     };
-    if (Number(head.headers.get("Content-Length")) <= SHOWN_BYTES_MAX) {
-      value.body = new Uint8Array(await (await ask(keyPath(key))).arrayBuffer());
-      value.text = decode(value.body);
-      // A text that a program stored comes as a JSON string: people see the text itself.
-      if (type === JSON_TYPE && value.text?.startsWith('"')) Object.assign(value, { isText: true, text: JSON.parse(value.text) });
-    }
+    value.size = Number(head.headers.get("Content-Length"));
+    value.isWhole = value.size <= SHOWN_BYTES_MAX;
+    const headers = value.isWhole ? {} : { Range: `bytes=0-${START_BYTES - 1}` };
+    value.body = new Uint8Array(await (await ask(keyPath(key), { headers })).arrayBuffer());
+    value.text = decode(value.body, value.isWhole);
+    // A text that a program stored comes as a JSON string: people see the text itself.
+    if (type === JSON_TYPE && value.text?.startsWith('"')) Object.assign(value, { isText: true, text: unquoted(value.text) });
     if (current === key) showValue(value, note);
   } catch (error) {
     const text = error.status === 404 ? "This key does not exist any more." : error.message;
     $("value").replaceChildren(element("h3", {}, key), failure(text));
   }
+}
+
+export function closeValue() {
+  current = null;
+  $("value").replaceChildren();
 }
 
 // Opens an editor for a key that does not exist yet.
@@ -71,22 +73,22 @@ function showValue(value, note) {
   const { slot, text } = value;
   if (slot) value.on.locate({ key: value.key, slot: slot.slot, members: slot.members.length ? slot.members : [slot.primary].filter(Boolean) });
   const view = element("div");
-  const forms = value.body ? formsOf(value) : [];
-  const view_as = ([, shown]) => view.replaceChildren(element("pre", {}, shown));
+  const forms = formsOf(value);
+  const view_as = ([, shown]) => view.replaceChildren(element("pre", { tabIndex: 0 }, shown));
   $("value").replaceChildren(
     element("h3", {}, value.key),
     element("p", { role: "status" }, note),
-    element("dl", {}, fact("Type", value.about.type), fact("Size", bytes(value.body?.length ?? value.about.size)), expires(value),
+    element("dl", {}, fact("Type", value.about.type), fact("Size", bytes(value.size)), expires(value),
       fact("Version", value.version), slot && fact("Slot", `${slot.slot}, led by ${slot.primary ?? "nobody"}`)),
     element("div", { class: "actions" },
-      text != null && press("Edit", () => edit(value, view)),
+      text !== null && value.isWhole && press("Edit", () => edit(value, view)),
       press("Download", () => download(value).catch((error) => view.append(failure(error.message)))),
       upload(value),
       press("Delete", () => remove(value, view), "danger"),
       forms.length > 1 && element("span", { class: "forms" }, forms.map((form) => press(form[0], () => view_as(form), "quiet")))),
+    element("p", { class: "quiet" }, value.isWhole ? "" : "This is only the start. Download the value to see all of it."),
     view);
-  if (forms.length) view_as(forms[0]);
-  else view.append(element("p", { class: "quiet" }, "This value is too large to be shown here."));
+  view_as(forms[0]);
 }
 
 const fact = (name, ...value) => [element("dt", {}, name), element("dd", {}, ...value)];
@@ -95,7 +97,8 @@ const fact = (name, ...value) => [element("dt", {}, name), element("dd", {}, ...
 function formsOf({ body, text, type, isText }) {
   const forms = [["Hex", hex(body)]];
   if (text !== null) forms.unshift(["Text", text]);
-  if (text !== null && !isText && type.includes("json") && pretty(text) !== text) forms.unshift(["JSON", pretty(text)]);
+  const isJson = text !== null && !isText && (/[/+]json\s*(;|$)/.test(type) || looksLikeJson(text));
+  if (isJson && pretty(text) !== text) forms.unshift(["JSON", pretty(text)]);
   return forms;
 }
 
@@ -106,13 +109,13 @@ function expires(value) {
     const unit = element("select", { "aria-label": "Unit" }, UNITS.map(([name, seconds]) => element("option", { value: seconds, selected: seconds === 60 }, name)));
     const set = async (query) => {
       try {
-        await ask(`${keyPath(value.key)}/touch${query}`, { method: "POST", headers: { "If-Match": value.version } });
-        reopen(value, query ? "The expiry is changed." : "This key does not expire any more.");
+        await ask(keyPath(value.key, query, "/touch"), { method: "POST", headers: { "If-Match": value.version } });
+        reopen(value, "ttl" in query ? "The expiry is changed." : "This key does not expire any more.");
       } catch (error) {
         place.replaceChildren(failure(explained(error)));
       }
     };
-    place.replaceChildren("in ", number, unit, press("Set", () => set(`?ttl=${number.value * unit.value}`), "primary"), press("Never", () => set("")));
+    place.replaceChildren("in ", number, unit, press("Set", () => set({ ttl: number.value * unit.value }), "primary"), press("Never", () => set({})));
     number.select();
   }, "quiet"));
   return fact("Expires", place);
@@ -120,8 +123,7 @@ function expires(value) {
 
 // Opens a value again after a change, and shows the change in the list too.
 async function reopen({ key, on }, note) {
-  const { entries } = await entriesOf({ prefix: key, limit: 1000 }, (found) => found.some((entry) => entry.key === key));
-  const about = entries.find((entry) => entry.key === key);
+  const about = await entryOf(key);
   if (!about) return;
   on.changed(key, about);
   await openValue(about, on, note);
@@ -132,7 +134,7 @@ async function reopen({ key, on }, note) {
 async function store({ key, version }, body, type) {
   const condition = version ? { "If-Match": version } : { "If-None-Match": "*" };
   try {
-    await ask(keyPath(key) + (version ? "?ttl=keep" : ""), { method: "PUT", body, headers: { "Content-Type": type, ...condition } });
+    await ask(keyPath(key, version ? { ttl: "keep" } : {}), { method: "PUT", body, headers: { "Content-Type": type, ...condition } });
   } catch (error) {
     if (error.status !== 412) throw error;
     throw new Error(version ? explained(error) : "This key exists already. Search for it to change it.");
@@ -166,9 +168,13 @@ function edit(value, view) {
   const close = () => {
     if (!mayLeave()) return;
     if (value.version) openValue(value.about, value.on).then(() => $("value").querySelector(".actions button")?.focus());
-    else $("value").replaceChildren();
+    else closeValue();
   };
-  area.addEventListener("keydown", (event) => { if (event.key === "Escape") close(); });
+  area.addEventListener("keydown", (event) => {
+    if (event.key !== "Escape") return;
+    event.stopPropagation(); // the value stays open
+    close();
+  });
   editor = { area, before: area.value };
   view.replaceChildren(area, element("div", { class: "actions" },
     !value.version && element("label", {}, "Store as ", kind), save,
