@@ -81,6 +81,13 @@ class Cache:
         parts = [part if part.strip(".") else part.replace(".", "%2E") for part in model.split("/")]
         return self._path.joinpath(*parts, _name_of(revision))
 
+    def most_alike(self, model: str, revision: Revision) -> list[Path]:
+        """Return the folder of a revision, and the model's other copy that was used last."""
+        own = self.folder_of(model, revision)
+        others = [each for each in own.parent.glob("*-*") if _COPY.fullmatch(each.name)]
+        last = max((each for each in others if each != own), key=os.path.getmtime, default=own)
+        return [own, last]
+
     def copies(self) -> list[CachedCopy]:
         """Return all copies, those that were used longest ago first."""
         found = []

@@ -7,7 +7,6 @@ published, or could not be downloaded again, is refused by its name before anyth
 from __future__ import annotations
 
 import errno
-import hashlib
 import os
 from collections.abc import Callable, Iterable, Mapping
 from io import BytesIO
@@ -20,8 +19,6 @@ from kvstore.errors import BadRequest, CorruptValue
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-PIECE_BYTES: Final = 4 * 1_048_576
 
 LIST_BYTES_MAX: Final = 1_000_000
 """The list of the files is one small value, which holds up to 1 MiB. Some thousand files fit."""
@@ -51,6 +48,11 @@ class FileInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     size: int
     sha256: str
     executable: bool = False
+
+
+_IN_PARTS: Final = FileInfo("/this revision is stored in parts: upgrade ringkv to read it", 0, "")
+"""The first entry in the list of a revision. Releases that know only whole files refuse this name
+and show it, before they change anything."""
 
 
 def named_files(files: Files) -> dict[str, Path | bytes]:
@@ -140,6 +142,11 @@ def check_names(names: Iterable[str]) -> None:
                 )
 
 
+def encode_list(infos: Iterable[FileInfo]) -> Any:
+    """Encode the list of the files of a revision."""
+    return msgspec.to_builtins([_IN_PARTS, *infos])
+
+
 def decode_list(stored: Any) -> list[FileInfo]:
     """Decode the list of the files of a revision.
 
@@ -147,7 +154,7 @@ def decode_list(stored: Any) -> list[FileInfo]:
         CorruptValue: `publish` did not write it.
     """
     try:
-        found = msgspec.convert(stored, list[FileInfo])
+        found = [info for info in msgspec.convert(stored, list[FileInfo]) if info != _IN_PARTS]
         check_names(info.name for info in found)
     except (msgspec.ValidationError, BadRequest) as error:
         raise CorruptValue(f"the files of this revision cannot be copied: {error}") from error
@@ -174,33 +181,6 @@ def size_of(file: Path | bytes) -> int:
 def is_executable(file: Path | bytes) -> bool:
     """Return whether the owner of a file may run it."""
     return isinstance(file, Path) and bool(file.stat().st_mode & 0o100)
-
-
-class HashedPieces:
-    """Iterates over the pieces of a file, and knows their digest and size afterwards.
-
-    Args:
-        file: The file.
-        advance: Called with the size of each piece when it is taken.
-    """
-
-    def __init__(self, file: BinaryIO, advance: Callable[[int], None]) -> None:
-        self._file = file
-        self._advance = advance
-        self._digest = hashlib.sha256()
-        self.size = 0
-
-    def __iter__(self) -> Iterator[bytes]:
-        while piece := self._file.read(PIECE_BYTES):
-            self._digest.update(piece)
-            self.size += len(piece)
-            yield piece
-            self._advance(len(piece))
-
-    @property
-    def sha256(self) -> str:
-        """The digest in hex."""
-        return self._digest.hexdigest()
 
 
 class Progressing:

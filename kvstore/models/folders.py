@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
     from kvstore.models.files import FileInfo
 
+_OWN: Final = ".ringkv"
+"""The name of the list within a folder beside which nothing can be written."""
+
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 _NO_EXCHANGE: Final = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
@@ -70,7 +73,7 @@ class Folder:
         self._is_fixed = _is_mounted(self._path) or (
             self._path.exists() and not os.access(self._path.parent, os.W_OK)
         )
-        self._list = self._path / ".ringkv" if self._is_fixed else list_of(self._path)
+        self._list = self._path / _OWN if self._is_fixed else list_of(self._path)
         self._new = self._list
         self.lock = self._beside("lock")
         """The file whose lock a process needs to change the folder."""
@@ -285,6 +288,12 @@ def read_list(path: Path) -> Filled | None:
     return found
 
 
+def downloaded_files(folder: Path) -> list[Path]:
+    """Return the files that downloads have put into a folder."""
+    filled = read_list(list_of(folder.resolve())) or read_list(folder / _OWN) or Filled()
+    return [folder / name for name in sorted(filled.files)]
+
+
 def _is_mounted(path: Path) -> bool:
     import psutil  # takes long to load
 
@@ -297,7 +306,7 @@ def _files_in(folder: Path) -> set[str]:
     for parent, folders, files in os.walk(folder):
         links = [name for name in folders if Path(parent, name).is_symlink()]
         found |= {Path(parent, name).relative_to(folder).as_posix() for name in [*files, *links]}
-    return {name for name in found if not name.startswith(".ringkv")}
+    return {name for name in found if not name.startswith(_OWN)}
 
 
 def _exchange(one: Path, other: Path) -> None:

@@ -25,6 +25,9 @@ EARLIER_MAX: Final = 100
 INDEX_BYTES_MAX: Final = 900_000
 """The index is one small value, which holds up to 1 MiB. Some thousand revisions fit."""
 
+LENDERS_MAX: Final = 8
+"""A new revision looks for its parts in so many of the newest ones, and in the current one."""
+
 _PART_BYTES_MAX: Final = 200
 """The longest name of a folder has 255 bytes. Some are needed for the files beside it."""
 
@@ -95,6 +98,15 @@ class Index(msgspec.Struct, kw_only=True):
             raise NoSuchRevision("no revision of this model is current: promote one")
         known = ", ".join(str(revision.number) for revision in self.revisions[-5:])
         raise NoSuchRevision(f"there is no revision {number!r}; the newest ones: {known}")
+
+    def live(self) -> set[str]:
+        """Return the ids of the revisions, and of the uploads that may become one."""
+        return {*self.uploads, *(revision.files_id for revision in self.revisions)}
+
+    def lenders(self) -> list[str]:
+        """Return the ids of the revisions whose parts a new one may use."""
+        newest = self.revisions[-LENDERS_MAX:]
+        return [r.files_id for r in self.revisions if r in newest or r.number == self.current]
 
     def begin(self, revision: Revision, keep: int | None) -> None:
         """Note the upload of a revision.

@@ -16,6 +16,8 @@ from kvstore.errors import BadRequest
 
 T = TypeVar("T")
 
+SUFFIX: Final = ".safetensors"
+
 INDEX_SUFFIX: Final = ".index.json"
 """What the name of the index has after the name that the model would have as one file."""
 
@@ -62,18 +64,27 @@ def header_bytes(head: bytes) -> int:
     return length
 
 
+def tensor_places(header: bytes) -> dict[str, TensorPlace]:
+    """Return the place of each tensor, by its name.
+
+    Raises:
+        BadRequest: the file is of another format.
+    """
+    try:
+        places = msgspec.json.decode(header, type=dict[str, msgspec.Raw])
+        places.pop("__metadata__", None)
+        return {name: msgspec.json.decode(raw, type=TensorPlace) for name, raw in places.items()}
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"this is no .safetensors file: {error}") from error
+
+
 def find_tensor(header: bytes, name: str) -> TensorPlace:
     """Find a tensor in the header.
 
     Raises:
         BadRequest: the file has no such tensor, or is of another format.
     """
-    try:
-        places = msgspec.json.decode(header, type=dict[str, msgspec.Raw])
-        places.pop("__metadata__", None)
-        return msgspec.json.decode(_named(places, name), type=TensorPlace)
-    except msgspec.DecodeError as error:
-        raise BadRequest(f"this is no .safetensors file: {error}") from error
+    return _named(tensor_places(header), name)
 
 
 def find_shard(index: bytes, name: str) -> str:

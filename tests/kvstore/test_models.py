@@ -51,8 +51,8 @@ def test_a_damaged_copy_is_mended_and_an_interrupted_one_continues(models, db, m
     places = []
     opened = db.open
 
-    def watched(key):
-        source = opened(key)
+    def watched(key, **options):
+        source = opened(key, **options)
         seek = source.seek
         monkeypatch.setattr(source, "seek", lambda at: places.append(at) or seek(at), raising=False)
         return source
@@ -91,18 +91,18 @@ def test_an_upload_that_fails_leaves_nothing(models, db, monkeypatch):
     put = db.put
 
     def failing(key, value, **options):
-        if str(key).endswith("/second"):
+        if value == b"2":
             raise Unavailable("the cluster is gone")
         return put(key, value, **options)
 
     monkeypatch.setattr(db, "put", failing)
     with pytest.raises(Unavailable):
-        models.publish("m", {"first": LARGE, "second": b""})
+        models.publish("m", {"first": LARGE, "second": b"2"})
     monkeypatch.undo()
     assert models.revisions("m") == []
     assert file_keys(db) == models.names() == []
     assert models.publish("m", {"only": b"1"}).number == 1
-    assert len(file_keys(db)) == 2  # the list and the file
+    assert len(file_keys(db)) == 3  # two lists and a part
 
 
 def test_old_revisions_are_deleted_unless_promoted_or_in_use(models, db):
@@ -115,10 +115,10 @@ def test_old_revisions_are_deleted_unless_promoted_or_in_use(models, db):
     with models._records.user_of(models.revisions("m")[1].files_id):  # a download is under way
         models.publish("m", {"f": b"5"}, keep=1)
         assert [r.number for r in models.revisions("m")] == [1, 4, 5]
-        assert len(file_keys(db)) == 8
+        assert len(file_keys(db)) == 4 * 2 + 3
     models.publish("m", {"f": b"6"}, keep=1)
     assert [r.number for r in models.revisions("m")] == [1, 4, 6]
-    assert len(file_keys(db)) == 6
+    assert len(file_keys(db)) == 3 * 2 + 3
 
 
 def test_a_clean_up_spares_a_revision_that_is_published_meanwhile(models, db, monkeypatch):
@@ -300,7 +300,7 @@ def test_delete(models, db):
         models.delete("m", 1)
     models.delete("m", 2)
     assert [r.number for r in models.revisions("m")] == [1, 3]
-    assert len(file_keys(db)) == 4
+    assert len(file_keys(db)) == 2 * 2 + 1
     with pytest.raises(NoSuchRevision, match="before"):
         models.rollback("m")
     models.delete_model("m")
@@ -312,7 +312,7 @@ def test_delete(models, db):
 
 def test_a_publisher_that_is_killed_leaves_no_model(models, db, monkeypatch):
     monkeypatch.setattr(models._records, "remove_garbage", lambda _: None)
-    monkeypatch.setattr(Registry, "_upload", lambda *_: 1 / 0)
+    monkeypatch.setattr("kvstore.models.sync.uploads.Upload.store", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         models.publish("m", {"f": b"1"})
     assert list(db.scan("model:")) != []
@@ -369,6 +369,8 @@ def test_models_of_earlier_releases_go_on(models, db):
     (revision,) = models.revisions("team/digits")
     assert (revision.tags, revision.metrics) == (["first"], {"accuracy": 0.5})
     assert (models.download("team/digits") / "weights").read_bytes() == b"2"
+    with models.open("team/digits", "weights") as file:
+        assert file.read() == b"2"
     assert models.publish("team/digits", {"weights": b"3"}).number == 3
     models.promote("team/digits", 3)
     assert models.rollback("team/digits") == revision

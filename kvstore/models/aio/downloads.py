@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from filelock import AsyncFileLock
 
-from kvstore.errors import CorruptValue
-from kvstore.models.aio.records import AsyncRecords, files_key
+from kvstore.errors import CorruptValue, SetupError
+from kvstore.models.aio.reader import damaged
+from kvstore.models.aio.records import AsyncRecords
+from kvstore.models.aio.window import TIMEOUT_S, AsyncWindow
 from kvstore.models.cache import Cache
-from kvstore.models.files import PIECE_BYTES, FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import Folder
+from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
+from kvstore.models.folders import Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
+from kvstore.models.nearby import Nearby
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from kvstore.client import AsyncClient
     from kvstore.models.folders import Copy
+    from kvstore.models.parts import Part
 
 _UNUSED_S: Final = 3_600.0
 """A download removes copies of removed revisions that nobody has asked for in this time. A program
@@ -60,7 +69,10 @@ class AsyncDownloads:
                 if not infos:
                     raise no_such_file(file, name, revision.number)
             target = self._cache.folder_of(name, revision) if to is None else Path(to)
-            await self._update(target, index, revision, infos, progress, is_whole=file is None)
+            nearby = Nearby(self._nearby_files(name, revision, target))
+            await self._update(
+                target, index, revision, infos, nearby, progress, is_whole=file is None
+            )
         if to is None:
             await asyncio.to_thread(os.utime, target)
             await self._clean(name, unused_s=_UNUSED_S)
@@ -103,6 +115,7 @@ class AsyncDownloads:
         index: Index,
         revision: Revision,
         infos: list[FileInfo],
+        nearby: Nearby,
         progress: Progress | None,
         *,
         is_whole: bool,
@@ -119,8 +132,9 @@ class AsyncDownloads:
             if not await asyncio.to_thread(folder.has_only, infos, unwanted):
                 done = Progressing(progress, sum(info.size for info in infos))
                 await asyncio.to_thread(folder.begin, revision.files_id, infos)
+                layout = await self._records.layout(revision, infos)
                 for info in infos:
-                    await self._copy(revision, info, folder, done)
+                    await self._copy(info, layout[info.name], nearby, folder, done)
                 kept = others - unwanted
                 await asyncio.to_thread(folder.finish, infos, unwanted, kept, self._cluster)
             await asyncio.to_thread(folder.lock.unlink, missing_ok=True)
@@ -135,32 +149,62 @@ class AsyncDownloads:
             names |= {f"{name}.partial" for name in names}
         return names - {info.name for info in infos}
 
+    def _nearby_files(self, name: str, revision: Revision, target: Path) -> Iterator[Path]:
+        """Find the files on this machine that are most likely to have parts of a revision."""
+        folders = [target]
+        with suppress(SetupError, OSError):  # a download to a given folder needs no cache
+            folders += self._cache.most_alike(name, revision)
+        for folder in dict.fromkeys(folders):
+            yield from downloaded_files(folder)
+
     async def _copy(
-        self, revision: Revision, info: FileInfo, folder: Folder, done: Progressing
+        self, info: FileInfo, parts: list[Part], nearby: Nearby, folder: Folder, done: Progressing
     ) -> None:
         """Make the new copy of a file.
 
         Raises:
             CorruptValue: the file in the store differs from the file that was published.
         """
+
+        async def append(data: bytes) -> None:
+            await asyncio.to_thread(copy.append, data)
+            done.advance(len(data))
+
         copy: Copy = await asyncio.to_thread(folder.copy_of, info)
         if await asyncio.to_thread(copy.is_complete):
             done.advance(info.size)
             return
         for resume in (True, False):  # what is left of an earlier download may be damaged
-            async with await self._client.open(
-                f"{files_key(revision.files_id)}/{info.name}"
-            ) as source:
-                begin = await asyncio.to_thread(copy.begin, resume=resume)
-                await source.seek(begin)
-                done.advance(begin)
-                while piece := await source.read(PIECE_BYTES):
-                    await asyncio.to_thread(copy.append, piece)
-                    done.advance(len(piece))
+            skip = await asyncio.to_thread(copy.begin, resume=resume)
+            done.advance(skip)
+            async with AsyncWindow(append) as window:
+                for part in parts:
+                    if skip < part.size:
+                        found = await asyncio.to_thread(nearby.read, part)
+                        read = partial(self._rest_of, part, found, skip, check=not resume)
+                        await window.start(read, part.size)
+                    skip = max(0, skip - part.size)
             if await asyncio.to_thread(copy.end):
                 return
             done.advance(-copy.size())
         raise CorruptValue(f"the file {info.name!r} is not as it was published: publish it again")
+
+    async def _rest_of(self, part: Part, found: bytes | None, skip: int, *, check: bool) -> bytes:
+        """Return a part without its first bytes; fetch it unless it was found on this machine.
+
+        The digest of the whole file is enough to notice damage. With `check` this says where it is.
+        """
+        if found is not None:
+            return found[skip:]
+        try:
+            async with await self._client.open(part.key, timeout=TIMEOUT_S) as value:
+                await value.seek(part.offset + skip)
+                data = await value.read(part.size - skip)
+        except FileNotFoundError:
+            raise damaged(part) from None
+        if check and part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
+            raise damaged(part)
+        return data
 
     @property
     def _cluster(self) -> str:

@@ -1,27 +1,48 @@
 """What the store has of models.
 
-Keys: ``model:{NAME}`` has the `Index`. The files of a revision are ``model-files:{ID}/PATH``, with
-their list at ``model-files:{ID}``. While a process writes or reads them it holds a lease on
-``model-users:{ID}/...``. Files without a revision and without such a lease are left over from a
-process that died. The next `publish` of the model removes them.
+::
+
+    model:{NAME}                          the `Index`
+    model-files:{ID}                      the list of the files of a revision
+    model-files:{ID}:parts                its `Layout`: the parts of each file
+    model-files:parts/NAME:ID/{SHA256}    a part, under the id of the upload that stored it
+    model-files:{ID}/PATH                 a whole file, as earlier releases stored it
+    model-users:{ID}/...                  the lease of a process that writes or reads these files
+
+Files without a revision and without a lease are left over from a process that died. The next
+`publish` of the model removes them.
+
+Revisions of a model share parts. Nothing counts their users: a part is deleted if no layout names
+it. Three rules make that safe beside other publishers, whenever one of them dies:
+
+1. A key is written by one upload alone. So a late delete never hits a part that was stored anew.
+2. An upload borrows parts by writing them into its own layout, and uses those whose revision still
+   exists after that (`borrow`). A sweep that does not see that revision sees this layout.
+3. A sweep lists the parts, then reads the index, then the layouts (`_sweep`). It spares all parts
+   of running uploads. An upload that begins later can only borrow what the sweep spares.
+
+Earlier releases delete the keys that begin with ``model-files:{ID}``, so they never delete a part,
+and they drop fields of the index that they do not know, so it says nothing of parts.
 """
 
 from __future__ import annotations
 
 import uuid
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
 from kvstore import recipes
-from kvstore.models.files import FileInfo, decode_list
+from kvstore.errors import AuthError, CorruptValue
+from kvstore.models.files import FileInfo, decode_list, encode_list
 from kvstore.models.index import Index, Revision, check_name, decode_index
+from kvstore.models.parts import Layout, Part, decode_layout, parts_of_whole
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from kvstore.client import AsyncClient
-    from kvstore.client.outcomes import Key
     from kvstore.recipes.aio import AsyncLease
 
 T = TypeVar("T")
@@ -66,12 +87,51 @@ class AsyncRecords:
         lists = await self._client.get_many([files_key(each.files_id) for each in revisions])
         return {info.name for stored in lists.values() for info in decode_list(stored)}
 
+    async def layout(self, revision: Revision, infos: Iterable[FileInfo]) -> Layout:
+        """Read the parts of these files of a revision."""
+        stored, prefix = await self._layout(revision.files_id), files_key(revision.files_id)
+        return {
+            info.name: stored.get(info.name) or parts_of_whole(f"{prefix}/{info.name}", info.size)
+            for info in infos
+        }
+
+    async def store_lists(self, files_id: str, infos: Iterable[FileInfo], layout: Layout) -> None:
+        """Store which files an upload has, and their parts. It borrows no others any more."""
+        await self._client.put(_layout_key(files_id), msgspec.msgpack.encode(layout))
+        await self._client.put(files_key(files_id), encode_list(infos))
+
+    async def borrow(self, name: str, files_id: str) -> dict[str, Part]:
+        """Keep parts of other revisions for an upload; return them by their SHA-256."""
+        lent: Layout = {}
+        for lender in (await self.index(name)).lenders():
+            with suppress(AuthError, CorruptValue):  # then the upload sends these parts itself
+                lent[lender] = await self._parts(lender)
+        if not lent:
+            return {}
+        distinct = {part for parts in lent.values() for part in parts}
+        await self._client.put(_layout_key(files_id), msgspec.msgpack.encode({"": distinct}))
+        live = (await self.index(name)).live()
+        return {part.sha256: part for lender in lent if lender in live for part in lent[lender]}
+
+    async def _layout(self, files_id: str) -> Layout:
+        stored = await self._client.get(_layout_key(files_id))
+        return {} if stored is None else decode_layout(stored)
+
+    async def _parts(self, files_id: str) -> list[Part]:
+        return [part for parts in (await self._layout(files_id)).values() for part in parts]
+
     def user_of(self, files_id: str) -> AsyncLease:
         """Return a lease that keeps the files of a revision while they are read or written."""
         return recipes.lease(self._client, f"{_users(files_id)}{uuid.uuid4().hex}", ttl=_USER_TTL_S)
 
-    async def remove_garbage(self, name: str) -> None:
-        """Remove files that belong to no revision and that no process reads or writes."""
+    async def remove_garbage(self, name: str, *, always: bool = False) -> None:
+        """Remove files that belong to no revision and that no process reads or writes.
+
+        Args:
+            name: The name of the model.
+            always: Look for parts to delete even if the index lists no garbage. An earlier release
+                leaves them behind when it removes a revision.
+        """
 
         def claim(index: Index) -> list[str]:
             # An upload that was published since `abandoned` was listed is no longer in `uploads`.
@@ -80,26 +140,52 @@ class AsyncRecords:
             return index.garbage
 
         def forget(index: Index) -> None:
-            index.garbage = [each for each in index.garbage if each not in unused]
+            # An upload may borrow parts that it will not use. One entry lets it sweep at its end.
+            gone = unused[1:] if has_uploads else unused
+            index.garbage = [each for each in index.garbage if each not in gone]
 
         index = await self.index(name)
         abandoned = [each for each in index.uploads if not await self._is_used(each)]
-        if not abandoned and not index.garbage:
-            return
-        unused = [each for each in await self.change(name, claim) if not await self._is_used(each)]
+        garbage = await self.change(name, claim) if abandoned or index.garbage else []
+        unused = [each for each in garbage if not await self._is_used(each)]
         for files_id in unused:
-            while keys := await self._keys(files_key(files_id)):
-                await self._client.delete_many(keys)
+            await self._client.delete_many(await self._keys(files_key(files_id)))
+        if unused or always:
+            has_uploads = bool((await self._sweep(name)).uploads)
         if unused:
             await self.change(name, forget)
+
+    async def _sweep(self, name: str) -> Index:
+        """Delete the parts of a model that no layout names; return the index that decided."""
+        keys = await self._keys(_parts_prefix(name))
+        index = await self.index(name)
+        while keys:
+            live, needed = index.live(), set[str]()
+            for files_id in [*live, *index.garbage]:
+                needed |= {part.key for part in await self._parts(files_id)}
+            now = await self.index(name)
+            if live <= now.live():  # otherwise a layout may have gone before it was read
+                running = tuple(f"{_parts_prefix(name)}{upload}/" for upload in index.uploads)
+                await self._client.delete_many(
+                    [key for key in keys if key not in needed and not key.startswith(running)]
+                )
+                break
+            index = now
+        return index
 
     async def _is_used(self, files_id: str) -> bool:
         return bool(await self._keys(_users(files_id)))
 
-    async def _keys(self, prefix: str) -> list[Key]:
-        """Return the first keys below a prefix."""
-        page = await self._client.scan_page(prefix, limit=_PAGE_KEYS, values=False)
-        return page.keys
+    async def _keys(self, prefix: str) -> list[str]:
+        """Return the keys that begin with a prefix."""
+        found, cursor = list[str](), None
+        while True:
+            page = await self._client.scan_page(
+                prefix, limit=_PAGE_KEYS, cursor=cursor, values=False
+            )
+            found += [key for key in page.keys if isinstance(key, str)]
+            if (cursor := page.cursor) is None:
+                return found
 
 
 def index_key(name: str) -> str:
@@ -109,8 +195,21 @@ def index_key(name: str) -> str:
 
 
 def files_key(files_id: str) -> str:
-    """Return the key of the list of a revision's files. Each file is below it."""
+    """Return the key of the list of a revision's files."""
     return f"model-files:{{{files_id}}}"
+
+
+def part_key(name: str, files_id: str, sha256: str) -> str:
+    """Return the key of a new part. The tag spreads the parts, and lets a scan find one at once."""
+    return f"{_parts_prefix(name)}{files_id}/{{{sha256}}}"
+
+
+def _parts_prefix(name: str) -> str:
+    return f"model-files:parts/{name}:"
+
+
+def _layout_key(files_id: str) -> str:
+    return f"{files_key(files_id)}:parts"
 
 
 def _users(files_id: str) -> str:

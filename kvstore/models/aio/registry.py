@@ -11,21 +11,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.client import Entry, LargeValue
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
 from kvstore.models.aio.downloads import AsyncDownloads
-from kvstore.models.aio.records import INDEX, AsyncRecords, files_key, index_key
-from kvstore.models.files import (
-    FileInfo,
-    Files,
-    HashedPieces,
-    Progress,
-    Progressing,
-    is_executable,
-    named_files,
-    no_such_file,
-    open_file,
-    size_of,
-)
+from kvstore.models.aio.reader import AsyncReader
+from kvstore.models.aio.records import INDEX, AsyncRecords, index_key
+from kvstore.models.aio.uploads import AsyncUpload
+from kvstore.models.files import FileInfo, Files, Progress, named_files, no_such_file
 from kvstore.models.index import Index, Revision, check_new_name, decode_index
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
 
@@ -34,8 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Mapping
 
     from kvstore.client import AsyncClient
-    from kvstore.client.async_files import AsyncValueReader
-    from kvstore.recipes.aio import AsyncLease
+    from kvstore.models.concurrency import AsyncFile
 
 
 class AsyncRegistry:
@@ -63,6 +54,8 @@ class AsyncRegistry:
         progress: Progress | None = None,
     ) -> Revision:
         """Make a new revision of a model. It is visible when all of it is stored, or not at all.
+
+        Files and tensors that recent revisions of the model have are not sent or stored again.
 
         Args:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
@@ -92,32 +85,13 @@ class AsyncRegistry:
         try:
             async with self._records.user_of(revision.files_id) as user:
                 await self._records.change(name, lambda index: index.begin(revision, keep))
-                stored = await self._upload(revision.files_id, found, user, progress)
-                size = sum(info.size for info in stored)
+                upload = AsyncUpload(self._client, name, revision.files_id, user)
+                size = await upload.store(found, progress)
                 done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
                 return await self._records.change(name, lambda index: index.publish(done, keep))
         finally:
             with suppress(KVError):  # the next `publish` does it
                 await self._records.remove_garbage(name)
-
-    async def _upload(
-        self,
-        files_id: str,
-        files: Mapping[str, Path | bytes],
-        user: AsyncLease,
-        progress: Progress | None,
-    ) -> list[FileInfo]:
-        """Store the files of a revision, and then their list."""
-        done = Progressing(progress, sum(map(size_of, files.values())))
-        stored = []
-        for path, file in files.items():
-            with open_file(file) as source:
-                pieces = HashedPieces(source, done.advance)
-                await self._client.put(f"{files_key(files_id)}/{path}", iter(pieces))
-            stored.append(FileInfo(path, pieces.size, pieces.sha256, is_executable(file)))
-            user.check()
-        await self._client.put(files_key(files_id), msgspec.to_builtins(stored))
-        return stored
 
     async def promote(self, name: str, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
@@ -224,7 +198,7 @@ class AsyncRegistry:
         index = await self._records.index(name)
         return await self._records.files(index.find(number))
 
-    async def open(self, name: str, path: str, number: int | str | None = None) -> AsyncValueReader:
+    async def open(self, name: str, path: str, number: int | str | None = None) -> AsyncFile:
         """Open a file of a revision. Only the parts that the caller reads are fetched.
 
         Raises:
@@ -233,11 +207,13 @@ class AsyncRegistry:
         index = await self._records.index(name)
         return await self._open(name, index.find(number), path)
 
-    async def _open(self, name: str, revision: Revision, path: str) -> AsyncValueReader:
-        try:
-            return await self._client.open(f"{files_key(revision.files_id)}/{path}")
-        except FileNotFoundError:
-            raise no_such_file(path, name, revision.number) from None
+    async def _open(self, name: str, revision: Revision, path: str) -> AsyncFile:
+        for info in await self._records.files(revision):
+            if info.name == path:
+                layout = await self._records.layout(revision, [info])
+                entry = Entry(LargeValue(info.size, info.sha256), revision.files_id, None, "")
+                return AsyncReader(self._client, layout[path]).for_caller(entry)
+        raise no_such_file(path, name, revision.number)
 
     async def tensor(
         self, name: str, path: str, tensor: str, number: int | str | None = None
@@ -256,7 +232,7 @@ class AsyncRegistry:
         try:
             opened = await self._open(name, revision, path)
         except FileNotFoundError:
-            shard = await self._shard_of(revision, path, tensor)
+            shard = await self._shard_of(name, revision, path, tensor)
             if shard is None:
                 raise
             opened = await self._open(name, revision, shard)
@@ -267,12 +243,14 @@ class AsyncRegistry:
             await file.seek(8 + length + begin)
             return Tensor(place.dtype, place.shape, await file.read(end - begin))
 
-    async def _shard_of(self, revision: Revision, path: str, tensor: str) -> str | None:
+    async def _shard_of(self, name: str, revision: Revision, path: str, tensor: str) -> str | None:
         """Return which file of a model in several files has a tensor; None if it has no index."""
-        index = await self._client.get(f"{files_key(revision.files_id)}/{path}{INDEX_SUFFIX}")
-        return (
-            None if index is None else str(PurePosixPath(path).parent / find_shard(index, tensor))
-        )
+        try:
+            opened = await self._open(name, revision, path + INDEX_SUFFIX)
+        except FileNotFoundError:
+            return None
+        async with opened as index:
+            return str(PurePosixPath(path).parent / find_shard(await index.read(), tensor))
 
     async def download(
         self,
@@ -286,8 +264,9 @@ class AsyncRegistry:
         """Copy a revision to this machine, and return the folder, or the path of a single file.
 
         The folder has the files of the revision and none of another one, and it changes at once.
-        Files that it has already are checked by their digest and not copied again. Processes of one
-        machine share a copy. An interrupted download goes on where it stopped.
+        Files and tensors that it has already, or that the cache has of the revision used last, are
+        checked by their digest and not fetched again. Processes of one machine share a copy. An
+        interrupted download goes on where it stopped.
 
         Args:
             name: The name of the model.
@@ -307,7 +286,7 @@ class AsyncRegistry:
         """Remove what nobody needs; returns the folders that are gone from this machine's cache.
 
         These are copies of revisions that were removed from the store, unless they are being
-        downloaded, and in the store the files of publishers that died.
+        downloaded, and in the store the parts that no revision has.
 
         Args:
             limit: The bytes that the other copies may have. If they have more, those go that were
@@ -315,7 +294,7 @@ class AsyncRegistry:
         """
         for name, _ in await self._all_names():
             with suppress(AuthError, BadRequest, CorruptValue):  # models of others
-                await self._records.remove_garbage(name)
+                await self._records.remove_garbage(name, always=True)
         return await self._downloads.clean(limit)
 
     async def _all_names(self) -> list[tuple[str, bool]]:

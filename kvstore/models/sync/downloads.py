@@ -3,22 +3,31 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from filelock import FileLock
 
-from kvstore.errors import CorruptValue
+from kvstore.errors import CorruptValue, SetupError
 from kvstore.models.cache import Cache
-from kvstore.models.files import PIECE_BYTES, FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import Folder
+from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
+from kvstore.models.folders import Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
-from kvstore.models.sync.records import Records, files_key
+from kvstore.models.nearby import Nearby
+from kvstore.models.sync.reader import damaged
+from kvstore.models.sync.records import Records
+from kvstore.models.sync.window import TIMEOUT_S, Window
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from kvstore.client import Client
     from kvstore.models.folders import Copy
+    from kvstore.models.parts import Part
 
 _UNUSED_S: Final = 3_600.0
 """A download removes copies of removed revisions that nobody has asked for in this time. A program
@@ -60,7 +69,8 @@ class Downloads:
                 if not infos:
                     raise no_such_file(file, name, revision.number)
             target = self._cache.folder_of(name, revision) if to is None else Path(to)
-            self._update(target, index, revision, infos, progress, is_whole=file is None)
+            nearby = Nearby(self._nearby_files(name, revision, target))
+            self._update(target, index, revision, infos, nearby, progress, is_whole=file is None)
         if to is None:
             os.utime(target)
             self._clean(name, unused_s=_UNUSED_S)
@@ -103,6 +113,7 @@ class Downloads:
         index: Index,
         revision: Revision,
         infos: list[FileInfo],
+        nearby: Nearby,
         progress: Progress | None,
         *,
         is_whole: bool,
@@ -119,8 +130,9 @@ class Downloads:
             if not folder.has_only(infos, unwanted):
                 done = Progressing(progress, sum(info.size for info in infos))
                 folder.begin(revision.files_id, infos)
+                layout = self._records.layout(revision, infos)
                 for info in infos:
-                    self._copy(revision, info, folder, done)
+                    self._copy(info, layout[info.name], nearby, folder, done)
                 kept = others - unwanted
                 folder.finish(infos, unwanted, kept, self._cluster)
             folder.lock.unlink(missing_ok=True)
@@ -135,28 +147,62 @@ class Downloads:
             names |= {f"{name}.partial" for name in names}
         return names - {info.name for info in infos}
 
-    def _copy(self, revision: Revision, info: FileInfo, folder: Folder, done: Progressing) -> None:
+    def _nearby_files(self, name: str, revision: Revision, target: Path) -> Iterator[Path]:
+        """Find the files on this machine that are most likely to have parts of a revision."""
+        folders = [target]
+        with suppress(SetupError, OSError):  # a download to a given folder needs no cache
+            folders += self._cache.most_alike(name, revision)
+        for folder in dict.fromkeys(folders):
+            yield from downloaded_files(folder)
+
+    def _copy(
+        self, info: FileInfo, parts: list[Part], nearby: Nearby, folder: Folder, done: Progressing
+    ) -> None:
         """Make the new copy of a file.
 
         Raises:
             CorruptValue: the file in the store differs from the file that was published.
         """
+
+        def append(data: bytes) -> None:
+            copy.append(data)
+            done.advance(len(data))
+
         copy: Copy = folder.copy_of(info)
         if copy.is_complete():
             done.advance(info.size)
             return
         for resume in (True, False):  # what is left of an earlier download may be damaged
-            with self._client.open(f"{files_key(revision.files_id)}/{info.name}") as source:
-                begin = copy.begin(resume=resume)
-                source.seek(begin)
-                done.advance(begin)
-                while piece := source.read(PIECE_BYTES):
-                    copy.append(piece)
-                    done.advance(len(piece))
+            skip = copy.begin(resume=resume)
+            done.advance(skip)
+            with Window(append) as window:
+                for part in parts:
+                    if skip < part.size:
+                        found = nearby.read(part)
+                        read = partial(self._rest_of, part, found, skip, check=not resume)
+                        window.start(read, part.size)
+                    skip = max(0, skip - part.size)
             if copy.end():
                 return
             done.advance(-copy.size())
         raise CorruptValue(f"the file {info.name!r} is not as it was published: publish it again")
+
+    def _rest_of(self, part: Part, found: bytes | None, skip: int, *, check: bool) -> bytes:
+        """Return a part without its first bytes; fetch it unless it was found on this machine.
+
+        The digest of the whole file is enough to notice damage. With `check` this says where it is.
+        """
+        if found is not None:
+            return found[skip:]
+        try:
+            with self._client.open(part.key, timeout=TIMEOUT_S) as value:
+                value.seek(part.offset + skip)
+                data = value.read(part.size - skip)
+        except FileNotFoundError:
+            raise damaged(part) from None
+        if check and part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
+            raise damaged(part)
+        return data
 
     @property
     def _cluster(self) -> str:

@@ -11,31 +11,22 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.client import Entry, LargeValue
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
-from kvstore.models.files import (
-    FileInfo,
-    Files,
-    HashedPieces,
-    Progress,
-    Progressing,
-    is_executable,
-    named_files,
-    no_such_file,
-    open_file,
-    size_of,
-)
+from kvstore.models.files import FileInfo, Files, Progress, named_files, no_such_file
 from kvstore.models.index import Index, Revision, check_new_name, decode_index
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
 from kvstore.models.sync.downloads import Downloads
-from kvstore.models.sync.records import INDEX, Records, files_key, index_key
+from kvstore.models.sync.reader import Reader
+from kvstore.models.sync.records import INDEX, Records, index_key
+from kvstore.models.sync.uploads import Upload
 
 if TYPE_CHECKING:
     import os
     from collections.abc import Iterable, Iterator, Mapping
 
     from kvstore.client import Client
-    from kvstore.client.files import ValueReader
-    from kvstore.recipes.sync import Lease
+    from kvstore.models.concurrency import File
 
 
 class Registry:
@@ -63,6 +54,8 @@ class Registry:
         progress: Progress | None = None,
     ) -> Revision:
         """Make a new revision of a model. It is visible when all of it is stored, or not at all.
+
+        Files and tensors that recent revisions of the model have are not sent or stored again.
 
         Args:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
@@ -92,32 +85,13 @@ class Registry:
         try:
             with self._records.user_of(revision.files_id) as user:
                 self._records.change(name, lambda index: index.begin(revision, keep))
-                stored = self._upload(revision.files_id, found, user, progress)
-                size = sum(info.size for info in stored)
+                upload = Upload(self._client, name, revision.files_id, user)
+                size = upload.store(found, progress)
                 done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
                 return self._records.change(name, lambda index: index.publish(done, keep))
         finally:
             with suppress(KVError):  # the next `publish` does it
                 self._records.remove_garbage(name)
-
-    def _upload(
-        self,
-        files_id: str,
-        files: Mapping[str, Path | bytes],
-        user: Lease,
-        progress: Progress | None,
-    ) -> list[FileInfo]:
-        """Store the files of a revision, and then their list."""
-        done = Progressing(progress, sum(map(size_of, files.values())))
-        stored = []
-        for path, file in files.items():
-            with open_file(file) as source:
-                pieces = HashedPieces(source, done.advance)
-                self._client.put(f"{files_key(files_id)}/{path}", iter(pieces))
-            stored.append(FileInfo(path, pieces.size, pieces.sha256, is_executable(file)))
-            user.check()
-        self._client.put(files_key(files_id), msgspec.to_builtins(stored))
-        return stored
 
     def promote(self, name: str, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
@@ -224,7 +198,7 @@ class Registry:
         index = self._records.index(name)
         return self._records.files(index.find(number))
 
-    def open(self, name: str, path: str, number: int | str | None = None) -> ValueReader:
+    def open(self, name: str, path: str, number: int | str | None = None) -> File:
         """Open a file of a revision. Only the parts that the caller reads are fetched.
 
         Raises:
@@ -233,11 +207,13 @@ class Registry:
         index = self._records.index(name)
         return self._open(name, index.find(number), path)
 
-    def _open(self, name: str, revision: Revision, path: str) -> ValueReader:
-        try:
-            return self._client.open(f"{files_key(revision.files_id)}/{path}")
-        except FileNotFoundError:
-            raise no_such_file(path, name, revision.number) from None
+    def _open(self, name: str, revision: Revision, path: str) -> File:
+        for info in self._records.files(revision):
+            if info.name == path:
+                layout = self._records.layout(revision, [info])
+                entry = Entry(LargeValue(info.size, info.sha256), revision.files_id, None, "")
+                return Reader(self._client, layout[path]).for_caller(entry)
+        raise no_such_file(path, name, revision.number)
 
     def tensor(self, name: str, path: str, tensor: str, number: int | str | None = None) -> Tensor:
         """Read a single tensor of a ``.safetensors`` file, without the rest of the file.
@@ -254,7 +230,7 @@ class Registry:
         try:
             opened = self._open(name, revision, path)
         except FileNotFoundError:
-            shard = self._shard_of(revision, path, tensor)
+            shard = self._shard_of(name, revision, path, tensor)
             if shard is None:
                 raise
             opened = self._open(name, revision, shard)
@@ -265,12 +241,14 @@ class Registry:
             file.seek(8 + length + begin)
             return Tensor(place.dtype, place.shape, file.read(end - begin))
 
-    def _shard_of(self, revision: Revision, path: str, tensor: str) -> str | None:
+    def _shard_of(self, name: str, revision: Revision, path: str, tensor: str) -> str | None:
         """Return which file of a model in several files has a tensor; None if it has no index."""
-        index = self._client.get(f"{files_key(revision.files_id)}/{path}{INDEX_SUFFIX}")
-        return (
-            None if index is None else str(PurePosixPath(path).parent / find_shard(index, tensor))
-        )
+        try:
+            opened = self._open(name, revision, path + INDEX_SUFFIX)
+        except FileNotFoundError:
+            return None
+        with opened as index:
+            return str(PurePosixPath(path).parent / find_shard(index.read(), tensor))
 
     def download(
         self,
@@ -284,8 +262,9 @@ class Registry:
         """Copy a revision to this machine, and return the folder, or the path of a single file.
 
         The folder has the files of the revision and none of another one, and it changes at once.
-        Files that it has already are checked by their digest and not copied again. Processes of one
-        machine share a copy. An interrupted download goes on where it stopped.
+        Files and tensors that it has already, or that the cache has of the revision used last, are
+        checked by their digest and not fetched again. Processes of one machine share a copy. An
+        interrupted download goes on where it stopped.
 
         Args:
             name: The name of the model.
@@ -305,7 +284,7 @@ class Registry:
         """Remove what nobody needs; returns the folders that are gone from this machine's cache.
 
         These are copies of revisions that were removed from the store, unless they are being
-        downloaded, and in the store the files of publishers that died.
+        downloaded, and in the store the parts that no revision has.
 
         Args:
             limit: The bytes that the other copies may have. If they have more, those go that were
@@ -313,7 +292,7 @@ class Registry:
         """
         for name, _ in self._all_names():
             with suppress(AuthError, BadRequest, CorruptValue):  # models of others
-                self._records.remove_garbage(name)
+                self._records.remove_garbage(name, always=True)
         return self._downloads.clean(limit)
 
     def _all_names(self) -> list[tuple[str, bool]]:

@@ -1,0 +1,121 @@
+"""What the blocking registry and the one for asyncio do in different ways.
+
+The blocking one is generated. There, `Job` stands in place of `AsyncJob`, and so on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import threading
+from abc import ABC, abstractmethod
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+from kvstore.client import ValueReader
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from kvstore.client import Entry
+
+T = TypeVar("T")
+
+
+class Job(Generic[T]):
+    """Calls a function in a thread of its own. Pools refuse work after the main thread's end."""
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._future: Future[T] = Future()
+        self._thread = threading.Thread(target=self._run, args=(work,), name="kvstore models")
+        self._thread.daemon = True
+        self._thread.start()
+
+    def _run(self, work: Callable[[], T]) -> None:
+        try:
+            self._future.set_result(work())
+        except BaseException as error:
+            self._future.set_exception(error)
+
+    def result(self) -> T:
+        """Wait for the function, and return or raise what it does."""
+        return self._future.result()
+
+    def give_up(self) -> None:
+        """Wait for the function, and ignore its result."""
+        self._thread.join()
+
+
+class AsyncJob(Generic[T]):
+    """Calls a function in a task of its own."""
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        self._task = asyncio.create_task(work(), name="kvstore models")
+
+    async def result(self) -> T:
+        """Wait for the function, and return or raise what it does."""
+        return await self._task
+
+    async def give_up(self) -> None:
+        """Cancel the function, and ignore its result."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+
+
+class RawFile(io.RawIOBase):
+    """The base of a file for reading, which adds ``readinto``, ``seek`` and ``tell``."""
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def for_caller(self, entry: Entry) -> ValueReader:
+        """Return a file as `Client.open` returns it."""
+        return ValueReader(self, entry)
+
+
+class AsyncRawFile(ABC):
+    """The base of a file for reading, which adds ``readinto``, ``seek`` and ``tell``."""
+
+    closed = False
+    size: int
+
+    @abstractmethod
+    async def readinto(self, buffer: Any, /) -> int:
+        """Fill the buffer, or read what is left; returns the number of bytes."""
+
+    @abstractmethod
+    async def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        """Go to a position in the file; returns the position from its beginning."""
+
+    @abstractmethod
+    def tell(self) -> int:
+        """Return the position of the next byte."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    async def read(self, size: int | None = -1, /) -> bytes:
+        """Read `size` bytes, or fewer at the end of the file. Without a size, read the rest."""
+        left = max(0, self.size - self.tell())
+        buffer = bytearray(left if size is None or size < 0 else min(size, left))
+        await self.readinto(buffer)
+        return bytes(buffer)
+
+    async def close(self) -> None:
+        """Close the file."""
+        self.closed = True
+
+    def for_caller(self, entry: Entry) -> Self:
+        """Return a file with the methods of those that `AsyncClient.open` returns."""
+        self.entry = entry
+        return self
+
+
+File = ValueReader
+AsyncFile = AsyncRawFile

@@ -1,0 +1,61 @@
+"""Parts of a revision that this machine has already, in the files of another revision.
+
+Nothing is noted about these files. They are cut as a publisher would cut them, and a part is taken
+only if it has the right SHA-256. So they may be damaged, or be changed or deleted at any time.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from kvstore.models.parts import Part, cut, read_span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+    Place = tuple[Path, range]
+
+
+class Nearby:
+    """Finds parts in files. It searches each span at most once, and only if its size fits.
+
+    Args:
+        files: The files, the most likely ones first.
+    """
+
+    def __init__(self, files: Iterable[Path]) -> None:
+        self._files = files
+        self._seen: dict[str, Place] = {}
+        """The spans that were read, by their SHA-256."""
+
+    @cached_property
+    def _unseen(self) -> dict[int, deque[Place]]:
+        """The other spans, by their size."""
+        found: dict[int, deque[Place]] = defaultdict(deque)
+        for path in self._files:
+            with suppress(OSError):
+                if path.is_file():
+                    with path.open("rb") as file:
+                        for span in cut(path.name, file):
+                            found[len(span)].append((path, span))
+        return found
+
+    def read(self, part: Part) -> bytes | None:
+        """Return the bytes of a part; None if none of the files has it."""
+        if not part.sha256:
+            return None
+        places = self._unseen[part.size]
+        if part.sha256 in self._seen:
+            places.appendleft(self._seen.pop(part.sha256))
+        while places:
+            path, span = places.popleft()
+            with suppress(OSError), path.open("rb") as file:
+                data, sha256 = read_span(file, span)
+                self._seen[sha256] = path, span
+                if sha256 == part.sha256:
+                    return data
+        return None

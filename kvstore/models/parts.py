@@ -1,0 +1,97 @@
+"""The parts in which the files of a revision are stored, and which revisions share.
+
+A part is known by its SHA-256. A ``.safetensors`` file is cut where its tensors begin and end, so a
+tensor that has not changed gives the same parts, wherever it lies in whichever file. Other files,
+and long tensors, are cut every `PART_BYTES_MAX`. The cuts depend on the file alone, so a machine
+can cut the files that it has, and find the same parts as the publisher.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+from contextlib import suppress
+from itertools import pairwise
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO, Final
+
+import msgspec
+
+from kvstore.errors import BadRequest, CorruptValue
+from kvstore.models.safetensors import SUFFIX, header_bytes, tensor_places
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+PART_BYTES_MAX: Final = 8 * 1_048_576
+
+_TENSOR_BYTES_MIN: Final = 65_536
+"""Shorter tensors that follow each other share a part: a request costs more than their bytes."""
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """Bytes of a file that lie under one key.
+
+    Attributes:
+        key: The key in the store.
+        size: Bytes.
+        sha256: In hex; empty if it is not known.
+        offset: Where the bytes begin in the value of the key.
+    """
+
+    key: Annotated[str, msgspec.Meta(pattern="^model-files:")]
+    size: Annotated[int, msgspec.Meta(gt=0, le=PART_BYTES_MAX)]
+    sha256: str = ""
+    offset: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+Layout = dict[str, list[Part]]
+"""The parts of each file of a revision, in their order."""
+
+
+def decode_layout(stored: Any) -> Layout:
+    """Decode the layout of a revision.
+
+    Raises:
+        CorruptValue: `publish` did not write it.
+    """
+    try:
+        return msgspec.msgpack.decode(stored, type=Layout)
+    except (msgspec.DecodeError, TypeError) as error:
+        raise CorruptValue(f"the list of a revision's parts is damaged: {error}") from error
+
+
+def parts_of_whole(key: str, size: int) -> list[Part]:
+    """Describe a file that an earlier release has stored whole, under one key."""
+    return [Part(key, len(span), offset=span.start) for span in _spans(0, size)]
+
+
+def cut(name: str, file: BinaryIO) -> list[range]:
+    """Return where the parts of a file lie in it."""
+    size = file.seek(0, io.SEEK_END)
+    edges = {0, size}
+    if name.endswith(SUFFIX):
+        with suppress(BadRequest):  # it only has such a name
+            edges |= {edge for edge in _tensor_edges(file) if 0 < edge < size}
+    return [span for begin, end in pairwise(sorted(edges)) for span in _spans(begin, end)]
+
+
+def read_span(file: BinaryIO, span: range) -> tuple[bytes, str]:
+    """Return some bytes of a file, with their SHA-256 in hex."""
+    file.seek(span.start)
+    data = file.read(len(span))
+    return data, hashlib.sha256(data).hexdigest()
+
+
+def _spans(begin: int, end: int) -> list[range]:
+    return [range(at, min(at + PART_BYTES_MAX, end)) for at in range(begin, end, PART_BYTES_MAX)]
+
+
+def _tensor_edges(file: BinaryIO) -> Iterator[int]:
+    file.seek(0)
+    header = file.read(header_bytes(file.read(8)))
+    first = file.tell()
+    places = tensor_places(header)
+    yield first
+    for begin, end in (place.data_offsets for place in places.values()):
+        if end - begin >= _TENSOR_BYTES_MIN:
+            yield from (first + begin, first + end)

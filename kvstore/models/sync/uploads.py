@@ -1,0 +1,96 @@
+# Generated from kvstore/models/aio/uploads.py by scripts/generate_sync_client.py.
+"""Stores the files of a new revision: only the parts that the model does not have yet."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvstore.errors import AuthError, BadRequest
+from kvstore.models.files import FileInfo, Progress, Progressing, is_executable, open_file, size_of
+from kvstore.models.parts import Part, cut, read_span
+from kvstore.models.sync.records import Records, part_key
+from kvstore.models.sync.window import TIMEOUT_S, Window
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+    from kvstore.client import Client
+    from kvstore.recipes.sync import Lease
+
+
+class Upload:
+    """The files of one revision on their way into the store.
+
+    Args:
+        client: A client of the cluster.
+        name: The name of the model.
+        files_id: An upload that the index of the model lists.
+        user: The lease that keeps it there.
+    """
+
+    def __init__(self, client: Client, name: str, files_id: str, user: Lease) -> None:
+        self._client = client
+        self._records = Records(client)
+        self._name = name
+        self._files_id = files_id
+        self._user = user
+        self._borrowed: dict[str, Part] = {}
+        self._parts: dict[str, Part] = {}
+        """The parts of this revision so far, by their SHA-256."""
+        self._done = Progressing(None, 0)
+
+    def store(self, files: Mapping[str, Path | bytes], progress: Progress | None) -> int:
+        """Store the parts of these files, and then their lists; return the bytes of the files."""
+        self._done = Progressing(progress, sum(map(size_of, files.values())))
+        self._borrowed = self._records.borrow(self._name, self._files_id)
+        with Window(self._note) as window:
+            sent = [self._send(path, file, window) for path, file in files.items()]
+        layout = {info.name: [self._parts[each] for each in digests] for info, digests in sent}
+        infos = [info for info, _ in sent]
+        self._records.store_lists(self._files_id, infos, layout)
+        return sum(info.size for info in infos)
+
+    def _send(
+        self, path: str, file: Path | bytes, window: Window[Part]
+    ) -> tuple[FileInfo, list[str]]:
+        """Start to store each part of a file; return what the file is, and the parts' digests."""
+        whole, size, digests = hashlib.sha256(), 0, []
+        with open_file(file) as source:
+            for span in cut(path, source):
+                data, sha256 = read_span(source, span)
+                if len(data) < len(span):
+                    raise BadRequest(f"{path!r} became shorter while it was read: publish again")
+                if sha256 in self._parts:
+                    self._done.advance(len(data))
+                else:
+                    new = Part(part_key(self._name, self._files_id, sha256), len(data), sha256)
+                    self._parts[sha256] = new
+                    window.start(partial(self._store_part, new, data), len(data))
+                whole.update(data)
+                size += len(data)
+                digests.append(sha256)
+        return FileInfo(path, size, whole.hexdigest(), is_executable(file)), digests
+
+    def _store_part(self, new: Part, data: bytes) -> Part:
+        """Return a borrowed part with these bytes, or store them as a new one."""
+        borrowed = self._borrowed.get(new.sha256)
+        if borrowed is not None and self._can_read(borrowed.key):
+            return borrowed
+        self._client.put(new.key, data, timeout=TIMEOUT_S)
+        return new
+
+    def _can_read(self, key: str) -> bool:
+        """Return whether a key exists, and this client's token may read it."""
+        try:
+            page = self._client.scan_page(key, limit=1, values=False, timeout=TIMEOUT_S)
+        except AuthError:
+            return False
+        return page.keys == [key]
+
+    def _note(self, part: Part) -> None:
+        self._parts[part.sha256] = part
+        self._done.advance(part.size)
+        self._user.check()

@@ -1,0 +1,57 @@
+# Generated from kvstore/models/aio/window.py by scripts/generate_sync_client.py.
+"""Transfers several parts at the same time, so that short ones do not each cost a round trip."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+
+from kvstore.models.concurrency import Job
+from kvstore.models.parts import PART_BYTES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+
+TIMEOUT_S: Final = 60.0
+"""That a part may take. It shares the way with the others, so the client's timeout is too short."""
+
+_BYTES_MAX: Final = 3 * PART_BYTES_MAX
+_JOBS_MAX: Final = 12
+
+
+class Window(Generic[T]):
+    """Runs jobs at the same time, and passes their results on in order.
+
+    At the end of its ``with`` block all jobs have ended. The first failure is raised.
+
+    Args:
+        take: Called with each result, by the caller of this window.
+    """
+
+    def __init__(self, take: Callable[[T], None]) -> None:
+        self._take = take
+        self._jobs: deque[tuple[Job[T], int]] = deque()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        try:
+            while self._jobs and failure is None:
+                self._take_first()
+        finally:
+            for job, _size in self._jobs:
+                job.give_up()
+
+    def start(self, work: Callable[[], Any], size: int) -> None:
+        """Start a job that transfers so many bytes, as soon as there is room for it."""
+        while len(self._jobs) == _JOBS_MAX or size + sum(n for _, n in self._jobs) > _BYTES_MAX:
+            self._take_first()
+        self._jobs.append((Job(work), size))
+
+    def _take_first(self) -> None:
+        result = self._jobs[0][0].result()
+        self._jobs.popleft()
+        self._take(result)
