@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     import subprocess
     from collections.abc import Callable
 
+PLAIN_BUILD: Final = " built without optimisations"
+
 OPEN_FLAGS: Final = getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_BINARY", 0)
 """For `os.open`: the file is not inherited, and Windows does not change its line ends."""
 
@@ -398,3 +400,15 @@ def give_to(path: Path, user: int, group: int) -> None:
     if sys.platform != "win32" and HAS_OWNERS:
         with suppress(PermissionError):
             os.chown(path, user, group)
+
+
+def python_build() -> str:
+    """Return the version of this Python, and say if it was built without optimisations.
+
+    pyenv builds it so by default. Distributions optimise theirs in ways that leave no trace.
+    """
+    import sysconfig  # here, because few programs need it
+
+    options = sysconfig.get_config_var("CONFIG_ARGS")
+    is_plain = options and "--enable-optimizations" not in options and sys.base_prefix != "/usr"
+    return sys.version.split()[0] + (PLAIN_BUILD if is_plain else "")

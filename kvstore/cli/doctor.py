@@ -32,7 +32,7 @@ from kvstore.cli.output import (
     print_json,
 )
 from kvstore.errors import Unavailable, system_reason
-from kvstore.system import disk_usage, open_files_limits, sync_file
+from kvstore.system import PLAIN_BUILD, disk_usage, open_files_limits, python_build, sync_file
 from kvstore.units import human_bytes
 
 if TYPE_CHECKING:
@@ -167,6 +167,7 @@ def machine(directory: Path) -> Iterator[Check]:
     yield fsync_check(directory)
     yield open_files_check(_open_files(directory))
     yield disk_check(directory)
+    yield python_check(python_build())
     with suppress(ImportError):  # psutil does not know every system
         import psutil
 
@@ -227,6 +228,13 @@ def memory_check(available_bytes: int) -> Check:
         )
         return Check("memory", "warn", found, advice)
     return Check("memory", "ok", found)
+
+
+def python_check(build: str) -> Check:
+    """Say which Python this is. A slow one endangers nothing."""
+    if build.endswith(PLAIN_BUILD):
+        build += ": nodes need 15 % less processor time with that of your distribution, or of uv"
+    return Check("python", "ok", build)
 
 
 def _open_files(directory: Path) -> int:

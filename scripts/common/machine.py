@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, cast
 import psutil
 import uvloop
 
+from kvstore.system import python_build
 from scripts.common.figures import MIB, Timing, timing_of
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ def examine(directory: Path) -> Machine:
         cpu=cpu_model(),
         cpu_count=os.cpu_count() or 1,
         load_average=load_average,
-        python=platform.python_version(),
+        python=python_build(),
         kernel=f"{platform.system()} {platform.release()}",
         file_system=file_system_of(directory),
         fsync=measure_fsync(directory),

@@ -149,3 +149,19 @@ def test_the_limit_of_the_node_counts_and_not_that_of_the_command(tmp_path: Path
         node.communicate(b"\n")
     assert found.state == "warn"
     assert found.found == "at most 99, which is enough for 12 connections a port"
+
+
+@pytest.mark.parametrize(
+    ("options", "prefix", "is_named"),
+    [
+        ("'--enable-shared'", "/home/u/.pyenv/versions/3.11.7", True),
+        ("'--enable-shared' '--enable-optimizations'", "/opt/python", False),
+        ("'--enable-shared'", "/usr", False),
+        (None, "C:/Python311", False),
+    ],
+)
+def test_a_python_without_optimisations_is_named(tmp_path, monkeypatch, options, prefix, is_named):
+    monkeypatch.setattr("sysconfig.get_config_var", lambda _: options)
+    monkeypatch.setattr("sys.base_prefix", prefix)
+    found = {check.name: check for check in machine(tmp_path)}["python"]
+    assert ("built without optimisations" in found.found) == is_named
