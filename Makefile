@@ -133,6 +133,11 @@ bench-quick: $(VENV)/installed-bench ## the same in three minutes, rougher, into
 bench-own: $(VENV)/installed ## measure a real 3-node cluster alone, phase by phase
 	@$(BIN)/python -m scripts.speed $(ARGS)
 
+RELEASE ?= 19ca2bc
+.PHONY: bench-release
+bench-release: $(VENV)/installed ## the nodes' processor time for a key beside that of a release (needs wrk)
+	@$(BIN)/python -m scripts.speed.release $(RELEASE) $(ARGS)
+
 .PHONY: bench-failover
 bench-failover: $(VENV)/installed ## measure what clients notice when a node dies, freezes or returns (ARGS=--tls)
 	@$(BIN)/python -m scripts.faults.failover $(ARGS)

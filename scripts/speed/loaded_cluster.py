@@ -20,15 +20,19 @@ if TYPE_CHECKING:
 
 @contextmanager
 def loaded_cluster(
-    directory: Path, key_count: int, durability: str, console: Console
+    directory: Path, key_count: int, durability: str, console: Console, source: Path | None = None
 ) -> Iterator[tuple[Target, list[int], Status]]:
     """Start a cluster of three nodes and store the keys; stop it at the end.
 
+    ``source`` is the folder of another release for the nodes.
     Yields the target for the phases, the process ids of the nodes, and a status line.
     """
+    cluster = new_cluster(directory, "--durability", durability)
+    for node in cluster.nodes if source is not None else ():
+        node.prefix = ["env", f"PYTHONPATH={source}", "PYTHONSAFEPATH=1"]
     with (
         console.status("starting nodes") as status,
-        running(new_cluster(directory, "--durability", durability)) as cluster,
+        running(cluster),
         kvstore.connect(cluster.url, timeout=CLIENT_TIMEOUT_S) as client,
     ):
         pids = [node.process.pid for node in cluster.nodes if node.process is not None]

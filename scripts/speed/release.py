@@ -1,0 +1,69 @@
+"""Compare the nodes' processor time for a key with that of a release: `make bench-release`.
+
+Two clusters of three nodes run side by side, and today's client loads them in turn. A figure is the
+median of the ratios of all rounds, so a machine that becomes slower meanwhile does not change it.
+"""
+
+from __future__ import annotations
+
+from statistics import median
+from typing import TYPE_CHECKING, Final
+
+import click
+from rich.console import Console
+
+from scripts.build_gets import compile_gets
+from scripts.common.earlier_release import source_of
+from scripts.common.figures import Meter, columns
+from scripts.common.machine import examine
+from scripts.common.runner import measuring
+from scripts.speed.loaded_cluster import loaded_cluster
+from scripts.speed.phases import PHASES
+
+if TYPE_CHECKING:
+    from scripts.speed.phases import Target
+
+CHOSEN: Final = (
+    "put", "get", "put_many-100", "get_many-100", "put-64-tasks", "get-64-tasks",
+    "http-put", "http-get",
+)  # fmt: skip
+KEYS: Final = 20_000
+WARM_UP_S: Final = 0.3
+
+
+@click.command()
+@click.argument("release")
+@click.option("--only", "names", type=click.Choice(list(PHASES)), multiple=True, default=CHOSEN)
+@click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
+@click.option("--seconds", type=float, default=1.0, show_default=True, help="Length of a phase.")
+def main(release: str, names: tuple[str, ...], rounds: int, seconds: float) -> None:
+    """Compare with RELEASE, a commit of this checkout."""
+    lines = [["PHASE", f"{release} US", "TODAY US", "RATIO", "LEAST", "MOST"]]
+    with measuring() as directory:
+        click.echo("\n".join(examine(directory).lines()))
+        source, quiet = source_of(release, directory / "source"), Console(quiet=True)
+        compile_gets(source)
+        with (
+            loaded_cluster(directory / "old", KEYS, "disk", quiet, source) as (old, old_pids, _),
+            loaded_cluster(directory / "new", KEYS, "disk", quiet) as (new, new_pids, _),
+        ):
+            for name in names:
+                for target in (old, new):
+                    PHASES[name](target, WARM_UP_S)
+                sides = ((old, old_pids), (new, new_pids))
+                pairs = [[_nodes_us(name, *side, seconds) for side in sides] for _ in range(rounds)]
+                ratios = [today / before for before, today in pairs]
+                lines.append(
+                    [name, *(f"{median(side):,.1f}" for side in zip(*pairs, strict=True))]
+                    + [f"{of(ratios):.2f}" for of in (median, min, max)]
+                )
+    click.echo(columns(lines))
+
+
+def _nodes_us(name: str, target: Target, pids: list[int], seconds: float) -> float:
+    meter = Meter(pids)
+    return sum(meter.row(name, PHASES[name](target, seconds)).nodes_cpu_us)
+
+
+if __name__ == "__main__":
+    main()
