@@ -28,6 +28,8 @@ from kvstore.node.views.operator_status import (
     TopologyStatus,
 )
 
+_REF: Final = "#/components/schemas/"
+
 _STRUCTS: Final[dict[str, Any]] = {
     "ClusterReport": ClusterReport,
     "MovesStatus": MovesStatus,
@@ -75,28 +77,19 @@ def _schemas() -> dict[str, Any]:
 
     A reference from one name to another would make generators write the same class twice.
     """
-    named, parts = msgspec.json.schema_components(_STRUCTS.values(), ref_template="{name}")
-    names = {
-        schema["$ref"]: name
-        for name, schema in zip(_STRUCTS, named, strict=True)
-        if "$ref" in schema
-    }
-    found: dict[str, Any] = {
-        name: s for name, s in zip(_STRUCTS, named, strict=True) if "$ref" not in s
-    } | parts
-
-    def renamed(part: Any) -> Any:
-        if isinstance(part, list):
-            return [renamed(one) for one in part]
-        if not isinstance(part, dict):
-            return part
-        if "$ref" in part:
-            return {"$ref": f"#/components/schemas/{names.get(part['$ref'], part['$ref'])}"}
-        return {name: renamed(one) for name, one in part.items()}
-
+    named, parts = msgspec.json.schema_components(_STRUCTS.values(), ref_template=_REF + "{name}")
+    names = {}
+    for name, schema in zip(_STRUCTS, named, strict=True):
+        if "$ref" in schema:
+            names[schema["$ref"].removeprefix(_REF)] = name
+        else:
+            parts[name] = schema
+    text = msgspec.json.encode(parts).decode()
+    for old, new in names.items():  # discriminators have references too
+        text = text.replace(f'"{_REF}{old}"', f'"{_REF}{new}"')
     return {
-        names.get(name, name): renamed(schema) | {"title": names.get(name, name)}
-        for name, schema in found.items()
+        names.get(name, name): schema | {"title": names.get(name, name)}
+        for name, schema in msgspec.json.decode(text).items()
     }
 
 

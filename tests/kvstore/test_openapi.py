@@ -219,6 +219,14 @@ def test_each_schema_has_one_name() -> None:
     assert [name for name, schema in schemas.items() if schema.get("title", name) != name] == []
 
 
+def test_discriminators_name_schemas_that_exist() -> None:
+    """openapi-typescript refused the document."""
+    schemas = document()["components"]["schemas"]
+    for name in ("PlannedChange", "TopologyChange"):
+        for reference in schemas[name]["discriminator"]["mapping"].values():
+            assert reference.removeprefix("#/components/schemas/") in schemas
+
+
 async def test_the_document_is_sent_as_it_is_written() -> None:
     async with serving() as http:
         assert (await http.ask("GET", "/v1/openapi.json")).json == document()

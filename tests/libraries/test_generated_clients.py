@@ -1,15 +1,19 @@
-"""A client that a generator made from the OpenAPI document, with real nodes."""
+"""Clients that generators made from the OpenAPI document, with real nodes."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 import urllib.request
+from pathlib import Path
 
 import pytest
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
+
+NODE_MODULES = Path(sys.prefix) / "typescript/node_modules"
 
 PROGRAM = """
 from generated.api.keys import batch, delete, get, incr, list_, put
@@ -38,22 +42,51 @@ assert get.sync_detailed("user:1", client=client).status_code == 404
 """
 
 
-def test_a_generated_client_does_what_its_own_documentation_says(cluster, db, tmp_path):
-    url = f"http://127.0.0.1:{cluster.nodes[0].http_port}"
-    with urllib.request.urlopen(f"{url}/v1/openapi.json", timeout=60) as answer:
+@pytest.fixture
+def url(cluster, db, tmp_path):
+    """The address of a node of the empty cluster. Its document is in the test's folder."""
+    found = f"http://127.0.0.1:{cluster.nodes[0].http_port}"
+    with urllib.request.urlopen(f"{found}/v1/openapi.json", timeout=60) as answer:
         (tmp_path / "openapi.json").write_bytes(answer.read())
-    generator = [sys.executable, "-c", "from openapi_python_client.cli import app; app()"]
-    where = ["--path", "openapi.json", "--output-path", "generated", "--meta", "none"]
-    subprocess.run([*generator, "generate", *where], cwd=tmp_path, check=True, capture_output=True)
-    program = tmp_path / "program.py"
-    program.write_text(PROGRAM.format(url=url))
+    return found
+
+
+def run(folder, *command):
     environment = {name: value for name, value in os.environ.items() if name != "SSL_CERT_FILE"}
     done = subprocess.run(
-        [sys.executable, program],
-        cwd=tmp_path,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
+        command, cwd=folder, env=environment, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_a_client_for_python(url, tmp_path):
+    generator = [sys.executable, "-c", "from openapi_python_client.cli import app; app()"]
+    where = ["--path", "openapi.json", "--output-path", "generated", "--meta", "none"]
+    run(tmp_path, *generator, "generate", *where)
+    (tmp_path / "program.py").write_text(PROGRAM.format(url=url))
+    run(tmp_path, sys.executable, "program.py")
+
+
+@pytest.mark.skipif(not NODE_MODULES.exists(), reason="`make test-libraries` has them, with npm")
+@pytest.mark.parametrize(
+    ("program", "generator"),
+    [
+        ("openapi-fetch", "openapi-typescript openapi.json -o generated.ts"),
+        ("hey-api", "openapi-ts -i ./openapi.json -o generated"),
+    ],
+)
+def test_a_client_for_typescript(url, tmp_path, program, generator):
+    (tmp_path / "node_modules").symlink_to(NODE_MODULES)
+    source = (Path(__file__).with_name("typescript") / f"{program}.ts").read_text()
+    (tmp_path / "program.ts").write_text(source.replace("http://127.0.0.1:8401", url))
+    run(tmp_path, *f"node_modules/.bin/{generator}".split())
+    how = ["--strict", "--skipLibCheck", "--target", "es2022", "--module", "nodenext"]
+    run(tmp_path, "node_modules/.bin/tsc", *how, "program.ts")
+    assert json.loads(run(tmp_path, "node", "program.js")) == {
+        "puts": [201, 200, 412],
+        "got": {"name": "Ada"},
+        "refused": "/problems/condition-failed",
+        "listed": [["user/1 ä", 2]],
+        "batch": [2, 2**40, None, {"$bytes": "AAEC"}],
+    }
