@@ -24,6 +24,7 @@ from kvstore.http.frontpage import FRONT_PAGE
 from kvstore.http.messages import Answer
 from kvstore.http.overview import INTERVAL_S
 from kvstore.http.problems import ProblemError
+from kvstore.http.watching import head_of_stream
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -93,8 +94,10 @@ def _file(request: web.BaseRequest, settings: HttpSettings, path: str) -> Answer
     return Answer(body=body, headers=headers)
 
 
-async def live(call: Call) -> web.StreamResponse:
+async def live(call: Call) -> Answer | web.StreamResponse:
     """Send the whole cluster once, and then what changes, each second."""
+    if call.request.method == "HEAD":
+        return head_of_stream()
     overview = call.door.overview
     since_s, is_first = 0, True
     response = EventSourceResponse(headers=call.stream_headers, sep="\n")

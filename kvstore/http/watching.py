@@ -56,6 +56,11 @@ moment when its own buffers are full, and cannot tell a slow client from one tha
 _HEADERS: Final = {"Content-Type": "text/event-stream", "Cache-Control": "no-cache"}
 
 
+def head_of_stream() -> Answer:
+    """Return the answer to HEAD of a stream of events."""
+    return Answer(headers=_HEADERS, is_stream=True)
+
+
 async def watch(call: Call) -> Answer | web.StreamResponse:
     """Answer with the stream."""
     prefix = call.query.get("prefix") or b""
@@ -64,7 +69,7 @@ async def watch(call: Call) -> Answer | web.StreamResponse:
     prefix = watchable_prefix(prefix)
     resume = single_header(call.request, "Last-Event-ID") or None
     if call.request.method == "HEAD":
-        return Answer(headers=_HEADERS, is_stream=True)
+        return head_of_stream()
     reader = Reader(call.door, prefix, resume)
     try:
         try:

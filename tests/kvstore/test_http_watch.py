@@ -322,8 +322,9 @@ async def test_head_returns_the_headers_of_a_stream_without_a_watch() -> None:
         assert harness.node.watching.count == 0
 
 
-async def test_head_of_a_stream_names_no_length() -> None:
+@pytest.mark.parametrize("path", ["/v1/watch", "/v1/cluster/live"])
+async def test_head_of_a_stream_names_no_length(path: str) -> None:
     async with serving() as http:
-        answer = await http.ask("HEAD", "/v1/watch")
+        answer = await http.ask("HEAD", path)
         assert (answer.status, answer.headers["content-type"]) == (200, "text/event-stream")
         assert "content-length" not in answer.headers
