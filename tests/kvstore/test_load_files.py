@@ -324,6 +324,10 @@ def test_an_unknown_encoding_is_refused() -> None:
     [
         (b"PK\x03\x04...", "save the sheet as CSV"),
         (b"\x1f\x8b\x08...", "gunzip"),
+        (b"REDIS0010\xfa\tredis-ver", "snapshot of Redis.*appendonly yes.*redis-cli --pipe"),
+        (b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n", "append-only file of Redis: `redis-cli --pipe"),
+        (bytes.fromhex("0000000000000000 0400000000000000 edda0ced 02000000"), "etcdctl get"),
+        (b'{"Items": [{"id": {"S": "a"}}], "Count": 1, "ScannedCount": 1}', "scan of DynamoDB"),
         (b"a,b\n1,2\n", r"add --format jsonl\|json\|csv\|msgpack"),
     ],
 )
@@ -443,8 +447,10 @@ def test_a_dump_of_consul_is_stored_as_the_keys_and_values_that_it_had() -> None
         {"key": "shop/", "flags": 0, "value": ""},
         {"key": "shop/port", "flags": 0, "value": "5432"},
         {"key": "shop/user", "flags": 0, "value": "not base64"},
+        {"Key": "by/http", "Flags": 0, "Value": "eA==", "LockIndex": 0, "ModifyIndex": 7},
     ]
     good, bad = read(json.dumps(rows, indent=1), form="json")
+    assert good.pop("by/http") == "x"
     assert good == {"shop/host": "db1", "shop/": "", "shop/port": b"\xe7\x8d\xf6"}
     assert ["not base64" in reason for reason in bad.values()] == [True]
 

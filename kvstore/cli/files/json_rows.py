@@ -15,7 +15,7 @@ import re
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.cli.files.other_stores import entry_of
+from kvstore.cli.files.other_stores import entry_of, refuse_dynamodb
 from kvstore.cli.files.rows import BadRow, Shape, make_row
 from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, numbered_lines
 from kvstore.errors import BadRequest
@@ -102,6 +102,7 @@ def _rows_within(values: Values, shape: Shape, note: Callable[[str], None]) -> V
     first, second = next(values, None), next(values, None)
     if first is not None and second is None and isinstance(first[1], dict):
         number, answer = first
+        refuse_dynamodb(answer)
         lists = [
             name
             for name, member in answer.items()

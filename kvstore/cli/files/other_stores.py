@@ -4,9 +4,10 @@
 ``etcdctl get "" --prefix        ``{"kvs": [{"key": "Zm9v", "value": "YmFy", "mod_revision": 7,
 -w json``                        ...}]}``: keys and values in base64
 ``consul kv export``             ``[{"key": "foo", "flags": 0, "value": "YmFy"}]``: values in base64
+Consul's ``/v1/kv/?recurse``     the same with ``Key``, ``Flags``, ``Value`` and ``ModifyIndex``
 ===============================  ===================================================================
 
-What was text there is text here.
+What was text there is text here. The answer of DynamoDB is recognised only to refuse it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from kvstore.errors import BadRequest
 
 _OF_ETCD: Final = {"key", "create_revision", "mod_revision"}
 _OF_CONSUL: Final = {"key", "flags", "value"}
+_OF_CONSULS_API: Final = {"Key", "Flags", "Value", "ModifyIndex"}
 
 
 def entry_of(row: Any) -> Any:
@@ -34,7 +36,22 @@ def entry_of(row: Any) -> Any:
         return {"key": _decoded(row["key"]), "value": _decoded(row["value"])}
     if {*row, "value"} - {"namespace", "partition"} == _OF_CONSUL and "flags" in row:
         return {"key": row["key"], "value": _decoded(row.get("value") or "")}
+    if row.keys() >= _OF_CONSULS_API:
+        return {"key": row["Key"], "value": _decoded(row["Value"] or "")}
     return row
+
+
+def refuse_dynamodb(document: dict[Any, Any]) -> None:
+    """Refuse what ``aws dynamodb scan`` writes, in which each field is wrapped in its type.
+
+    Raises:
+        BadRequest: It is such a document; the message says how to convert it.
+    """
+    if document.keys() >= {"Items", "Count", "ScannedCount"}:
+        raise BadRequest(
+            "this is a scan of DynamoDB; nothing was stored. Convert its items to plain JSON, for "
+            "example with boto3's TypeDeserializer, and load them with --key FIELD"
+        )
 
 
 def _decoded(text: Any) -> str | bytes:

@@ -29,6 +29,7 @@ _BUFFER_BYTES: Final = 1 << 18
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 """Characters that stand for bytes which are not valid in the file's encoding."""
 
+_TO_THE_GATEWAY: Final = "`redis-cli --pipe < FILE.aof` sends its commands to `kvstore redis`"
 _OTHER_FILES: Final = {
     b"\x1f\x8b": "is compressed: unpack it first, for example with gunzip",
     b"BZh": "is compressed: unpack it first, for example with bunzip2",
@@ -38,6 +39,14 @@ _OTHER_FILES: Final = {
     b"\xd0\xcf\x11\xe0": "is an old Excel file: save the sheet as CSV",
     b"PAR1": "is a Parquet file: convert it to CSV or JSON lines",
     b"SQLite format 3\x00": "is an SQLite database: export a table as CSV",
+    b"REDIS00": (
+        "is a snapshot of Redis: let Redis read it and write an append-only file (`CONFIG SET "
+        f"aof-use-rdb-preamble no appendonly yes`); then {_TO_THE_GATEWAY}"
+    ),
+    b"*2\r\n$6\r\nSELECT\r\n": f"is an append-only file of Redis: {_TO_THE_GATEWAY}",
+    bytes(8) + b"\x04" + bytes(7) + b"\xed\xda\x0c\xed": (  # the first page of a Bolt database
+        'looks like a snapshot of etcd: load what `etcdctl get "" --prefix -w json` writes instead'
+    ),
 }
 
 
