@@ -141,7 +141,7 @@ async def _wait_drained(url: str, name: str, epoch: int, timeout: float) -> bool
 def can_stop(url: str, timeout: float, output: str, pairs: bool, node: str | None) -> ExitStatus:
     """Check whether all keys can still be used if NODE stops now. Exit status 0: yes, 1: no.
 
-    Without NODE, list how many slots would lose their quorum without each node and each zone.
+    Without NODE, list how many slots would have no quorum without each node and each zone.
     --pairs adds the slots that stop only if both of a pair fail: the worst 20 pairs of nodes and of
     zones, or with -o json all. The slot that holds the cluster's topology counts too, so there is
     one slot more than `kvstore status` shows.
@@ -169,6 +169,7 @@ def _can_stop(report: ClusterReport, name: str, output: str) -> ExitStatus:
         why = f"{lost} slots would have no quorum without {node.name}" if lost else ""
         why = report.headline if report.slots.stopped else why
     if output == "json":
+        lost += report.slots.stopped
         print_json({"node": node.name, "can_stop": not why, "slots_lost": lost, "why": why})
     else:
         click.echo(f"no: {why}" if why else f"yes: all keys can be used without {node.name}")
@@ -183,13 +184,13 @@ def _groups(report: ClusterReport, kind: str) -> dict[int, str]:
 
 
 def _losses(report: ClusterReport, census: Census) -> list[list[object]]:
-    """List each node and each zone with the slots that would lose their quorum without it."""
+    """List each node and each zone with the slots that would have no quorum without it."""
     rows: list[list[object]] = []
     for kind in ("node", "zone"):
         group_of = _groups(report, kind)
         for name in dict.fromkeys(group_of.values()):
             nodes = {node for node, group in group_of.items() if group == name}
-            rows.append([name, kind, census.lost_without(nodes)])
+            rows.append([name, kind, report.slots.stopped + census.lost_without(nodes)])
     return rows
 
 

@@ -117,6 +117,7 @@ def test_with_two_of_three_nodes_down_no_answer_lets_the_last_one_stop() -> None
         assert one.stdout.startswith(f"no: {why}"), one.stdout
         listed = command_here("can-stop", url=admin.url)
         assert f"no node may stop now: {why}" in listed.stderr
+        assert " 0\n" not in listed.stdout
         page = json.loads(command_here("status", "-o", "json", url=admin.url).stdout)
         assert page["nodes"][0]["must_stay"].startswith(why)
         assert why in command_here("doctor", url=admin.url).stdout
