@@ -17,7 +17,7 @@ def seconds_of(value: Any) -> Any:
 
 def number_of(value: Any) -> Any:
     """Return the plain number of a numpy scalar; anything else comes back as it is."""
-    if isinstance(value, int | float):
+    if isinstance(value, int | float) or type(value).__name__ == "timedelta64":  # no plain number
         return value
     if any(base.__name__ == "number" for base in type(value).__mro__) and hasattr(value, "item"):
         number = value.item()
