@@ -7,6 +7,7 @@ import re
 import urllib.request
 from typing import TYPE_CHECKING
 from urllib.parse import quote
+from uuid import uuid4
 
 import pytest
 from axe_playwright_python.sync_playwright import Axe
@@ -373,6 +374,23 @@ def test_a_focused_node_shows_its_part_while_the_ring_changes(page: Page, local:
     expect(page.locator("#ring-note")).to_contain_text("n1 leads")
 
 
+def test_screen_readers_do_not_hear_each_new_number_of_keys(page: Page, local: Up) -> None:
+    expect(page.locator("#spoken")).to_contain_text("Healthy")
+    spoken, shown = page.locator("#spoken"), page.locator("#verdict")
+
+    def one_more_key_is_not_said() -> bool:  # a warning in between is said, and spoils this try
+        before = spoken.text_content(), shown.inner_text()
+        put(local, f"unheard:{uuid4()}", 1)
+        expect(shown).not_to_have_text(before[1])
+        return spoken.text_content() == before[0]
+
+    assert any(one_more_key_is_not_said() for _ in range(5))
+
+
+def test_scripts_travel_compressed(page: Page, local: Up) -> None:
+    assert page.request.get(f"{local.page}ui/main.js").headers["content-encoding"] == "gzip"
+
+
 def test_keys_that_are_not_text_are_listed(page: Page, local: Up) -> None:
     put(local, b"raw:\xff", 1)
     page.get_by_label("Keys that begin with").fill("raw:")
@@ -438,6 +456,7 @@ def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
     page.get_by_role("button", name="kill n2").click()
     expect(verdict).to_contain_text("n2")
     expect(page.locator("#nodes")).to_contain_text("dead for")
+    expect(page.locator("#local-note")).to_be_focused()  # a second Enter presses no other button
     page.get_by_role("button", name="Copy kvstore replace").click()
     page.get_by_label("Keys that begin with").press("ControlOrMeta+v")
     expect(page.get_by_label("Keys that begin with")).to_have_value(
