@@ -122,7 +122,7 @@ bench-tls: $(VENV)/installed-bench ## measure what TLS costs, beside Redis Clust
 	@$(BIN)/python -m scripts.compare.tls $(ARGS)
 
 .PHONY: bench-queues
-bench-queues: $(VENV)/installed-bench ## measure a queue with 50 workers beside RQ on Redis: docs/recipes.md
+bench-queues: $(VENV)/installed-bench ## measure a queue with 50 workers beside RQ on Redis: docs/benchmarks/queues.md
 	@$(BIN)/python -m scripts.compare.queues $(ARGS)
 
 .PHONY: bench-quick
@@ -163,7 +163,7 @@ bench-overload: $(VENV)/installed ## measure five times the load that saturates,
 	@$(BIN)/python -m scripts.faults.overload
 
 .PHONY: bench-backup
-bench-backup: $(VENV)/installed ## measure backup and restore, and what other callers notice: docs/backup.md
+bench-backup: $(VENV)/installed ## measure backup and restore, and what other callers notice: docs/benchmarks/backup.md
 	@$(BIN)/python -m scripts.backup $(ARGS)
 
 .PHONY: bench-gossip

@@ -1,4 +1,4 @@
-"""Measure backup and restore of many small keys and of large values, for docs/backup.md.
+"""Measure backup and restore of many small keys and of large values, for docs/benchmarks/backup.md.
 
 Eight callers put and get small values all the time, on a client of their own. First they are alone,
 then beside a backup. The restore goes into a new cluster, after the first one was deleted. So the
