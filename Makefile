@@ -53,6 +53,17 @@ $(VENV)/installed-queues: $(VENV)/installed
 	@$(PIP) install --quiet --no-compile --target $(VENV)/queues/python arq==0.28.0
 	@touch $@
 
+# The generators of TypeScript clients for the HTTP API.
+$(VENV)/installed-typescript: $(VENV)/installed
+	@if command -v npm > /dev/null; then npm install --silent --no-audit --no-fund --prefix $(VENV)/typescript \
+	  @hey-api/openapi-ts@0.95.0 openapi-fetch@0.17.0 openapi-typescript@7.13.0 typescript@5.9.3; fi
+	@touch $@
+
+# It stays apart, so that it changes none of the locked packages.
+$(VENV)/installed-schemathesis: $(VENV)/installed
+	@$(PIP) install --quiet --no-compile --upgrade --target $(VENV)/schemathesis schemathesis==4.32.5
+	@touch $@
+
 .PHONY: models
 models: $(VENV)/installed-torch ## train, publish and serve a model on this machine, with faults: docs/models.md
 	@$(BIN)/python -m examples.model_service.run $(ARGS)
@@ -77,7 +88,7 @@ test-lowest: ## test with the lowest versions that pyproject.toml allows, in var
 	@var/lowest/bin/python -m pytest -q $(LOWEST_TESTS)
 
 .PHONY: test-libraries test-torch
-test-libraries: $(VENV)/installed-torch $(VENV)/installed-libraries $(VENV)/installed-queues $(VENV)/installed-test ## the tests with pandas, zarr, PyTorch and others
+test-libraries: $(VENV)/installed-torch $(VENV)/installed-libraries $(VENV)/installed-queues $(VENV)/installed-typescript $(VENV)/installed-test ## the tests with pandas, zarr, PyTorch and others
 	@$(BIN)/python -m pytest -q -n 2 --dist loadgroup -m libraries
 test-torch: test-libraries
 
@@ -197,6 +208,10 @@ INPUTS ?= 100000
 .PHONY: fuzz
 fuzz: $(VENV)/installed-test ## inputs that were valid once for every parser: make fuzz INPUTS=1000000 SEED=1
 	@$(BIN)/python -m tests.fuzz.fuzz --inputs $(INPUTS) --seed $(SEED) $(TARGETS)
+
+.PHONY: fuzz-http
+fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis against three real nodes: make fuzz-http ARGS='--max-time 600'
+	@PYTHONPATH="$(CURDIR)/$(VENV)/schemathesis" $(BIN)/python -m tests.fuzz.http_api $(ARGS)
 
 .PHONY: bench-stages
 bench-stages: $(VENV)/installed-bench ## where an operation's processor time goes
