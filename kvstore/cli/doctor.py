@@ -15,23 +15,28 @@ from __future__ import annotations
 
 import asyncio
 import os
+import ssl
 import statistics
 import tempfile
 import time
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
 
 import click
 
-from kvstore.cli.admin import NoRoutes, ask_report, ask_routes
+from kvstore.cli.admin import ASK_TIMEOUT_S, NoRoutes, ask_report, ask_routes
 from kvstore.cli.output import (
     cluster_options,
     output_option,
     print_columns,
     print_json,
 )
+from kvstore.client.address import parse_url
+from kvstore.client.transport.dialling import dial_async
 from kvstore.errors import Unavailable, system_reason
+from kvstore.security.tls import client_context
 from kvstore.system import PLAIN_BUILD, disk_usage, open_files_limits, python_build, sync_file
 from kvstore.units import human_bytes
 
@@ -115,10 +120,14 @@ async def _cluster(url: str, timeout: float) -> list[Check]:
     try:
         report = await ask_report(url, timeout)
     except Unavailable as error:
-        advice = "start the nodes (kvstore serve, kvstore up), or name the right ones with --url"
+        advice = "start the nodes, or name the right ones with --url"
         return [Check("cluster", "bad", str(error), SECURITY if error.of_credentials else advice)]
     tables = await ask_routes([node.address for node in report.nodes], timeout)
-    return [*cluster_checks(report), *_reachable(report.nodes, tables)]
+    checks = [*cluster_checks(report), *_reachable(report.nodes, tables)]
+    credentials = parse_url(url).credentials
+    if credentials.uses_tls:
+        checks += await _certificates(report.nodes, client_context(credentials.certs), timeout)
+    return checks
 
 
 def cluster_checks(report: ClusterReport) -> Iterator[Check]:
@@ -154,6 +163,30 @@ def _reachable(nodes: list[NodeRow], tables: list[Routes | NoRoutes]) -> Iterato
             yield Check(name, "bad", found, advice)
         else:
             yield Check(name, "ok", node.address)
+
+
+async def _certificates(
+    nodes: list[NodeRow], context: ssl.SSLContext, timeout: float
+) -> list[Check]:
+    """Check the nodes' certificates as strictly as Python 3.13 does, whichever Python runs here."""
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    refused: defaultdict[str, list[str]] = defaultdict(list)
+
+    async def connect(node: NodeRow) -> None:
+        with suppress(OSError):  # other checks report a node that is not reached
+            try:
+                async with asyncio.timeout(min(timeout, ASK_TIMEOUT_S)):
+                    transport, _ = await dial_async(node.address, asyncio.Protocol, context)
+            except ssl.SSLCertVerificationError as error:
+                refused[system_reason(error)].append(node.name)
+            else:
+                cast("asyncio.Transport", transport).abort()
+
+    await asyncio.gather(*map(connect, nodes))
+    return [
+        Check("certificates", "warn", f"clients may refuse {', '.join(sorted(names))}", why)
+        for why, names in refused.items()
+    ]
 
 
 _SLOW_DISK: Final = (
