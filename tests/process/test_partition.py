@@ -8,6 +8,7 @@ root, packets are dropped silently; otherwise a proxy refuses the connections.
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import urllib.request
 from contextlib import contextmanager
@@ -159,3 +160,23 @@ def test_a_separated_node_fails_no_operation_and_takes_its_slots_back(
     wait_back(cluster)
     counters.more(200)
     counters.check(cluster)
+
+
+@pytest.mark.skipif(not VANISH, reason="needs root and iproute2")
+@pytest.mark.parametrize("networked", [True], ids=network_name, indirect=True)
+def test_no_connection_outlasts_a_cut(networked: tuple[LocalCluster, Network]) -> None:
+    """TCP tries such a connection more and more rarely, so the node would seem silent for long."""
+    cluster, network = networked
+    first, _, third = cluster.nodes
+    established = [*first.prefix, "ss", "-Htn", "state", "established", "dst", third.address]
+
+    def connections() -> bytes:
+        states_seen_by(cluster, 0)  # the report has connections of its own
+        return subprocess.run(established, capture_output=True, check=True).stdout
+
+    wait_back(cluster)
+    assert connections()
+    network.lose(3, 1)
+    wait_for(lambda: not connections(), "n1 gives up its connections to n3")
+    network.find(3, 1)
+    wait_back(cluster)
