@@ -95,13 +95,15 @@ def test_machines_are_set_up_restarted_repaired_added_and_replaced(tmp_path):
             operator.run("--replace", "n3")
             assert operator.members(url) == ["n1", "n2", "n3"]
 
-            changed = operator.run("--", "--log-level", "debug")
+            changed = operator.run("--", "--audit-log", "/var/log/ringkv/audit.log")
             assert re.findall(r"n\d restarted", changed) == [f"n{n} restarted" for n in (1, 2, 3)]
             assert db.get("greeting") == "hello"
+            assert machines.run(first, "ls /var/log/ringkv") == "audit.log\n"
+            assert "would be" not in operator.run("--dry-run")
 
 
 def test_processes_get_new_certificates_and_become_services(tmp_path):
-    """For who began without services: the cluster goes on serving with the same data."""
+    """A cluster that began without services goes on serving with the same data."""
     with SystemdMachines(tmp_path, 4, "rkvt", "198.18.89") as machines:
         *hosts, other = machines.hosts
         Operator(tmp_path / "other", machines).run("--service", other)

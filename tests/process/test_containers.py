@@ -6,6 +6,7 @@ stand there, each in a network of its own where the names of the other container
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -30,6 +31,8 @@ BIN = Path(sys.executable).parent
 NAME = "rkvc"
 SUBNET = "198.18.87"
 HOSTS = [f"{SUBNET}.{HOST_PART + number}" for number in (1, 2, 3, 4)]
+PAGE = (DEPLOY.parent / "docs/containers.md").read_text()
+SET_ZONES = re.search("`(kvstore rebalance --zone .*?)`", PAGE)[1]
 IN_CONTAINER = 'mount --bind "$1" /etc/hosts; shift; exec "$@"'
 
 
@@ -129,6 +132,9 @@ def test_the_containers_become_a_cluster(containers, tmp_path):
             stopped = run(1, *stop, KVSTORE_TOKEN=admin.stdout.strip())
             assert stopped.stdout.startswith("yes"), stopped.stderr
 
+            token = {"KVSTORE_TOKEN": run(1, *create, "b", "--admin", **as_admin).stdout.strip()}
+            run(1, *SET_ZONES.split(), **token).check_returncode()
+
             # The volume of one node is lost.
             processes[1].terminate()
             processes[1].wait()
@@ -139,15 +145,14 @@ def test_the_containers_become_a_cluster(containers, tmp_path):
             # Another one joins, leaves, and comes back with its old volume.
             fourth = start(4)
             wait_healthy(4)
-            token = {"KVSTORE_TOKEN": run(1, *create, "b", "--admin", **as_admin).stdout.strip()}
-            left = run(1, "kvstore", "leave", "ringkv-3", **token)
-            assert left.returncode == 0, left.stderr
+            run(1, "kvstore", "leave", "ringkv-3", **token).check_returncode()
             fourth.terminate()
             fourth.wait()
             start(4)
             wait_healthy(4)
-            names = run(1, "kvstore", "members", "--output", "name", **token).stdout.split()
-            assert names == ["ringkv-0", "ringkv-1", "ringkv-2", "ringkv-3"]
+            members = json.loads(run(1, "kvstore", "members", "--output", "json", **token).stdout)
+            zones = {member["name"]: member["zone"] for member in members}
+            assert zones == {"ringkv-0": "a", "ringkv-1": "b", "ringkv-2": "c", "ringkv-3": ""}
         else:
             url = "kv://n1,n2,n3"
             assert run(2, "kvstore", "put", "greeting", "hello", "--url", url).returncode == 0
