@@ -146,6 +146,8 @@ async def report_of(nodes: Sequence[RouteNode], timeout: float) -> ClusterReport
     finally:
         for task in asked:
             task.cancel()
+    if failures and not any(answer.error for answer in failures):
+        raise Unavailable(OTHER_RELEASE)
     tried = "; ".join(answer.error or OTHER_RELEASE for answer in failures)
     raise Unavailable(
         f"no node answers over HTTP; tried {tried}",

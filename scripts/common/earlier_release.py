@@ -10,12 +10,14 @@ from typing import Final
 
 from kvstore.errors import SetupError
 
-EARLIER_RELEASE: Final = "168cff4"
+LAST_RELEASE: Final = "19ca2bc"
+
+OLDEST_RELEASE: Final = "168cff4"
 """The oldest one from which `docs/upgrading.md` promises an upgrade in one step."""
 
 
 def source_of(release: str, directory: Path) -> Path:
-    """Unpack the source of a release.
+    """Unpack the source of a release, with its own version number.
 
     Raises:
         SetupError: The history lacks it.
@@ -32,4 +34,12 @@ def source_of(release: str, directory: Path) -> Path:
         # Some Pythons 3.11 do not know this filter. The archive is our own.
         files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(directory)
+    metadata = directory / "ringkv.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: ringkv\nVersion: 0.1.0+g{release}\n")
     return directory
+
+
+def running_from(source: Path) -> list[str]:
+    """Return a prefix for a Python command, so that it imports ringkv from this source."""
+    return ["env", f"PYTHONPATH={source}", "PYTHONSAFEPATH=1"]

@@ -13,7 +13,7 @@ from kvstore.errors import SetupError
 from scripts.common.cluster import READY_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
     from pathlib import Path
 
     from kvstore.cli.local.local_cluster import LocalCluster
@@ -56,17 +56,13 @@ def _log_in(cluster: LocalCluster, credentials: ClientCredentials) -> None:
         node.credentials = credentials
 
 
-def run(*arguments: str, prefix: Sequence[str] = ()) -> str:
+def run(*arguments: str) -> str:
     """Run a `kvstore` command as an operator does, and return its output.
-
-    Args:
-        arguments: Those of the command.
-        prefix: A command that runs this one, for example on the machine of a node.
 
     Raises:
         SetupError: It ended with another status than 0; the message is what it said.
     """
-    command = [*prefix, sys.executable, "-m", "kvstore", *arguments]
+    command = [sys.executable, "-m", "kvstore", *arguments]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise SetupError(done.stderr or done.stdout)

@@ -22,7 +22,7 @@ import click
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
 from scripts.common import network_namespaces, secure_cluster
 from scripts.common.cluster import READY_TIMEOUT_S, exit_on_signals
-from scripts.common.earlier_release import EARLIER_RELEASE, source_of
+from scripts.common.earlier_release import LAST_RELEASE, source_of
 from scripts.common.figures import columns
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
@@ -48,40 +48,73 @@ REST_S: Final = 0.02
 
 CLOCK_MS_BEHIND: Final = -300_000
 
+LONG_CUT_S: Final = 57.0
+"""TCP sends a lost packet again after about 52 s, and the next time after 104 s."""
 
-def restart_all(site: Site, release: Path | None = None) -> None:
-    """Restart one node after the other, each when the cluster can do without it."""
+UNDER_WAY: Final = "an upgrade is under way"
+
+
+def restart_all(site: Site, release: Path | None = None) -> str:
+    """Restart one node after the other, as `docs/upgrading.md` says."""
+    said = ""
     for node in site.cluster.nodes:
-        site.wait_can_stop(node)
+        site.until("yes", "can-stop", node.name)
         node.signal(signal.SIGTERM)
         site.install(node, release)
         restart(site.cluster, node)
-        wait_back(site.cluster)
+        site.cluster.wait_ready(READY_TIMEOUT_S)
+        if UNDER_WAY in site.until("no problems", "status"):
+            said = UNDER_WAY
+    return said
+
+
+def set_zones(site: Site) -> None:
+    """Put each node into a zone of its own."""
+    site.kvstore("rebalance", *(f"--zone={node.name}=z{node.name}" for node in site.cluster.nodes))
 
 
 def add(site: Site) -> None:
-    """Add a fourth node, and wait until it has its share."""
+    """Add a fourth node in a zone of its own, and wait until it has its share."""
+    site.cluster.zones = ["new"]
     site.cluster.add_node(site.install)
+    site.cluster.zones = []
     site.cluster.wait_ready(READY_TIMEOUT_S)
     site.kvstore("rebalance", "--wait")
+    assert site.places()["n4"] == ("new", 1)
 
 
 def remove(site: Site) -> None:
-    """Remove the fourth node."""
-    node = site.cluster.nodes[-1]
+    """Remove the fourth node, without telling the bootstrap script."""
+    node, noted = site.cluster.nodes[-1], site.hosts()
     site.kvstore("leave", node.name)
     node.stop()
     site.cluster.nodes.remove(node)
+    site.check_script(noted)
 
 
 def replace(site: Site) -> None:
     """Lose a disk, and let the same machine take its old place with an empty one."""
     node = site.cluster.nodes[1]
+    site.kvstore("rebalance", f"--weight={node.name}=1.05")
+    before = site.places()
     _kill(node)
     shutil.rmtree(node.directory)
     site.cluster.start_node(node)
     site.cluster.wait_ready(READY_TIMEOUT_S)
     site.kvstore("rebalance", "--wait")
+    assert site.places() == before
+
+
+def move_one(site: Site) -> None:
+    """Start the third node at a new address, without telling the bootstrap script."""
+    node, noted = site.cluster.nodes[2], site.hosts()
+    node.stop()
+    site.network.move(3)
+    site.install(node)
+    site.cluster.start_node(node)
+    site.until(node.address, "status")
+    site.until("no problems", "status")
+    site.check_script(noted)
 
 
 def renew_certificates(site: Site) -> None:
@@ -131,6 +164,22 @@ def cut_off(site: Site) -> str:
     return said
 
 
+def cut_for_long(site: Site) -> str:
+    """Cut the third node off from the others, while somebody watches the status."""
+    links = [(1, 3), (3, 1), (2, 3), (3, 2)]
+    for link in links:
+        site.network.lose(*link)
+    end = time.monotonic() + LONG_CUT_S
+    said = site.wait_problem("dead-nodes")
+    while time.monotonic() < end:
+        site.wait_problem("dead-nodes")
+        time.sleep(POLL_S)
+    for link in links:
+        site.network.find(*link)
+    site.until("no problems", "status")
+    return f"{said}; no problems {time.monotonic() - end:.0f} s after the cut"
+
+
 def wrong_clock(site: Site) -> str:
     """Put the clock of one node back by five minutes, and correct it."""
     site.set_clock(CLOCK_MS_BEHIND)
@@ -144,6 +193,7 @@ def all_off_and_on(site: Site) -> None:
     """Cut the power of all machines at once, and switch them on again."""
     for node in site.cluster.nodes:
         node.signal(signal.SIGKILL)
+    site.until("Start them on their machines", "status")
     for node in site.cluster.nodes:
         site.install(node)
         restart(site.cluster, node)
@@ -183,13 +233,16 @@ ROUTINES: Final[dict[str, Callable[[Site], str | None]]] = {
 def with_other_releases(old: Path) -> dict[str, Callable[[Site], str | None]]:
     """Return all routines, for a cluster that begins with an old release and ends with it."""
     return {
-        f"upgrade from {EARLIER_RELEASE}": restart_all,
+        f"upgrade from {LAST_RELEASE}": restart_all,
         "restart all, one by one": restart_all,
+        "put nodes into zones": set_zones,
         "add a node": add,
         "remove a node": remove,
         "replace a lost disk": replace,
+        "node cut off for a minute": cut_for_long,
         **ROUTINES,
-        f"back to {EARLIER_RELEASE}": lambda site: restart_all(site, old),
+        "one at a new address": move_one,
+        f"back to {LAST_RELEASE}": lambda site: restart_all(site, old),
     }
 
 
@@ -216,7 +269,7 @@ def run(
     Returns:
         A row for each routine, and the keys whose acknowledged writes were lost.
     """
-    old = None if short else source_of(EARLIER_RELEASE, directory / "old")
+    old = None if short else source_of(LAST_RELEASE, directory / "old")
     chosen, rows = ROUTINES if old is None else with_other_releases(old), []
     with Site(directory, slot_count, old) as site:
         with Load(site.url, slot_count, REST_S) as load:

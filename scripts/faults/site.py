@@ -8,6 +8,7 @@ file system in memory, and the clock that one process sees. It needs root.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import time
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Self
 from kvstore.errors import SetupError, Unavailable
 from scripts.common import secure_cluster
 from scripts.common.cluster import NODES, new_cluster, stop
+from scripts.common.earlier_release import running_from
 from scripts.common.network_namespaces import Namespaces
 from scripts.faults.scenarios import BACK_TIMEOUT_S, POLL_S, wait_back
 from tests.nemesis.altered_node import NOTHING, set_offset
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 
     from kvstore.cli.local.local_cluster import LocalNode
 
-NAME, SUBNET = "rkr", "198.18.81"
+NETWORK: Final = ("rkr", "198.18.81")
 PLACES: Final = NODES + 1
 DISK: Final = "1g"
 RESERVE_BYTES: Final = 128 << 20
@@ -40,12 +42,19 @@ class Site:
         directory: For data, logs and certificates.
         slot_count: The number of slots.
         release: The source of the release that the nodes run at first; None for this one.
+        network: The name and subnet for `Namespaces`.
     """
 
-    def __init__(self, directory: Path, slot_count: int, release: Path | None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        slot_count: int,
+        release: Path | None = None,
+        network: tuple[str, str] = NETWORK,
+    ) -> None:
         settings = ("--slot-count", str(slot_count), "--disk-reserve-bytes", str(RESERVE_BYTES))
         self.cluster = new_cluster(directory / "nodes", *settings, more=1)
-        self.network = Namespaces(PLACES, NAME, SUBNET)
+        self.network = Namespaces(PLACES, *network)
         self.certs = self.cluster.directory / "certs"
         self._clock = directory / "clock"
         self._small = self.cluster.nodes[-1].directory
@@ -83,24 +92,40 @@ class Site:
             url = url.replace(node.address, f"{node.address},{moved}")
         return url
 
-    def kvstore(self, *arguments: str, on: LocalNode | None = None) -> str:
-        """Run a `kvstore` command on the cluster as an operator does, and return its output.
+    def kvstore(self, *arguments: str) -> str:
+        """Run a `kvstore` command on the cluster as an operator does, and return its output."""
+        return secure_cluster.run(*arguments, "--url", self.cluster.url)
 
-        On the machine of a node, it is the command of the node's release.
-        """
-        prefix = on.prefix if on is not None else ()
-        return secure_cluster.run(*arguments, "--url", self.cluster.url, prefix=prefix)
-
-    def wait_can_stop(self, node: LocalNode) -> None:
-        """Repeat `kvstore can-stop` on the node's machine until it says yes."""
+    def until(self, wanted: str, *arguments: str) -> str:
+        """Repeat a `kvstore` command until it says this, be it as an error; return what it says."""
 
         def ask() -> str:
             try:
-                return self.kvstore("can-stop", node.name, on=node)
-            except SetupError:
-                return ""
+                said = self.kvstore(*arguments)
+            except SetupError as error:
+                said = str(error)
+            return said if wanted in said else ""
 
-        _wait(ask, f"{node.name} may be stopped")
+        return _wait(ask, f"kvstore {' '.join(arguments)} says {wanted!r}")
+
+    def places(self) -> dict[str, tuple[str, float]]:
+        """Return the zone and the weight of each node."""
+        topology = self.cluster.nodes[0].fetch("/v1/cluster/topology", BACK_TIMEOUT_S)
+        return {node["name"]: (node["zone"], node["weight"]) for node in topology["nodes"]}
+
+    def hosts(self) -> list[str]:
+        """Return the nodes as the bootstrap script notes them."""
+        return [f"{node.address}:{node.http_port}" for node in self.cluster.nodes]
+
+    def check_script(self, noted: list[str]) -> None:
+        """Check that the bootstrap script finds all nodes well, although its list is old."""
+        (self.cluster.directory / "hosts").write_text("\n".join(noted))
+        program = f"{sys.executable} -m kvstore"
+        options = ["--dir", str(self.cluster.directory), "--kvstore", program, "--ssh", "false"]
+        command = [sys.executable, "-m", "scripts.bootstrap", *options, "--dry-run"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        found = re.findall(r"^(n\d) is already running on (.*)", done.stdout, re.MULTILINE)
+        assert found == [(node.name, node.address) for node in self.cluster.nodes], done
 
     def wait_problem(self, kind: str) -> str:
         """Wait until the status names a problem of this kind, and return its cause."""
@@ -121,7 +146,7 @@ class Site:
         node.credentials = self.cluster.nodes[0].credentials
         self.network.place_node(node, int(node.name[1:]))
         if release is not None:
-            node.prefix += ["env", f"PYTHONPATH={release}", "PYTHONSAFEPATH=1"]
+            node.prefix += running_from(release)
         elif node is self.cluster.nodes[1]:
             shim = [sys.executable, "-m", "tests.nemesis.altered_node"]
             node.prefix += [*shim, str(self._clock), NOTHING, NOTHING]
@@ -129,6 +154,10 @@ class Site:
     def set_clock(self, offset_ms: int) -> None:
         """Move the clock that the second node sees, if it runs this release."""
         set_offset(self._clock, offset_ms)
+
+    def resize_disk(self, size: str) -> None:
+        """Give the small disk another size, such as ``50g``. Only its files take memory."""
+        _run("mount", "-o", f"remount,size={size}", str(self._small))
 
     def fill_disk(self, free_bytes: int) -> Path:
         """Leave only so much space on the small disk; return the file that takes the rest."""

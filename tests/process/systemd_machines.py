@@ -3,7 +3,7 @@
 Each has its own processes, network, users, and files below a folder of the test. Of this machine it
 has only ``/usr``, and cannot change it. It is reached as through ssh, by `SystemdMachines.ssh`,
 which needs no keys and no sshd. So a machine has what a new server has: Debian with Python, but
-without pip.
+without pip. All share ``/backups``, as they would a mounted bucket.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ cd "$1"
 mount --bind /usr usr
 mount -o remount,bind,ro usr
 mount -t tmpfs -o ro tmpfs usr/lib/python3.11/ensurepip  # Debian has it in a package of its own
+mount --bind ../backups backups
 mount -t proc proc proc
 mount --bind proc/sys proc/sys
 mount -o remount,bind,ro proc/sys
@@ -82,6 +83,7 @@ class SystemdMachines:
 
     def __init__(self, folder: Path, count: int, name: str, subnet: str) -> None:
         self.ssh = folder / "ssh"
+        self.backups = folder / "backups"
         self.hosts = [
             f"{subnet}.{network_namespaces.HOST_PART + number}" for number in range(1, count + 1)
         ]
@@ -94,6 +96,7 @@ class SystemdMachines:
         self.network.__enter__()
         self.ssh.write_text(SSH)
         self.ssh.chmod(0o755)
+        self.backups.mkdir()
         try:
             for host in self.hosts:
                 self._make(host)
@@ -154,6 +157,13 @@ class SystemdMachines:
         (self._folder / f"{host}.pid").write_text(str(children(boot.pid)[0]))
         wait_for(lambda: self._has_started(host), f"{host} has started")
 
+    def replace(self, host: str) -> None:
+        """Lose a machine, and start a new one at its address."""
+        self.switch_off(host)
+        shutil.rmtree(self.root(host))
+        self._make(host)
+        self.switch_on(host)
+
     def _has_started(self, host: str) -> bool:
         asked = [self.ssh, host, "systemctl is-system-running"]
         state = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.strip()
@@ -162,6 +172,7 @@ class SystemdMachines:
     def _make(self, host: str) -> None:
         root = self.root(host)
         for folder in (
+            "backups",
             "dev",
             "etc/systemd/system",
             "opt",

@@ -274,25 +274,6 @@ def test_a_restore_into_a_cluster_of_another_size(fresh, tmp_path):
         assert command_here("backup", "--check", place).returncode == 0
 
 
-def test_the_way_back_after_a_disaster(fresh, tmp_path):
-    """As docs/backup.md describes it: restore, move the folder away, and go on every night."""
-    folder, moved = tmp_path / "backups", tmp_path / "backups-of-the-lost-cluster"
-    with kvstore.connect(fresh.url, timeout=60) as db:
-        db.put_many({f"user:{n}": n for n in range(100)})
-    nightly = ["backup", "--keep", "7", str(folder)]
-    assert command_here(*nightly, url=fresh.url).returncode == 0
-    with running_cluster(tmp_path / "new", 1, ["--slot-count", "64"]) as new:
-        assert command_here("restore", str(folder), url=new.url).returncode == 0
-        refused = command_here(*nightly, url=new.url)
-        assert refused.returncode == 2
-        assert "If that cluster is lost, move the folder away" in refused.stderr
-        folder.rename(moved)
-        assert command_here(*nightly, url=new.url).returncode == 0
-        for place in (folder, moved):
-            with kvstore.open(place, read_only=True) as backup:
-                assert len(list(backup.scan("user:"))) == 100
-
-
 @pytest.mark.long
 def test_a_backup_beside_stopped_slots_saves_the_others(tmp_path, monkeypatch):
     """Two of four nodes are dead, and with them the quorum of some slots."""

@@ -1,18 +1,20 @@
-"""A cluster of an earlier release is upgraded node by node, while clients go on working."""
+"""Follow `docs/upgrading.md` by hand and back, while programs of both releases go on working."""
 
-import json
-import threading
-from functools import partial
+import shlex
 
 import pytest
 
 import kvstore
-from kvstore.errors import SetupError
-from kvstore.storage.datadir import FORMAT_VERSION
+from kvstore.cli.admin import OTHER_RELEASE
+from kvstore.errors import BadRequest, SetupError
 from scripts.common import earlier_release
-from scripts.common.earlier_release import EARLIER_RELEASE
-from tests.process.cluster_processes import command_here, make_cluster, sees_all_alive
-from tests.waiting import WAIT_S, wait_for
+from scripts.common.cluster import running
+from scripts.common.earlier_release import LAST_RELEASE, OLDEST_RELEASE, running_from
+from tests.process.cluster_processes import command_here, make_cluster
+from tests.process.pages import Terminal, commands
+from tests.waiting import WAIT_S
+
+UNDER_WAY = "an upgrade is under way"
 
 
 def source_of(release, directory):
@@ -23,65 +25,75 @@ def source_of(release, directory):
         pytest.skip(str(error))
 
 
-class Load(threading.Thread):
-    """Counts on one key and writes others, until it is stopped or something fails."""
-
-    def __init__(self, url):
-        super().__init__()
-        self.url = url
-        self.acknowledged = 0
-        self.stopping = threading.Event()
-        self.error = None
-
-    def is_past(self, number):
-        return self.acknowledged > number or self.error is not None
-
-    def run(self):
-        try:
-            with kvstore.connect(self.url, timeout=30) as db:
-                while not self.stopping.is_set():
-                    number = db.incr("count")
-                    db.put(f"key:{number % 100}", number)
-                    assert db.get(f"key:{number % 100}") == number
-                    self.acknowledged = number
-        except Exception as error:
-            self.error = error
+def prefix_for(release, directory):
+    """Return what lets a Python command run this release; None stands for that of the checkout."""
+    return running_from(source_of(release, directory / release)) if release else []
 
 
-def is_healthy(cluster):
-    done = command_here("status", url=cluster.url)
-    return done.returncode == 0 and "no problems" in done.stdout
+def cluster_with(prefix, directory):
+    cluster = make_cluster(directory / "data", extra=["--slot-count", "16"])
+    for node in cluster.nodes:
+        node.prefix = prefix
+    return cluster
+
+
+def restart(cluster, node, prefix):
+    node.stop()
+    node.prefix = prefix
+    cluster.start_node(node)
+    cluster.wait_ready(WAIT_S)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (LAST_RELEASE, None),
+        pytest.param(None, LAST_RELEASE, marks=pytest.mark.long),
+        pytest.param(OLDEST_RELEASE, None, marks=pytest.mark.long),
+    ],
+)
+def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
+    old, new = prefix_for(before, tmp_path), prefix_for(after, tmp_path)
+    cluster = cluster_with(old, tmp_path)
+    can_stop, status = commands("upgrading.md", "By hand")
+    terminal = Terminal(tmp_path)
+    terminal.variables["KVSTORE_URL"] = cluster.url
+    with running(cluster), terminal.programs(old, new) as go_on:
+        for node in cluster.nodes:
+            where = ""
+            if before == OLDEST_RELEASE and node is cluster.nodes[0]:
+                refused = command_here("can-stop", node.name, url=cluster.url)
+                assert refused.stderr == f"kvstore: {OTHER_RELEASE}\n"
+                where = shlex.join(old)
+            terminal.paste(f"{where} {can_stop}", n1=node.name)
+            restart(cluster, node, new)
+            is_last = node is cluster.nodes[-1]
+            assert (UNDER_WAY in terminal.paste(status)) != is_last
+            go_on()
 
 
 @pytest.mark.long
-def test_upgrade_node_by_node_under_load(tmp_path):
-    old = source_of(EARLIER_RELEASE, tmp_path / "old")
-    cluster = make_cluster(tmp_path / "data")
-    for node in cluster.nodes:
-        node.prefix = ["env", f"PYTHONPATH={old}", "PYTHONSAFEPATH=1"]
-    cluster.start()
-    load = Load(cluster.url)
-    try:
-        cluster.wait_ready(WAIT_S)
-        load.start()
-        for number, node in enumerate(cluster.nodes):
-            before = load.acknowledged
-            wait_for(partial(load.is_past, before), "writes go on")
-            node.stop()
-            node.prefix = []
-            cluster.start_node(node)
-            cluster.wait_ready(WAIT_S)
-            wait_for(partial(sees_all_alive, cluster, number), "the upgraded node sees all nodes")
-            wait_for(lambda: is_healthy(cluster), "the cluster has no problems")
-        load.stopping.set()
-        load.join()
-        assert load.error is None
-        with kvstore.connect(cluster.url) as db:
-            assert db.get("count") == load.acknowledged
-            newest = range(max(1, load.acknowledged - 99), load.acknowledged + 1)
-            assert sorted(value for _, value in db.scan("key:")) == list(newest)
-        identities = [(node.directory / "IDENTITY").read_bytes() for node in cluster.nodes]
-        assert [json.loads(each)["format"] for each in identities] == [FORMAT_VERSION] * 3
-    finally:
-        load.stopping.set()
-        cluster.stop()
+def test_earlier_nodes_keep_copies_of_batches_that_they_would_refuse(tmp_path):
+    old = prefix_for(LAST_RELEASE, tmp_path)
+    cluster = cluster_with(old, tmp_path)
+    upgraded = cluster.nodes[0]
+    upgraded.prefix = []
+    stored, refusals = {}, []
+    with running(cluster), kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+        for tag in range(100):
+            batch = {f"{{{tag}}}{number}": number for number in range(2_000)}
+            try:
+                db.batch(batch)
+                stored |= batch
+            except BadRequest as error:
+                refusals.append(str(error))
+            if stored and refusals:
+                break
+        assert stored
+        assert "1 to 1024" in refusals[0]
+        upgraded.stop()
+        assert dict(db.scan()) == stored
+        restart(cluster, upgraded, old)
+        cluster.nodes[1].stop()
+        assert dict(db.scan()) == stored
