@@ -1,6 +1,6 @@
 """The alert rules for Prometheus, evaluated by `promtool` with the metrics of each fault.
 
-Faults of real nodes are in `test_production_page`. Here time is virtual, so it costs nothing that
+Real nodes are in `test_alerts_of_real_nodes`. Here time is virtual, so it costs nothing that
 some rules wait for half an hour. It begins at 0, the first day of 1970.
 """
 
