@@ -21,6 +21,13 @@ from typing import NamedTuple
 NodeId = int
 """A member id: 48 random bits, drawn when a disk is formatted and kept on it (rule 16)."""
 
+ERA_ROUNDS = 1 << 24
+"""When an operator accepts the loss of a slot's quorum, its round leaps to a multiple of this (rule
+19). Otherwise rounds grow by one, so a gap of half as many shows such a leap."""
+
+ERAS_MAX = 255
+"""A round has 32 bits."""
+
 
 class Ballot(NamedTuple):
     """``(round, node)``: the higher round wins, and the node id breaks ties."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, get_args
 
+from kvstore.cluster.ballot import ERA_ROUNDS
 from kvstore.cluster.dispatch import dispatch
 from kvstore.cluster.operations import READS, Absent, Found, Get, Result, Scan
 from kvstore.cluster.records import BALLOT_BYTES
@@ -37,6 +38,7 @@ from kvstore.cluster.replication.scan import read_page
 from kvstore.cluster.replication.slot import Call, Candidate, Primary, Slot, SlotRow
 from kvstore.cluster.replication.slot_config import SlotConfig, shared
 from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.survivors import Rescue, held_copy, rescue
 from kvstore.cluster.replication.watches import Watches
 from kvstore.cluster.replication.writes import accept, acknowledge, must_renew, write
 from kvstore.cluster.scheduling.catching_up import CatchingUp
@@ -118,7 +120,7 @@ class SlotTable:
         for number, members in enumerate(owners):
             if ctx.me in members:
                 assert self.slots[number] is None, "a slot is founded once"
-                slot = self.slots[number] = Slot(number, ctx.store.prefix(number, 0))
+                slot = self._add_slot(number)
                 slot.holds_state = True
                 slot.config = configs[members]
                 slot.save(ctx)
@@ -143,6 +145,24 @@ class SlotTable:
     def set_owners(self, owners: Sequence[tuple[NodeId, ...]]) -> None:
         """Take the members, by preference, that the newest topology wants for every slot (R13)."""
         self.moves.set_owners(owners)
+
+    def can_rescue(self, order: Rescue) -> bool:
+        """Return whether the slot is still as it was when the rescue was planned (R19)."""
+        if order.slot >= self.slot_count:
+            return False
+        slot = self.slots[order.slot]
+        if slot is not None and (slot.damaged or slot.promised.round >= order.era * ERA_ROUNDS):
+            return False
+        if order.copy is None:
+            return held_copy(slot) is None and self.leader_of(order.slot) is None
+        return held_copy(slot) == order.copy
+
+    def rescue(self, order: Rescue) -> None:
+        """Begin a new era of a slot that has lost its quorum for good, and take it over (R19)."""
+        assert self.can_rescue(order)
+        slot = self.slots[order.slot] or self._add_slot(order.slot)
+        rescue(slot, order, self._ctx)
+        self.takeovers.renew_ballot(slot)
 
     # -- messages of peers ---------------------------------------------------------------------
 
@@ -228,10 +248,10 @@ class SlotTable:
 
     def _stateless(self, message: SlotMessage) -> Slot | None:
         """Create the slot if this message may begin a copy of it; otherwise return None (R13)."""
-        if not isinstance(message, Chunk | Establish):
-            return None
-        slot = Slot(message.slot, self._ctx.store.prefix(message.slot, 0))
-        self.slots[slot.number] = slot
+        return self._add_slot(message.slot) if isinstance(message, Chunk | Establish) else None
+
+    def _add_slot(self, number: int) -> Slot:
+        slot = self.slots[number] = Slot(number, self._ctx.store.prefix(number, 0))
         return slot
 
     # -- requests ------------------------------------------------------------------------------

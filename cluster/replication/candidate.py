@@ -124,8 +124,7 @@ def on_willing(slot: Slot, sender: NodeId, message: Willing, ctx: Context) -> No
 
 def prepare(slot: Slot, ctx: Context) -> Candidate:
     """Make this node's own promise durable, then ask the members for theirs (R9)."""
-    assert slot.holds_state
-    assert not slot.damaged, "damaged slots must not become candidates"
+    assert slot.may_lead
     step_down(slot, ctx)
     ballot = next_ballot(slot, ctx)
     candidate = slot.role = Candidate(ballot, ctx.now_ms, asking=False)

@@ -15,6 +15,7 @@ slot has no role (rule 12). The rules are functions over a slot, one file for ea
 `replication.transfer`       bringing a replica up to date (11)
 `replication.copying`        the same with a whole copy
 `replication.reconfigure`    changes of members (13 to 15)
+`replication.survivors`      going on after a lost quorum (19)
 `replication.watches`        sending committed changes to watchers
 ===========================  ===================================
 """
@@ -26,7 +27,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION, Ballot, NodeId, Position
+from kvstore.cluster.ballot import ERA_ROUNDS, NO_BALLOT, NO_POSITION, Ballot, NodeId, Position
 from kvstore.cluster.operations import Operation, Result
 from kvstore.cluster.records import pack_ballot
 from kvstore.cluster.replication.key_log import OperationId, Run, log_begin
@@ -239,6 +240,12 @@ class Slot:
     def log_begin(self) -> int:
         """The oldest sequence in the key log."""
         return log_begin(self.sequence)
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this copy is whole (R18), and of the newest era that this node knows (R19)."""
+        gap = max(self.promised.round, self.round_seen) - self.established.round
+        return self.holds_state and not self.damaged and gap < ERA_ROUNDS // 2
 
     def row(self) -> SlotRow:
         """Return the durable state as it is stored."""

@@ -110,8 +110,7 @@ class Takeovers:
             slot = slots[number]
             if (
                 slot is None
-                or not slot.holds_state
-                or slot.damaged
+                or not slot.may_lead
                 or isinstance(slot.role, Primary)
                 or number in orphans
                 or ctx.leaders.of(number) is not None  # another node took it over in this tick
@@ -213,7 +212,7 @@ class Takeovers:
         del self.orphans[number]
         if isinstance(slot.role, Candidate) and slot.role.asking:
             slot.role = None  # it got no answer; other nodes may be reachable now
-        if slot.role is None and slot.holds_state and not slot.damaged:
+        if slot.role is None and slot.may_lead:
             ask(slot, ctx)
             self.active.add(number)
 
@@ -261,11 +260,11 @@ class Takeovers:
         if slot.promised > message.ballot:  # R14: a former member hears only this refusal
             ctx.out.send[sender].append(Refuse(slot.number, slot.promised))
             return
-        if ctx.me in ctx.retiring or slot.damaged:
+        if ctx.me in ctx.retiring or not slot.may_lead:
             return
         asking = isinstance(slot.role, Candidate) and slot.role.asking
         free = slot.role is None or asking
-        if free and slot.holds_state and slot.established == message.ballot:
+        if free and slot.established == message.ballot:
             ballot = prepare(slot, ctx).ballot
             self.active.add(slot.number)
             if sender not in slot.config.members:
@@ -273,8 +272,8 @@ class Takeovers:
                 ctx.out.after_fsync[sender].append(Prepare(slot.number, ballot))
 
     def renew_ballot(self, slot: Slot) -> None:
-        """Take a new ballot for a slot that this node leads (R5), unless its copy is damaged."""
-        if slot.damaged:
+        """Take a new ballot without asking (R5, R19), unless this copy may not lead."""
+        if not slot.may_lead:
             return
         step_down(slot, self._ctx)
         prepare(slot, self._ctx)

@@ -38,6 +38,11 @@ class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
     marks: int = 0
 
 
+GIVEN_UP = Start(1 << 62, 0)
+"""Remembered of a node whose loss an operator has accepted (rule 19). It is later than every real
+start, so the node's disk is an old copy for ever."""
+
+
 def next_starts(
     starts: tuple[Start, ...], nonce: int, *, restored: bool = False
 ) -> tuple[Start, ...]:

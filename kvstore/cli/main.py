@@ -56,6 +56,7 @@ _COMMANDS: Final = {
     "replace": ("kvstore.cli.serve", "run one node that takes another node's place"),
     "rebalance": ("kvstore.cli.membership", "show or change where slots move, and how fast"),
     "can-stop": ("kvstore.cli.membership", "check whether a node can be stopped now"),
+    "accept-loss": ("kvstore.cli.lost_nodes", "go on with the copies that lost nodes have left"),
     "certs": ("kvstore.cli.certs", "make the certificates of a cluster"),
     "tokens": ("kvstore.cli.tokens", "make and list access tokens"),
     "doctor": ("kvstore.cli.doctor", "find problems, and say how to solve them"),

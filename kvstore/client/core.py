@@ -28,6 +28,7 @@ import msgspec
 
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import (
+    Answer,
     Broken,
     Exchange,
     Failure,
@@ -63,7 +64,7 @@ from kvstore.cluster.operations import (
     Stale,
 )
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.wire.protocol import MomentReply, Report, Request, Response, Routes
+from kvstore.wire.protocol import Request, Response, Routes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -439,7 +440,7 @@ class ClientCore:
             if len(reply.results) == len(run.ops):
                 return self._take(run, address, reply.results, outcomes)
             reply = Broken(f"{address} answered {len(reply.results)} of {len(run.ops)} operations")
-        elif isinstance(reply, Routes | Report | MomentReply):
+        elif isinstance(reply, Answer):
             reply = Broken(f"{address} answered another question")
         if isinstance(reply, NotSent) and reply.is_denied:
             for offset, index in enumerate(run.indices):

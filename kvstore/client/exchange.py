@@ -18,6 +18,8 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from kvstore.wire.protocol import (
+    LossQuery,
+    LossReply,
     MomentQuery,
     MomentReply,
     Refused,
@@ -70,7 +72,7 @@ class TimedOut(NamedTuple):
     detail: str
 
 
-Question = Request | RouteQuery | ReportQuery | MomentQuery
+Question = Request | RouteQuery | ReportQuery | MomentQuery | LossQuery
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -101,7 +103,8 @@ class Pause(msgspec.Struct, frozen=True):
 
 
 Failure = NotSent | Broken | TimedOut
-Reply = Response | Routes | Report | MomentReply | Failure
+Answer = Response | Routes | Report | MomentReply | LossReply
+Reply = Answer | Failure
 Step = Exchange | Pause
 Flow = Generator[Step, list[Reply], T]
 

@@ -20,6 +20,7 @@ from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX, SLOT_COUNT_MAX
 from kvstore.cluster.operations import Failed, Operation, Result
 from kvstore.cluster.replication.messages import Change, SlotMessage
 from kvstore.cluster.replication.outputs import WatchState
+from kvstore.cluster.replication.survivors import HeldCopy, Rescue
 from kvstore.cluster.topology.changes import TopologyChange
 from kvstore.cluster.topology.starts import Start
 
@@ -424,6 +425,38 @@ class TopologyChanged(msgspec.Struct, frozen=True, array_like=True, tag=89):
     failed: Failed | None = None
 
 
+class AcceptLoss(msgspec.Struct, frozen=True, array_like=True):
+    """Give the ``lost`` nodes up, and rescue these slots (rule 19)."""
+
+    lost: list[int]
+    rescues: list[Rescue]
+
+
+class LossQuery(msgspec.Struct, frozen=True, array_like=True, tag=94):
+    """A step of `kvstore accept-loss`. Without ``accept`` it only asks for a `Survivor`."""
+
+    id: int
+    accept: AcceptLoss | None = None
+
+
+class Survivor(msgspec.Struct, frozen=True, array_like=True):
+    """A node with the nodes that it reaches, all its copies, and the slots that it serves."""
+
+    node: int
+    epoch: int
+    reachable: list[int]
+    copies: list[HeldCopy]
+    served: list[int]
+
+
+class LossReply(msgspec.Struct, frozen=True, array_like=True, tag=95):
+    """The answer to the `LossQuery` with this id. After a ``refusal`` nothing has changed."""
+
+    id: int
+    survivor: Survivor | None = None
+    refusal: str = ""
+
+
 def tag_of(kind: type[msgspec.Struct]) -> int:
     """Return the number with which the messages of a kind begin."""
     tag = kind.__struct_config__.tag
@@ -454,4 +487,6 @@ Frame = (
     | Watched
     | ChangeTopology
     | TopologyChanged
+    | LossQuery
+    | LossReply
 )

@@ -67,6 +67,7 @@ from kvstore.cluster.replication.messages import (
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.cluster.replication.slot import SlotRow
 from kvstore.cluster.replication.slot_config import SlotConfig
+from kvstore.cluster.replication.survivors import Rescue
 from kvstore.cluster.topology.changes import Join, Leave, Pace
 from kvstore.cluster.topology.codec import encode_topology, found_topology
 from kvstore.cluster.topology.document import Node
@@ -74,6 +75,7 @@ from kvstore.values import pack_value
 from kvstore.wire.packing import encode_slots
 from kvstore.wire.protocol import (
     PROTOCOL_VERSION,
+    AcceptLoss,
     ChangeTopology,
     EndMoment,
     Founding,
@@ -83,6 +85,8 @@ from kvstore.wire.protocol import (
     HoldWrites,
     KeepMoment,
     Leads,
+    LossQuery,
+    LossReply,
     MomentQuery,
     MomentReply,
     Packed,
@@ -99,6 +103,7 @@ from kvstore.wire.protocol import (
     SlotChanged,
     SlotMessages,
     SlotTold,
+    Survivor,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
@@ -195,6 +200,8 @@ FRAMES: Final[tuple[Frame, ...]] = (
     RouteQuery(4),
     ReportQuery(7, 1_766_000_000),
     Report(7, b'{"figures":{}}'),
+    *(LossQuery(7), LossQuery(7, AcceptLoss([9], [Rescue(0, 1, (7,), None)]))),
+    LossReply(7, Survivor(7, 1, [7], [], [0])),
     MomentQuery(7, HoldWrites(5)),
     MomentQuery(7, KeepMoment(5)),
     MomentQuery(7, ReadMoment(5, 3, b"key")),

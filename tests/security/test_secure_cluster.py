@@ -21,6 +21,7 @@ from kvstore import recipes
 from kvstore.cli.admin import ask_http
 from kvstore.cli.doctor import doctor
 from kvstore.cli.files.dump import dump
+from kvstore.cli.lost_nodes import Survivors
 from kvstore.cli.output import ExitStatus
 from kvstore.client.credentials import ClientCredentials
 from kvstore.client.exchange import Send
@@ -279,6 +280,24 @@ async def test_large_values_with_a_token(certs, tmp_path):
             assert await db.get("run:1") == content
             with pytest.raises(AuthError):
                 await db.put("other", content)
+
+
+async def test_only_an_administrator_accepts_a_loss(certs, tmp_path):
+    secure = lambda: NodeSecurity(certs / "node")  # noqa: E731
+    async with running_cluster(tmp_path, "", security=secure) as cluster:
+        (site,) = cluster.sites
+        token = await known_token(cluster, certs, "writer", read=[b""], write=[b""])
+
+        async def survey(credentials):
+            transport = StreamTransport(connect_timeout=WAIT_S, credentials=credentials)
+            try:
+                return await Survivors(site.node.routes(), [], transport, WAIT_S).survey()
+            finally:
+                await transport.close()
+
+        assert (await survey(ClientCredentials(certs=certs))).rescues == []
+        with pytest.raises(AuthError, match="only an administrator"):
+            await survey(ClientCredentials(certs=certs / "client", token=token))
 
 
 async def test_a_revoked_token_ends_open_connections(certs, tmp_path):

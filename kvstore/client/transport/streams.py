@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from kvstore.client.clock import monotonic
 from kvstore.client.credentials import NO_CREDENTIALS
-from kvstore.client.exchange import Broken, LinkLost, NotSent, Reply, Send, TimedOut
+from kvstore.client.exchange import Answer, Broken, LinkLost, NotSent, Reply, Send, TimedOut
 from kvstore.client.transport.dialling import dial_async
 from kvstore.client.transport.greeting import Greeting
 from kvstore.client.transport.silence import (
@@ -37,11 +37,8 @@ from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.errors import is_of_credentials, system_reason
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import (
-    MomentReply,
     Refused,
-    Report,
     Request,
-    Response,
     Routes,
     Watched,
 )
@@ -142,7 +139,7 @@ class _Connection(asyncio.Protocol):
             for frame in self._decoder.feed(data):
                 if self._receiver is not None:
                     self._pass_on(frame, self._receiver)
-                elif isinstance(frame, Response | Routes | Report | MomentReply):
+                elif isinstance(frame, Answer):
                     waiting = self._waiting.pop(frame.id, None)
                     if waiting is not None and not waiting.answer.done():
                         waiting.answer.set_result(frame)

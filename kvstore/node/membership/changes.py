@@ -48,6 +48,7 @@ class TopologyChanges:
     Args:
         parts: What all parts of the node share.
         record: The document in the system slot.
+        known: Returns the newest topology that this node knows.
         on_committed: Called with each topology that this node has committed.
         tasks: Run the changes that are requested over the peer port.
     """
@@ -56,10 +57,12 @@ class TopologyChanges:
         self,
         parts: Parts,
         record: TopologyRecord,
+        known: Callable[[], Topology],
         on_committed: Callable[[Topology], None],
         tasks: Tasks,
     ) -> None:
         self._record = record
+        self._known = known
         self._on_committed = on_committed
         self._offload = parts.offload
         self._clock = parts.clock
@@ -80,8 +83,10 @@ class TopologyChanges:
         conflicts = 0
         while (left_ms := until_ms - self._clock.now_ms()) > 0:
             stored = await self._record.read(left_ms)
-            changed: Topology = await self._offload(apply_change, stored.topology, change)
-            if changed is stored.topology or await self._record.replace(
+            # R19: the surviving copy of the record may lack epochs that the nodes have followed
+            newest = max(stored.topology, self._known(), key=lambda t: t.epoch)
+            changed: Topology = await self._offload(apply_change, newest, change)
+            if changed is newest or await self._record.replace(
                 changed, stored.version, max(until_ms - self._clock.now_ms(), 1)
             ):
                 log.info("topology changed", epoch=changed.epoch, change=repr(change))

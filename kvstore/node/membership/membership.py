@@ -21,6 +21,7 @@ from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY, owners
 from kvstore.errors import Unavailable
 from kvstore.log import get_logger
 from kvstore.node.membership.changes import TopologyChanges, check_stopped, failure_of
+from kvstore.node.membership.lost_nodes import answer_loss
 from kvstore.node.membership.moved_nodes import find_moved_nodes
 from kvstore.node.membership.topology_record import TopologyRecord
 from kvstore.node.membership.topology_sync import TopologySync
@@ -30,6 +31,7 @@ from kvstore.wire.protocol import (
     PROTOCOL_VERSION,
     ChangeTopology,
     Hello,
+    LossReply,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
     from kvstore.node.neighbours import Neighbours, PeerLinks
     from kvstore.node.parts import Parts
     from kvstore.node.tasks import Tasks
-    from kvstore.wire.protocol import Request, Response
+    from kvstore.wire.protocol import LossQuery, Request, Response
 
 log = get_logger(__name__)
 
@@ -110,7 +112,9 @@ class Membership:
         self._moved: dict[str, Readdress] = {}
         """The new addresses of nodes, by their ids, that are not in the topology yet."""
         self._sync = TopologySync(self, self.record.read, parts.offload, parts.clock)
-        self._changes = TopologyChanges(parts, self.record, self.on_committed, tasks)
+        self._changes = TopologyChanges(
+            parts, self.record, lambda: self.topology, self.on_committed, tasks
+        )
         self._remember_nodes(topology)
 
     def start(self) -> None:
@@ -223,6 +227,13 @@ class Membership:
             reply(TopologyChanged(asked.id, b"", failure_of(error)))
         else:
             self._changes.accept(asked, reply)
+
+    def on_loss(self, query: LossQuery) -> LossReply:
+        """Answer `kvstore accept-loss`."""
+        not_serving = self.not_serving()
+        if not_serving is not None:
+            return LossReply(query.id, refusal=not_serving.detail)
+        return answer_loss(query, self._me, self, self._table, self._wake)
 
     async def change_checked(self, change: TopologyChange, timeout_ms: int) -> Topology:
         """Make a change that an operator asks for; see `check_stopped` and `change`."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.cluster.ballot import NodeId
-from kvstore.cluster.topology.starts import Start, is_old_copy, next_starts
+from kvstore.cluster.topology.starts import GIVEN_UP, Start, is_old_copy, next_starts
 from kvstore.errors import SetupError
 from kvstore.log import get_logger
 from kvstore.node.membership.founding import ask, greet
@@ -47,6 +47,21 @@ happens after that, it cannot remember."""
 GREETING_TIMEOUT_S: Final = 0.5
 """A node that starts waits this long for the others to say what they remember. A running one
 answers within milliseconds; the others are compared when they connect."""
+
+_OLD_COPY: Final = (
+    "this node's data directory is an old copy: node {peer!r} remembers a later state of it. "
+    "Writes that were acknowledged since then are missing, so the node takes no part in the "
+    "cluster. Move the directory away and run `kvstore replace NODE --join HOST:PORT`; the others "
+    "fill the new one. Only if all nodes were restored from copies, start each of them once with "
+    "--restored, which accepts the data as it is"
+)
+
+_GIVEN_UP: Final = (
+    "this node's disk was given up with `kvstore accept-loss`, says node {peer!r}. The cluster has "
+    "gone on without it, so the node takes no part. The directory may hold writes that the cluster "
+    "lacks: `kvstore dump FILE --data-dir DIRECTORY` reads them. To use this machine again, move "
+    "the directory away and run `kvstore replace NODE --join HOST:PORT`"
+)
 
 _starts_decoder = msgspec.msgpack.Decoder(tuple[Start, ...])
 _others_decoder = msgspec.msgpack.Decoder(dict[NodeId, Start])
@@ -148,13 +163,8 @@ class OldCopies:
             return not self.reason
         if not is_old_copy(self._starts, welcome.remembered):
             return True
-        self.reason = (
-            f"this node's data directory is an old copy: node {welcome.name!r} remembers a later "
-            "state of it. Writes that were acknowledged since then are missing, so the node takes "
-            "no part in the cluster. Move the directory away and run `kvstore replace NODE --join "
-            "HOST:PORT`; the others fill the new one. Only if all nodes were restored from copies, "
-            "start each of them once with --restored, which accepts the data as it is"
-        )
+        reason = _GIVEN_UP if welcome.remembered == GIVEN_UP else _OLD_COPY
+        self.reason = reason.format(peer=welcome.name)
         batch = self._engine.batch()
         batch.put(Table.META, keyspace.OLD_COPY, self.reason.encode())
         self._engine.write(batch)
@@ -220,11 +230,20 @@ class OldCopies:
         if known is None or start.number != known.number:  # marks may wait for the next tick
             self.store_remembered()
 
+    def give_up(self, nodes: Iterable[NodeId]) -> None:
+        """Remember for ever that the disks of these nodes must take no part (R19)."""
+        for node in nodes:
+            self.remember(node, GIVEN_UP)
+
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Follow a new topology: remember only its nodes."""
+        """Follow a new topology: remember only its nodes, and those that were given up."""
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone
-        kept = {node: start for node, start in self._remembered.items() if node in members}
+        kept = {
+            node: start
+            for node, start in self._remembered.items()
+            if node in members or start == GIVEN_UP
+        }
         self._is_stored = self._is_stored and len(kept) == len(self._remembered)
         self._remembered = kept
-        self.reported &= kept.keys()
+        self.reported.intersection_update(members)

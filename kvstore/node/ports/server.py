@@ -33,6 +33,8 @@ from kvstore.wire.protocol import (
     Hello,
     LargeSlotMessages,
     Leads,
+    LossQuery,
+    LossReply,
     MomentQuery,
     MomentReply,
     Packed,
@@ -267,10 +269,8 @@ class Server:
             case TopologyDocument() if hello.role != "client" and hello.cluster_id:
                 # The sender may be missing in this node's topology because that is old.
                 self._membership.on_document(frame.topology)
-            case ChangeTopology():
-                by = connection.access.name or connection.remote
-                self._security.audit.write("topology", by=by, change=repr(frame.change))
-                self._membership.on_change(frame, connection.send)
+            case ChangeTopology() | LossQuery():
+                self._on_change(connection, frame)
             case Refused(reason=reason):
                 self._on_refused(connection, hello, reason)
             case (
@@ -280,11 +280,26 @@ class Server:
                 | Routes()
                 | Report()
                 | MomentReply()
+                | LossReply()
                 | TopologyDocument()
                 | Watched()
                 | TopologyChanged()
             ):
                 connection.refuse("frame", f"{type(frame).__name__} is not for a server")
+
+    def _on_change(self, connection: Connection, asked: ChangeTopology | LossQuery) -> None:
+        audit, by = self._security.audit, connection.access.name or connection.remote
+        if isinstance(asked, ChangeTopology):
+            audit.write("topology", by=by, change=repr(asked.change))
+            self._membership.on_change(asked, connection.send)
+            return
+        if not connection.access.admin:
+            connection.refuse("forbidden", f"{connection.access.name!r} is no administrator")
+            return
+        if asked.accept is not None:
+            lost = " ".join(f"{node:012x}" for node in asked.accept.lost)
+            audit.write("loss accepted", by=by, lost=lost, slots=len(asked.accept.rescues))
+        connection.send(self._membership.on_loss(asked))
 
     def _on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
         self._gossip.receive(sender, gossip.message)

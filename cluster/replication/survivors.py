@@ -1,0 +1,125 @@
+"""Go on with the copies that are left when a slot has lost its quorum for good (rule 19).
+
+This is the one step that can lose acknowledged writes, so only an operator starts it. It has two
+halves. `plan_rescues` looks at the copies of *all* surviving nodes, and chooses one copy for each
+slot that can never be served again. One node alone cannot do that: its config may be outdated, so
+two nodes could each take themselves for the last member. `rescue` then begins a new *era* of the
+slot on the chosen copy, and rule 9 does the rest.
+
+An era begins with one operation without keys, whose ballot and sequence leap far beyond all that
+the lost nodes can have used. So no version is given twice, and clients and watchers that knew a
+lost position find it older than the key log (rule 5, `replication.watches`). A copy of an earlier
+era never takes a ballot of a later one (`Slot.may_lead`), so it cannot replace the new content.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Annotated, Final
+
+import msgspec
+
+from kvstore.cluster.ballot import ERA_ROUNDS, ERAS_MAX, Ballot, NodeId, Position
+from kvstore.cluster.limits import SLOT_COUNT_MAX
+from kvstore.cluster.replication.key_log import LogEntry, encode_entry
+from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.replica import step_down
+from kvstore.cluster.replication.slot_config import SlotConfig, shared
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from kvstore.cluster.replication.context import Context
+    from kvstore.cluster.replication.slot import Slot
+
+ERA_SEQUENCES: Final = 1 << 36
+"""The sequence leaps by this much in each era: more operations than a copy can have missed."""
+
+
+class HeldCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What one node holds of a slot."""
+
+    slot: int
+    position: Position
+    promised: Ballot
+    config: SlotConfig
+    damaged: bool
+
+
+class Rescue(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Begin an era of a slot. The first of ``members`` does it, if its copy is still ``copy``.
+
+    Without a copy the slot begins empty.
+    """
+
+    slot: Annotated[int, msgspec.Meta(ge=0, le=SLOT_COUNT_MAX)]
+    era: Annotated[int, msgspec.Meta(ge=1, le=ERAS_MAX)]
+    members: Annotated[tuple[NodeId, ...], msgspec.Meta(min_length=1)]
+    copy: HeldCopy | None
+
+
+def held_copy(slot: Slot | None) -> HeldCopy | None:
+    """Describe this node's copy of a slot, if it has one."""
+    if slot is None or not slot.holds_state:
+        return None
+    return HeldCopy(slot.number, slot.position, slot.promised, slot.config, slot.damaged)
+
+
+def plan_rescues(
+    survivors: Mapping[NodeId, Sequence[HeldCopy]], slot_count: int
+) -> tuple[list[Rescue], list[int]]:
+    """Choose a copy for each slot that the survivors cannot serve by the other rules (R19).
+
+    Args:
+        survivors: The copies of every node that is not lost.
+        slot_count: Including the system slot.
+
+    Returns:
+        The rescues, and the slots whose surviving copies are all damaged.
+    """
+    holders: defaultdict[int, dict[NodeId, HeldCopy]] = defaultdict(dict)
+    round_max = 0
+    for node, copies in sorted(survivors.items()):
+        for copy in copies:
+            holders[copy.slot][node] = copy
+            round_max = max(round_max, copy.promised.round)
+    era = round_max // ERA_ROUNDS + 1
+    rescues, damaged = [], []
+    for number in range(slot_count):
+        held = holders[number]
+        if _can_elect(held):
+            continue
+        newest_first = sorted(held, key=lambda node: held[node].position, reverse=True)
+        whole = tuple(node for node in newest_first if not held[node].damaged)
+        if whole:
+            rescues.append(Rescue(number, era, whole, held[whole[0]]))
+        elif held:
+            damaged.append(number)
+        else:
+            rescues.append(Rescue(number, era, (min(survivors),), None))
+    return rescues, damaged
+
+
+def _can_elect(held: Mapping[NodeId, HeldCopy]) -> bool:
+    """Return whether one of these copies could be the best among a quorum of promises (R9)."""
+    return any(
+        is_quorum({node for node in held if held[node].position <= best.position}, best.config)
+        for best in held.values()
+        if not best.damaged  # R18
+    )
+
+
+def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
+    """Begin a new era with this node's records, in the tick's atomic batch (R19)."""
+    ballot = Ballot(order.era * ERA_ROUNDS, ctx.me)
+    assert ballot > slot.promised
+    step_down(slot, ctx)
+    ctx.store.drop_log(slot.prefix, slot.log_begin, slot.sequence + 1)
+    slot.sequence = max(order.era * ERA_SEQUENCES, slot.sequence + 1)
+    entry = encode_entry(LogEntry(ballot.round, ballot.node, 0, 0, []))
+    ctx.store.apply(slot.prefix, slot.sequence, entry, ())
+    slot.holds_state, slot.copy = True, None
+    slot.promised = slot.established = ballot
+    slot.config = shared(SlotConfig((order.members,)))
+    slot.runs = ((ballot, slot.sequence),)
+    slot.save(ctx)

@@ -1,0 +1,255 @@
+"""`kvstore accept-loss`: serve slots again that have lost the majority of their copies for good.
+
+The command asks every node that is left for its copies, and works out what they can save
+(`replication.survivors`). It says what may be missing, and changes nothing until the operator
+agrees. Slots that have a quorum are not touched. If the command is interrupted, running it again
+does the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import textwrap
+from collections import defaultdict
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import click
+
+from kvstore.cli.admin import by_name, find_node, learn_routes
+from kvstore.cli.output import ExitStatus, cluster_options
+from kvstore.client.address import parse_url
+from kvstore.client.exchange import Broken, NotSent, Send
+from kvstore.client.transport.streams import StreamTransport
+from kvstore.cluster.replication.survivors import plan_rescues
+from kvstore.errors import AuthError, BadRequest, Unavailable
+from kvstore.node.views.judge import join_names
+from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable, Sequence
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.replication.survivors import Rescue
+    from kvstore.wire.protocol import RouteNode, Routes, Survivor
+
+RESCUES_AT_ONCE: Final = 64
+"""Slots in one request: some tens of milliseconds of work, in which the node serves nobody else."""
+
+SERVED_SECONDS_MAX: Final = 60.0
+LOOK_INTERVAL_S: Final = 0.5
+
+MAY_BE_MISSING: Final = (
+    "Writes to these slots that only the lost nodes had are gone, although they were acknowledged. "
+    "If the node with the surviving copy was running and connected when the others failed, those "
+    "are the writes of the last moment at most. Otherwise they are all writes since it lost "
+    "contact. So a key may have an older value, a deleted key may be back, and a lock may be free "
+    "while a program holds it."
+)
+
+
+class Loss(NamedTuple):
+    """What accepting the loss of some nodes would do. ``damaged`` slots cannot be rescued."""
+
+    lost: list[NodeId]
+    rescues: list[Rescue]
+    damaged: list[int]
+
+
+class Survivors:
+    """The nodes of a cluster, without those that the operator calls lost.
+
+    Args:
+        routes: The cluster.
+        named: Names, addresses or ids of lost nodes.
+        transport: Connects to the nodes. Its clock is that of the event loop.
+        timeout: For each answer, in seconds.
+
+    Raises:
+        BadRequest: A name is not in the cluster.
+    """
+
+    def __init__(
+        self, routes: Routes, named: Iterable[str], transport: StreamTransport, timeout: float
+    ) -> None:
+        self.routes = routes
+        self.lost = by_name({find_node(routes.nodes, name) for name in named})
+        self.nodes = [node for node in by_name(routes.nodes) if node not in self.lost]
+        self._transport = transport
+        self._timeout = timeout
+        self._ids = count(1)
+
+    async def survey(self) -> Loss:
+        """Ask all nodes for their copies, and plan the rescue. This changes nothing.
+
+        Raises:
+            BadRequest: A node that is called lost is running, or too little is left.
+            Unavailable: Another node does not answer.
+        """
+        asked = [*self.lost, *self.nodes]
+        replies = await asyncio.gather(*map(self._ask, asked))
+        found: dict[NodeId, Survivor] = {}
+        for node, reply in zip(asked, replies, strict=True):
+            if isinstance(reply, LossReply) and reply.survivor and reply.survivor.node == node.id:
+                found[node.id] = reply.survivor
+        reached = {other for survivor in found.values() for other in survivor.reachable}
+        if running := [node.name for node in self.lost if node.id in reached]:
+            raise BadRequest(
+                f"the cluster still reaches {join_names(running)}. Name only nodes that are down "
+                "for good; one that was replaced already needs no name"
+            )
+        if silent := [node.name for node in self.nodes if node.id not in found]:
+            raise Unavailable(
+                f"no answer from {join_names(silent)}. Every node that is left must answer and run "
+                "this release, because it may have the newest copy. Start it, or name it if it is "
+                "lost too"
+            )
+        if any(survivor.epoch != self.routes.epoch for survivor in found.values()):
+            raise Unavailable("the nodes do not all know the newest topology yet; try again")
+        copies = {node: survivor.copies for node, survivor in found.items()}
+        system_slot = self.routes.slot_count
+        rescues, damaged = plan_rescues(copies, system_slot + 1)
+        if any(order.slot == system_slot and order.copy is None for order in rescues):
+            raise BadRequest(
+                "no copy of the cluster's topology is left. Save the keys with `kvstore dump "
+                "--data-dir`, and load them into a new cluster"
+            )
+        members = {n for order in rescues if order.copy for n in order.copy.config.members}
+        lost = members.difference(found).union(node.id for node in self.lost)
+        return Loss(sorted(lost), rescues, damaged)
+
+    async def accept(self, loss: Loss) -> None:
+        """Carry out what `survey` has found, and wait until the slots are served.
+
+        Raises:
+            Unavailable: The cluster has changed since, or a node fails.
+        """
+        if await self.survey() != loss:
+            raise Unavailable("the cluster has changed, so nothing was done: run the command again")
+        for node in self.nodes:  # first all of them shut the lost nodes out
+            await self._tell(node, AcceptLoss(loss.lost, []))
+        for node in self.nodes:
+            own = [order for order in loss.rescues if order.members[0] == node.id]
+            for at in range(0, len(own), RESCUES_AT_ONCE):
+                await self._tell(node, AcceptLoss(loss.lost, own[at : at + RESCUES_AT_ONCE]))
+        await self._wait_served({order.slot for order in loss.rescues})
+
+    async def _wait_served(self, waiting: set[int]) -> None:
+        """Wait for a primary in a new ballot. Then the rescue is on the disks of a quorum."""
+        now = asyncio.get_running_loop().time
+        until = now() + SERVED_SECONDS_MAX
+        while True:
+            for reply in await asyncio.gather(*map(self._ask, self.nodes)):
+                if isinstance(reply, LossReply) and reply.survivor:
+                    waiting.difference_update(reply.survivor.served)
+            if not waiting:
+                return
+            if now() > until:
+                raise Unavailable(f"{len(waiting):,} slots are not served yet: see kvstore status")
+            await asyncio.sleep(LOOK_INTERVAL_S)
+
+    async def _tell(self, node: RouteNode, accept: AcceptLoss) -> None:
+        reply = await self._ask(node, accept)
+        if why := reply.refusal if isinstance(reply, LossReply) else reply:
+            raise Unavailable(f"{node.name}: {why}. Run the command again to do the rest")
+
+    async def _ask(self, node: RouteNode, accept: AcceptLoss | None = None) -> LossReply | str:
+        """Return a node's reply, or why there is none."""
+        send = Send(node.address, LossQuery(next(self._ids), accept))
+        until = asyncio.get_running_loop().time() + self._timeout
+        (reply,) = await self._transport.exchange([send], until)
+        if isinstance(reply, NotSent | Broken) and reply.is_denied:
+            raise AuthError(f"only an administrator may accept a loss: {reply.detail}")
+        return reply if isinstance(reply, LossReply) else getattr(reply, "detail", "no answer")
+
+
+@click.command(name="accept-loss")
+@cluster_options
+@click.argument("nodes", nargs=-1, metavar="[NODE]...")
+@click.option("--plan", "plan_only", is_flag=True, help="Show what may be lost, and do nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def accept_loss(
+    url: str, timeout: float, nodes: Sequence[str], plan_only: bool, yes: bool
+) -> ExitStatus:
+    """Give NODEs up for good, and serve the slots that wait for them from the copies that are left.
+
+    Acknowledged writes may be lost. If one of the nodes can still start, start it instead. Nodes
+    that were replaced already need not be named. All other nodes must be running.
+    """
+
+    @asynccontextmanager
+    async def connected() -> AsyncIterator[Survivors]:
+        routes = await learn_routes(url, timeout)
+        now, credentials = asyncio.get_running_loop().time, parse_url(url).credentials
+        transport = StreamTransport(connect_timeout=timeout, now=now, credentials=credentials)
+        try:
+            yield Survivors(routes, nodes, transport, timeout)
+        finally:
+            await transport.close()
+
+    async def survey() -> tuple[Survivors, Loss]:
+        async with connected() as survivors:
+            return survivors, await survivors.survey()
+
+    async def accept() -> None:
+        async with connected() as survivors:
+            await survivors.accept(loss)
+
+    survivors, loss = asyncio.run(survey())
+    for paragraph in _describe(loss, survivors):
+        click.echo(textwrap.fill(paragraph, 100, subsequent_indent="  ", break_on_hyphens=False))
+    if loss.rescues and not plan_only:
+        if not yes and not sys.stdin.isatty():
+            raise BadRequest("nothing was changed: add --yes to accept this")
+        if not yes and not click.confirm("Accept this?", err=True):
+            return ExitStatus.OK
+        asyncio.run(accept())
+        click.echo("These slots are served again.")
+        if survivors.lost:
+            names = join_names([node.name for node in survivors.lost])
+            click.echo(f"They lack copies until you replace {names}: kvstore replace, or leave.")
+    return ExitStatus.UNAVAILABLE if loss.damaged else ExitStatus.OK
+
+
+def _describe(loss: Loss, survivors: Survivors) -> list[str]:
+    """Say which slots go on from which node, and what may be missing."""
+    slot_count = survivors.routes.slot_count
+    kept: defaultdict[NodeId | None, list[int]] = defaultdict(list)
+    for order in loss.rescues:
+        kept[order.members[0] if order.copy else None].append(order.slot)
+
+    def listed(numbers: list[int]) -> str:
+        return f"{len(numbers):,} of {slot_count:,} slots ({_ranges(numbers)})"
+
+    lines = []
+    for node in survivors.nodes:
+        if numbers := [number for number in kept[node.id] if number != slot_count]:
+            lines.append(f"The copy on {node.name} will count for {listed(numbers)}.")
+        if slot_count in kept[node.id]:
+            lines.append(f"The copy on {node.name} will count for the topology and the tokens.")
+    if lines:
+        lines.append(MAY_BE_MISSING)
+    if kept[None]:
+        lines.append(f"No copy is left of {listed(kept[None])}. ALL THEIR KEYS ARE LOST.")
+    if loss.rescues:
+        lines.append("The lost disks can never take part again. Keep their machines switched off.")
+    if loss.damaged:
+        lines.append(
+            f"Only damaged copies are left of {listed(loss.damaged)}, so they stay stopped. "
+            "`kvstore dump --data-dir --even-lost` saves what can be read."
+        )
+    return lines or ["Every slot has a quorum among the nodes that are left: nothing is lost."]
+
+
+def _ranges(numbers: Sequence[int]) -> str:
+    """List ascending numbers briefly.
+
+    >>> _ranges([1, 4, 5, 6, 9])
+    '1, 4-6, 9'
+    """
+    given = set(numbers)
+    firsts = [number for number in numbers if number - 1 not in given]
+    lasts = [number for number in numbers if number + 1 not in given]
+    return ", ".join(f"{a}-{b}" if a < b else f"{a}" for a, b in zip(firsts, lasts, strict=True))

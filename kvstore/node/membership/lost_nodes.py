@@ -1,0 +1,67 @@
+"""A surviving node's part in `kvstore accept-loss` (rule 19).
+
+The command asks each survivor for its copies, and then tells it which nodes are lost and which
+slots it is to rescue (`replication.survivors`). The node checks that what the command saw is still
+true, because the operator may have thought about it for a long time.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.survivors import held_copy
+from kvstore.log import get_logger
+from kvstore.wire.protocol import AcceptLoss, LossReply, Survivor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.slot_table import SlotTable
+    from kvstore.node.membership.membership import Membership
+    from kvstore.wire.protocol import LossQuery
+
+log = get_logger(__name__)
+
+
+def answer_loss(
+    query: LossQuery, me: NodeId, membership: Membership, table: SlotTable, wake: Callable[[], None]
+) -> LossReply:
+    """Describe this node, or accept a loss. A refusal changes nothing."""
+    accept = query.accept
+    if accept is None:
+        copies = [copy for slot in table.slots if (copy := held_copy(slot)) is not None]
+        served = [
+            copy.slot
+            for copy in copies
+            if table.leader_of(copy.slot) == me and is_quorum(table.reachable, copy.config)
+        ]
+        survivor = Survivor(me, membership.epoch(), sorted(table.reachable), copies, served)
+        return LossReply(query.id, survivor)
+    if refusal := _refusal(accept, me, table):
+        return LossReply(query.id, refusal=refusal)
+    wake()
+    membership.old_copies.give_up(accept.lost)
+    for order in accept.rescues:
+        table.rescue(order)
+    if accept.rescues:
+        log.warning(
+            "an operator has accepted a loss: these slots go on without their lost copies",
+            slots=[order.slot for order in accept.rescues],
+            lost=[f"{node:012x}" for node in accept.lost],
+        )
+    return LossReply(query.id)
+
+
+def _refusal(accept: AcceptLoss, me: NodeId, table: SlotTable) -> str:
+    if not table.reachable.isdisjoint(accept.lost):
+        return "a node that was taken for lost is running"
+    if len({order.slot for order in accept.rescues}) < len(accept.rescues):
+        return "a slot is named twice"
+    for order in accept.rescues:
+        if order.members[0] != me or not table.reachable.issuperset(order.members):
+            return f"it does not reach all new members of slot {order.slot}"
+        if not table.can_rescue(order):
+            return f"slot {order.slot} has changed meanwhile"
+    return ""

@@ -1,0 +1,196 @@
+"""Two nodes are lost under load, in virtual time, and an operator accepts that (rule 19).
+
+A seed chooses the size of the cluster, the nodes, whether a survivor lags behind, whether slots are
+moving, and whether the survivors crash while the command runs. Afterwards the lost disks come back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from kvstore.cli.lost_nodes import Survivors
+from kvstore.client.transport.streams import StreamTransport
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
+from kvstore.cluster.topology.changes import Patience, Weigh
+from kvstore.errors import BadRequest, KVError, Unavailable
+from tests.simulation.machines import Caller, Machine, MachineSettings
+from tests.simulation.network import Network
+from tests.simulation.process_loop import Universe
+
+SLOTS = 16
+KEYS = [f"k{n}" for n in range(24)]
+
+
+class Site:
+    """Machines, and a writer for each key that counts up."""
+
+    def __init__(self, seed: int, nodes: int) -> None:
+        self.rng = rng = Random(seed)
+        self.universe = Universe()
+        self.network = Network(self.universe, rng, delay_seconds=0.002, slow_chance=0.0)
+        settings = MachineSettings(SLOTS, 0.002, 0.0, BYTES_PER_S_DEFAULT)
+        self.machines = [
+            Machine(self.universe, self.network, n, nodes, settings, rng)
+            for n in range(1, nodes + 1)
+        ]
+        self.caller = Caller(self.universe, self.network, 1, nodes, 2.0, rng)
+        self.db = self.caller.client
+        for machine in self.machines:
+            machine.start()
+        self.until(self.is_whole)
+        self.acknowledged = dict.fromkeys(KEYS, 0)
+        self.attempts = dict.fromkeys(KEYS, 0)
+        self.went_back: set[str] = set()
+        """Keys whose counter was lower than an acknowledged one."""
+        self.call(self.db.put_many(self.acknowledged))
+        self.is_writing = True
+        self.writers = [self.caller.process.spawn(self._write(key)) for key in KEYS]
+
+    async def _write(self, key: str) -> None:
+        while self.is_writing:
+            self.attempts[key] += 1
+            with suppress(KVError):
+                number = await self.db.incr(key)
+                assert number <= self.attempts[key], "a write happened twice"
+                if number <= self.acknowledged[key]:
+                    self.went_back.add(key)
+                self.acknowledged[key] = number
+            await asyncio.sleep(self.rng.uniform(0, 1))
+
+    def pass_time(self, seconds: float) -> None:
+        self.universe.run(self.universe.now + seconds)
+
+    def until(self, condition) -> None:
+        end = self.universe.now + 60
+        while not condition():
+            assert self.universe.now < end
+            self.pass_time(0.5)
+
+    def call(self, work, process=None):
+        task = (process or self.caller.process).spawn(work)
+        assert self.universe.run(self.universe.now + 120, task.done)
+        return task.result()
+
+    def running(self) -> list[Machine]:
+        return [m for m in self.machines if m.node is not None and m.node.topology is not None]
+
+    def is_whole(self) -> bool:
+        nodes = [machine.node for machine in self.running()]
+        return len(nodes) == len(self.machines) and all(
+            node.membership.report().arrived and not node.board.not_ready_reason() for node in nodes
+        )
+
+    def change(self, machine: Machine, change):
+        return self.call(machine.node.membership.change(change, 5_000), machine.process)
+
+    async def accept_loss(self, *lost: Machine):
+        transport = StreamTransport(connect_timeout=2.0, now=self.caller.process.time)
+        transport._finalizer.detach()  # simulated processes end without closing it
+        routes = max((m.node.routes() for m in self.running()), key=lambda routes: routes.epoch)
+        survivors = Survivors(routes, [machine.host for machine in lost], transport, 2.0)
+        loss = await survivors.survey()
+        await survivors.accept(loss)
+        return loss
+
+
+def lose_two(seed: int) -> bool:
+    """Run one seed; return whether it has lost an acknowledged write."""
+    site = Site(seed, nodes=3 + seed % 4)
+    rng = site.rng
+    *lost, third = rng.sample(site.machines, 3)
+    site.pass_time(1)
+    if rng.random() < 0.5:
+        site.change(third, Weigh(rng.choice(site.machines).host, 3.0))
+        site.pass_time(rng.uniform(0, 0.1))
+    if lags := rng.random() < 0.5:
+        third.crash(silently=False)
+        site.pass_time(3)
+    for machine in lost:
+        machine.crash(silently=rng.random() < 0.5)
+    if lags:
+        third.start()
+    site.pass_time(6)
+    assert not site.went_back
+
+    def power_cut() -> None:
+        third.crash(silently=False)
+        third.start()
+
+    if rng.random() < 0.5:
+        site.universe.at(site.universe.now + rng.uniform(0.01, 0.08), power_cut)
+    served = {s for m in site.running() for s in range(SLOTS) if has_quorum(m, s)}
+    for _ in range(5):
+        with suppress(Unavailable, BadRequest):  # it says so, and the operator runs it again
+            loss = site.call(site.accept_loss(*lost))
+            assert served.isdisjoint(order.slot for order in loss.rescues)
+        site.pass_time(4)
+    assert site.call(site.accept_loss(*lost)).rescues == []
+    went_back = set(site.went_back)
+    assert served.isdisjoint(slot_of(key.encode(), SLOTS) for key in went_back)
+
+    site.went_back.clear()
+    for machine in lost:
+        machine.start()
+    site.pass_time(3)
+    for machine in lost:
+        assert machine.process is None, "it has refused to take part"
+        machine.new_disk()
+        machine.replaces = machine.host
+        machine.start()
+    site.until(site.is_whole)
+    site.is_writing = False
+    site.call(asyncio.wait(site.writers))
+    for writer in site.writers:
+        writer.result()
+    third.crash(silently=False)
+    site.pass_time(3)
+    found = site.call(site.db.get_many(KEYS))
+    assert not site.went_back
+    assert all(found[key] >= site.acknowledged[key] > 0 for key in KEYS)
+    return bool(went_back)
+
+
+def has_quorum(machine: Machine, number: int) -> bool:
+    table = machine.node.table
+    missing, members = table.missing_members(number)
+    return table.leader_of(number) == machine.id and 2 * missing < members
+
+
+@pytest.mark.long
+def test_only_rescued_slots_lose_writes_and_none_after_the_rescue() -> None:
+    assert any([lose_two(seed) for seed in range(8)]), "or no survivor has lagged"  # noqa: C419
+
+
+def test_a_running_node_is_not_given_up_and_a_silent_one_not_overlooked() -> None:
+    site = Site(1, nodes=3)
+    site.is_writing = False
+    _, n2, n3 = site.machines
+    n2.crash(silently=False)
+    site.pass_time(3)
+    with pytest.raises(BadRequest, match="still reaches n3"):
+        site.call(site.accept_loss(n2, n3))
+    n3.crash(silently=False)
+    with pytest.raises(Unavailable, match="no answer from n3"):
+        site.call(site.accept_loss(n2))
+
+
+def test_the_topology_does_not_go_back_with_the_system_slot() -> None:
+    site = Site(1, nodes=3)
+    site.is_writing = False
+    n1, *lost = site.machines
+    n1.crash(silently=False)
+    site.pass_time(3)
+    newer = site.change(lost[0], Patience(77))
+    for machine in lost:
+        machine.crash(silently=False)
+    n1.start()
+    site.pass_time(5)
+    n1.process.run_within(lambda: n1.node.membership.adopt(newer))  # as if by gossip
+    site.call(site.accept_loss(*lost))
+    changed = site.change(n1, Weigh("n1", 2.0))
+    assert (changed.epoch, changed.away_after_s) == (newer.epoch + 1, 77)
