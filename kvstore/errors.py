@@ -10,6 +10,7 @@
     ├── VersionConflict       the condition was not met: read again, decide again
     ├── Unavailable           nothing was written: try again
     │   ├── Overloaded        ... after `retry_after` seconds
+    │   ├── SlotsMissing      ... or go on without the keys of `slots`
     │   ├── DiskFull          ... when the nodes have more room
     │   └── DeadlineExceeded  ... with more time
     ├── OutcomeUnknown        may have happened or not: a retry with `operation_id` settles it
@@ -31,7 +32,7 @@ from errno import errorcode
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 __all__ = [
     "AuthError",
@@ -45,6 +46,7 @@ __all__ = [
     "Overloaded",
     "PartialFailure",
     "SetupError",
+    "SlotsMissing",
     "SlowWatcher",
     "Unavailable",
     "ValueReplaced",
@@ -113,6 +115,18 @@ class Overloaded(Unavailable):
     def __init__(self, message: str, retry_after: float) -> None:
         super().__init__(message)
         self.retry_after = retry_after
+
+
+class SlotsMissing(Unavailable):
+    """A scan or a watch lacks some slots, usually because most of their nodes are down.
+
+    Attributes:
+        slots: Their numbers. A scan without ``skip_stopped`` names only the first one that it met.
+    """
+
+    def __init__(self, message: str, slots: Iterable[int]) -> None:
+        super().__init__(message)
+        self.slots = frozenset(slots)
 
 
 class DiskFull(Unavailable):

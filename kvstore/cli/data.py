@@ -29,6 +29,7 @@ from kvstore.cli.output import (
     print_columns,
 )
 from kvstore.client import LargeValue
+from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, ValueTooLarge, WrongType
 from kvstore.json_values import dump_json, load_json
@@ -366,14 +367,21 @@ def touch(
 @click.option(
     "--limit", type=click.IntRange(min=1), metavar="COUNT", help="The most keys to print."
 )
-def scan(url: str, timeout: float, output: str, prefix: str, limit: int | None) -> None:
+@click.option(
+    "--skip-stopped", is_flag=True, help="Go on if slots do not answer, and name them at the end."
+)
+def scan(
+    url: str, timeout: float, output: str, prefix: str, limit: int | None, skip_stopped: bool
+) -> None:
     """List the keys that begin with PREFIX, with their values. Without PREFIX, list all keys.
 
     -o json prints one JSON object per line, which `kvstore load` can read. -o name prints only the
     keys. -o wide prints versions and whole values.
     """
     with connect(url, timeout) as client:
-        pages = scan_pages(client, key_argument(prefix), limit, values=output != "name")
+        pages = scan_pages(
+            client, key_argument(prefix), limit, values=output != "name", skips=skip_stopped
+        )
         number = -1
         for number, (keys, entries) in enumerate(pages):
             if output == "name":
@@ -403,21 +411,20 @@ def scan(url: str, timeout: float, output: str, prefix: str, limit: int | None) 
 
 
 def scan_pages(
-    client: Client, prefix: str | bytes, limit: int | None, *, values: bool
+    client: Client, prefix: str | bytes, limit: int | None, *, values: bool, skips: bool = False
 ) -> Iterator[tuple[list[str | bytes], list[Entry]]]:
     """Yield the pages of a scan, up to `limit` keys in all, without empty pages."""
-    cursor: str | None = None
+    driver = client._driver
+    walk = Walk(driver.core, prefix, values=values, skips=skips)
     left = limit
-    while left is None or left > 0:
+    while not walk.ended and left != 0:
         room = 1_000 if left is None else min(left, 1_000)
-        page = client.scan_page(prefix, limit=room, cursor=cursor, values=values, partial=True)
+        page = driver.run(walk.next_page(driver.deadline(None), room, partial=True))
         report_unreadable(page)
         if page.keys:
             yield page.keys, page.entries
-        cursor = page.cursor
-        if cursor is None:
-            return
         left = None if left is None else left - len(page.keys)
+    walk.check_whole()
 
 
 def report_unreadable(page: ScanPage) -> None:

@@ -116,9 +116,11 @@ class Driver:
                 return self.run(core.go_on(attempt, reply, deadline))
         return self.run(core.execute_one(op, key, deadline))
 
-    def watch(self, prefix: Key, resume: str | None, timeout: float | None) -> Watch:
+    def watch(
+        self, prefix: Key, resume: str | None, timeout: float | None, *, skips: bool = False
+    ) -> Watch:
         """Begin a watch; returns when every slot is watched."""
-        session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume))
+        session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         deadline = self.deadline(timeout)
         watch = Watch(session, self.transport)
         self._watches.add(watch)
@@ -213,9 +215,11 @@ class AsyncDriver:
                 return await self.run(core.go_on(attempt, reply, deadline))
         return await self.run(core.execute_one(op, key, deadline))
 
-    def watch(self, prefix: Key, resume: str | None, timeout: float | None) -> AsyncWatch:
+    def watch(
+        self, prefix: Key, resume: str | None, timeout: float | None, *, skips: bool = False
+    ) -> AsyncWatch:
         """Return a watch that begins now; without a running loop, when it is first used."""
-        session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume))
+        session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         self.deadline(timeout)
         watch = AsyncWatch(session, self.transport, self.deadline, timeout)
         self._watches.add(watch)

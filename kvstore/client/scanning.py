@@ -26,7 +26,7 @@ from kvstore.client.outcomes import (
     Entry,
     Key,
     entry_of,
-    refuse,
+    error_of,
     shown,
     text_key,
     text_keys,
@@ -35,11 +35,11 @@ from kvstore.client.outcomes import (
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX, SLOT_COUNT_MAX
 from kvstore.cluster.operations import Code, Failed, Operation, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.errors import BadRequest, CorruptValue, PartialFailure, Unavailable
+from kvstore.errors import BadRequest, CorruptValue, PartialFailure, SlotsMissing, Unavailable
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from kvstore.client.core import ClientCore
     from kvstore.client.exchange import Flow
@@ -98,7 +98,7 @@ class Walk:
         values: Whether to fetch the entries too.
         cursor: Where an earlier walk with the same prefix stopped.
         heads: Fetch only how the records begin. They may be whole all the same.
-        skips: Whether to pass over slots that do not answer, and count them in `skipped`.
+        skips: Whether to pass over slots that do not answer, and note them in `missing`.
     """
 
     def __init__(
@@ -119,7 +119,25 @@ class Walk:
         self._window = WINDOW_SLOTS_MIN
         self._end: int | None = None
         self._skips = skips
-        self.skipped = 0
+        self.missing: list[int] = []
+
+    @property
+    def skipped(self) -> int:
+        """The number of slots that were passed over."""
+        return len(self.missing)
+
+    def check_whole(self) -> None:
+        """Raise `SlotsMissing` if slots were passed over."""
+        if self.missing:
+            raise SlotsMissing(
+                f"{self._what}: the keys of {slots_named(self.missing)} are missing, for lack of a "
+                "primary with a quorum; the others were handed out",
+                self.missing,
+            )
+
+    @property
+    def _what(self) -> str:
+        return f"scan of {shown(text_key(self._prefix))}"
 
     @property
     def ended(self) -> bool:
@@ -132,14 +150,14 @@ class Walk:
         return None if self.ended else encode_cursor(self._place, self._prefix)
 
     def next_page(self, deadline: float, limit: int, *, partial: bool = False) -> Flow[ScanPage]:
-        """Return up to `limit` more keys. Only the last page may be empty.
+        """Return up to `limit` more keys. Only the last page is empty, unless slots are skipped.
 
         Raises:
             CorruptValue: a value cannot be decoded, and `partial` is False.
             Unavailable: no key was found before the deadline.
         """
         keys, records = yield from self.next_records(deadline, limit)
-        while not keys and not self.ended:
+        while not keys and not self.ended and not self._skips:
             keys, records = yield from self.next_records(deadline, limit)
         progress = 1.0 if self.ended else self._place.slot / self._core.table.slot_count
         return page_of(keys, records, self.cursor, progress, partial=partial)
@@ -161,7 +179,10 @@ class Walk:
         begin = self._place
         assert self._end is not None
         stop = min(self._end, begin.slot + slots_max)
+        halftime = (self._core.now() + deadline) / 2
         while self._place.slot < stop and len(keys) < min(limit, PAGE_KEYS):
+            if self._skips and self._place != begin and self._core.now() > halftime:
+                break  # a slot must not be passed over because too little time was left for it
             try:
                 yield from self._step(deadline, stop, limit - len(keys), keys, records)
             except Unavailable:  # what was walked until then is a page
@@ -212,11 +233,14 @@ class Walk:
                     # The pages of all slots did not fit into one answer: ask for fewer.
                     self._window = max(1, slot - first)
                     return
-                if self._skips and type(page) is Failed and page.code is Code.UNAVAILABLE:
-                    self.skipped += 1
-                    self._place = ScanPlace(slot + 1, b"")
-                    continue
-                refuse(page, f"scan of {shown(text_key(self._prefix))} in slot {slot}", reads=True)
+                error = error_of(page, f"{self._what} in slot {slot}", reads=True)
+                if type(page) is not Failed or page.code is not Code.UNAVAILABLE:
+                    raise error
+                if not self._skips:
+                    raise SlotsMissing(str(error), [slot])
+                self.missing.append(slot)
+                self._place = ScanPlace(slot + 1, b"")
+                continue
             found, fits = page.keys, room - taken
             keys += found[:fits]
             records += page.records[:fits]
@@ -270,12 +294,19 @@ class Pairs:
         prefix: What the keys begin with; empty for all keys.
         limit: The most keys; None for all.
         entries: Whether to return entries instead of values.
+        skips: Whether to pass over slots that do not answer. An error names them at the end.
     """
 
     def __init__(
-        self, core: ClientCore, prefix: Key, limit: int | None, *, entries: bool = False
+        self,
+        core: ClientCore,
+        prefix: Key,
+        limit: int | None,
+        *,
+        entries: bool = False,
+        skips: bool = False,
     ) -> None:
-        self._walk = Walk(core, prefix, values=True)
+        self._walk = Walk(core, prefix, values=True, skips=skips)
         self._what = f"scan of {shown(prefix)}"
         self._left = check_limit(limit)
         self._entries = entries
@@ -284,7 +315,7 @@ class Pairs:
     @property
     def ended(self) -> bool:
         """Whether nothing is left to return or to raise."""
-        return self._is_through and not self._errors
+        return self._is_through and not self._errors and not self._walk.missing
 
     @property
     def _is_through(self) -> bool:
@@ -295,8 +326,10 @@ class Pairs:
 
         Raises:
             PartialFailure: at the end; ``errors`` has the values that could not be decoded.
+            SlotsMissing: at the end, if slots were passed over.
         """
         if self._is_through:
+            self._walk.check_whole()
             raise self._failure()
         most = maxsize if self._left is None else self._left
         keys, records = yield from self._walk.next_records(deadline, most)
@@ -360,6 +393,16 @@ def slots_below(prefix: bytes, slot_count: int) -> range:
         return range(slot_count)
     slot = slot_of(prefix, slot_count)
     return range(slot, slot + 1)
+
+
+def slots_named(slots: Collection[int]) -> str:
+    """Name slots in a sentence, the first few by their numbers.
+
+    >>> slots_named([7]), slots_named(range(100, 119))
+    ('slot 7', '19 slots (100, 101, 102, 103, 104, ...)')
+    """
+    numbers = ", ".join(map(str, sorted(slots)[:5])) + ", ..." * (len(slots) > 5)
+    return f"slot {numbers}" if len(slots) == 1 else f"{len(slots):,} slots ({numbers})"
 
 
 def checked_prefix(prefix: Key) -> bytes:

@@ -25,14 +25,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvstore.client.exchange import LinkLost, Listen, Step
 from kvstore.client.routing import NOBODY
-from kvstore.client.scanning import slots_below
+from kvstore.client.scanning import slots_below, slots_named
 from kvstore.client.watch.queue import Item, Operation, Reset, SlotProgress, State, WatchQueue
 from kvstore.cluster.operations import Operation as Asked
 from kvstore.cluster.operations import Page, Scan
 from kvstore.cluster.records import record_version, unpack_version
 from kvstore.cluster.replication.outputs import WatchState
-from kvstore.errors import AuthError, BadRequest, KVError, SlowWatcher, Unavailable
-from kvstore.wire.protocol import RouteQuery, Routes, SlotChanged, SlotTold, Watch
+from kvstore.errors import AuthError, BadRequest, KVError, SlotsMissing, SlowWatcher, Unavailable
+from kvstore.wire.protocol import FROM_NOW, RouteQuery, Routes, SlotChanged, SlotTold, Watch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -71,10 +71,14 @@ class WatchSession:
         core: The client's core, for its routing table, clock and random numbers.
         prefix: What the keys begin with.
         resume: A token to continue from; None begins now.
+        skips: Whether to begin without the slots that do not answer in time. They follow later.
     """
 
-    def __init__(self, core: ClientCore, prefix: bytes, resume: str | None) -> None:
+    def __init__(
+        self, core: ClientCore, prefix: bytes, resume: str | None, *, skips: bool = False
+    ) -> None:
         self.core = core
+        self._skips = skips
         self.slot_count = 0
         self.queue = WatchQueue(0, 0)
         self._prefix = prefix
@@ -115,16 +119,40 @@ class WatchSession:
         if not self._asked:
             self._open()
         while self._unstarted and self._error is None:
-            if self.core.now() >= deadline:
-                waiting, slots = len(self._unstarted), len(self._asked)
-                why = "did not begin in time, as the nodes are busy: try again"
-                if self._why:
-                    why = f"have no reachable primary with a quorum ({self._why})"
-                watched = f"watch of {self._prefix!r:.80}"
-                raise Unavailable(f"{watched}: {waiting:,} of {slots:,} slots {why}")
-            yield from self._listen(deadline)
+            until = deadline
+            if self._skips and self.core.now() >= deadline:
+                if self._begin_without_the_rest():
+                    return
+                until += SILENCE_SECONDS
+            if self.core.now() >= until:
+                raise self._not_begun()
+            yield from self._listen(until)
         if isinstance(self._error, AuthError):
             raise self._error
+
+    @property
+    def missing_slots(self) -> frozenset[int]:
+        """The slots that have not begun."""
+        return frozenset(self._unstarted)
+
+    def _begin_without_the_rest(self) -> bool:
+        """Let the slots that wait begin at their first operation; return whether all have a start.
+
+        "From now on" would miss what is written between a slot's return and the next attempt. A
+        slot that was asked for just now has to answer first.
+        """
+        for slot in self._waits:
+            self._go_on_behind(slot, 0)
+        return all(self._arrived[slot - self._first] != FROM_NOW for slot in self._unstarted)
+
+    def _not_begun(self) -> Unavailable:
+        waiting = f"watch of {self._prefix!r:.80}: {len(self._unstarted):,} of {len(self._asked):,}"
+        if not self._why:
+            why = "did not begin in time, as the nodes are busy: try again"
+            return Unavailable(f"{waiting} slots {why}")
+        why = f"have no reachable primary with a quorum ({self._why})"
+        missing = slots_named(self._unstarted)
+        return SlotsMissing(f"{waiting} slots {why}; it lacks {missing}", self._unstarted)
 
     def next_item(self, deadline: float) -> WatchFlow[Item | None]:
         """Return the next item, or None if none arrives before the deadline.

@@ -194,6 +194,11 @@ class Watch:
         """A token to go on after the last event, for ``resume`` of any client."""
         return self._session.token()
 
+    @property
+    def missing_slots(self) -> frozenset[int]:
+        """The slots that ``skip_stopped`` has left out, and that have not followed yet."""
+        return self._session.missing_slots
+
     def close(self) -> None:
         """End the watch. A thread or task that waits for an event stops waiting."""
         self._closed = True
@@ -316,6 +321,11 @@ class AsyncWatch:
     def token(self) -> str:
         """A token to go on after the last event, for ``resume`` of any client."""
         return self._session.token()
+
+    @property
+    def missing_slots(self) -> frozenset[int]:
+        """The slots that ``skip_stopped`` has left out, and that have not followed yet."""
+        return self._session.missing_slots
 
     def close(self) -> None:
         """End the watch. A thread or task that waits for an event stops waiting."""
