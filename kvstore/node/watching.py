@@ -165,7 +165,7 @@ class Watching:
         if watcher is None:
             if len(self._watchers) + len(self._disconnected) >= WATCHES_MAX:
                 detail = f"this node has reached its limit of {WATCHES_MAX:,} watches; close some"
-                listener.refuse("overloaded", detail, kind="watches")
+                listener.refuse("watches", detail)
                 return
             watcher = self._watchers[listener] = Watcher(
                 listener, watch.prefix, prefixes, self._slot_count, self._now_ms()

@@ -116,7 +116,7 @@ async def test_a_watch_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
     async with working() as site:
         async with watching_connection(site.harness), site.harness.client() as wire:
             await wire.send(Watch(b"", [1], [0]))
-            assert (await wire.refusal()).reason == "overloaded"
+            assert (await wire.refusal()).reason == "watches"
         await site.unharmed({"watches": 1})
 
 

@@ -31,7 +31,15 @@ from kvstore.cluster.operations import Operation as Asked
 from kvstore.cluster.operations import Page, Scan
 from kvstore.cluster.records import record_version, unpack_version
 from kvstore.cluster.replication.outputs import WatchState
-from kvstore.errors import AuthError, BadRequest, KVError, SlotsMissing, SlowWatcher, Unavailable
+from kvstore.errors import (
+    AuthError,
+    BadRequest,
+    KVError,
+    Overloaded,
+    SlotsMissing,
+    SlowWatcher,
+    Unavailable,
+)
 from kvstore.wire.protocol import FROM_NOW, RouteQuery, Routes, SlotChanged, SlotTold, Watch
 
 if TYPE_CHECKING:
@@ -85,6 +93,8 @@ class WatchSession:
         self._resume = resume
         self._error: KVError | None = None
         self._why = ""
+        self._full = ""
+        """What a node said that has no room for another watch."""
         self._first = 0
         self._arrived: list[int] = []
         self._asked: list[str] = []
@@ -113,12 +123,15 @@ class WatchSession:
         Raises:
             BadRequest: the token does not belong to this watch.
             Unavailable: some slots were not watched before the deadline.
+            Overloaded: a node has reached its limit of watches.
             AuthError: the caller may not read these keys.
         """
         yield from self.core.ready(deadline)
         if not self._asked:
             self._open()
         while self._unstarted and self._error is None:
+            if self._full:
+                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", PAUSE_SECONDS[1])
             until = deadline
             if self._skips and self.core.now() >= deadline:
                 if self._begin_without_the_rest():
@@ -312,14 +325,18 @@ class WatchSession:
         self._waits[slot] = now if at_once and not attempts else now + pause
 
     def _lose(self, address: str, lost: LinkLost) -> None:
+        if self._arrived_at.pop(address, None) is None:  # the close after a refusal is no news
+            return
         now = self.core.now()
         if lost.reason == "slow":
             self._error = SlowWatcher(f"{address} cut off {lost.detail}")
         elif lost.reason in ("auth", "forbidden"):
             self._error = AuthError(f"{address}: {lost.detail}")
+        elif lost.reason == "watches":  # a watch that has begun tries again instead
+            self._full = f"{address}: {lost.detail}"
         self._why = lost.detail
-        self._arrived_at.pop(address, None)
-        self.core.table.note_failure(address, now, silent=lost.silent)
+        if lost.reason != "watches":  # or the client would send its other calls to other nodes
+            self.core.table.note_failure(address, now, silent=lost.silent)
         for at, asked in enumerate(self._asked):
             slot = at + self._first
             if asked == address and self._is_sent_by(slot, address):

@@ -6,8 +6,9 @@ want, and tries to take it when it becomes free.
 
 A process that dies in the line must not hold up the others. So the next few in the line watch, too,
 and each gives those before it a moment. If they don't take what is free, they are dead: it takes
-their turn, and removes their places. Those further behind sleep until few are before them. So what
-a handover costs does not grow with the line.
+their turn, and removes their places. Those further behind sleep until few are before them. Each
+looks only at the front of the line and at the places just before its own, so neither a handover nor
+a waiter costs more in a long line.
 
 The order is a courtesy, and nothing relies on it: whatever is taken is taken by a condition in the
 store. So a caller without access to the line, or of a release without lines, does no harm.
@@ -15,6 +16,7 @@ store. So a caller without access to the line, or of a release without lines, do
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from contextlib import suppress
@@ -22,8 +24,9 @@ from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
 from kvstore.cluster.records import unpack_version
-from kvstore.errors import AuthError, KVError
+from kvstore.errors import AuthError, KVError, Overloaded
 from kvstore.recipes.clock import end_of, left_until
+from kvstore.recipes.together import Keys, list_together
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -52,8 +55,15 @@ PATIENCE_S: Final = 0.5
 ASLEEP_S: Final = 10.0
 """After this time, those who sleep look whether all who are awake have died."""
 
+SEEN_MAX: Final = 32
+"""The places that a waiter lists at a time."""
+
 LEAVING_S: Final = 1.0
 """The most time to remove a place, while what was taken may be lost again."""
+
+_DIGITS: Final = 20
+
+_ALL: Final = 1_000_000
 
 _PLACE_TTL_S: Final = 86_400.0
 """A place without an owner is gone after a day. A caller that waits longer still gets its turn."""
@@ -100,7 +110,7 @@ class AsyncLine(Generic[T]):
         end = end_of(timeout)
         while True:
             taken = None
-            if timeout == 0 or not await self._places(1):
+            if timeout == 0 or not await self._places("", 1):
                 taken = await self._attempt()
             if taken is None and timeout != 0:
                 taken = await self.wait(left_until(end))
@@ -126,13 +136,31 @@ class AsyncLine(Generic[T]):
         return taken
 
     async def _take_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
+        """Sleep while others are before this place and the line moves; otherwise stand.
+
+        Raises:
+            Overloaded: the node has no room for another watch. A caller that has had one keeps its
+                place, and asks again.
+        """
+        stuck: list[Key] = []
+        is_new = True
         while True:
-            before = await self._before(place)
-            if len(before) >= AWAKE and await self._sleep(before[-AWAKE], left_until(end)):
-                continue
-            taken = await self._stand(place, before, leaving, end)
-            if taken is not None or not left_until(end):
-                return taken
+            try:
+                before = await self._before(place)
+                if len(before) >= AWAKE and before[:1] != stuck and left_until(end):
+                    near = before if len(before) < SEEN_MAX else await self._near(place) or before
+                    has_left = await self._sleep(near[-AWAKE], left_until(end))
+                    stuck = [] if has_left else before[:1]
+                else:
+                    stuck = []
+                    taken = await self._stand(place, before, leaving, end)
+                    if taken is not None or not left_until(end):
+                        return taken
+            except Overloaded:
+                if is_new or not left_until(end):
+                    raise
+                await asyncio.sleep(min(PATIENCE_S / AWAKE, left_until(end)))
+            is_new = False
 
     async def _stand(
         self, place: str, before: list[Key], leaving: list[Key], end: float
@@ -147,7 +175,7 @@ class AsyncLine(Generic[T]):
         async with self._watch() as changes:
             while True:
                 pause = 0.0
-                if len(free) <= len(before):
+                if len(free) <= len(before) or len(before) == SEEN_MAX:
                     pause = PATIENCE_S * min(len(before), AWAKE)
                     pause += self._silence() if is_known and not free else 0
                 event = await changes.poll(min(pause, left_until(end)))
@@ -166,7 +194,10 @@ class AsyncLine(Generic[T]):
                     free.discard(event.key)
 
     async def _leave(self, places: list[Key]) -> None:
+        """Remove this caller's place, which comes first, and those of the dead before it."""
         with suppress(KVError):  # they expire
+            if len(places) > SEEN_MAX:  # it has not seen all of them
+                places = [places[0], *await self._before(str(places[0]), limit=_ALL)]
             await self._client.delete_many(places, timeout=LEAVING_S)
 
     async def _sleep(self, place: Key, timeout: float) -> bool:
@@ -185,22 +216,36 @@ class AsyncLine(Generic[T]):
         """
         try:
             version = await self._client.put(f"{self._prefix}last", True, ttl=1)
-            place = f"{self._prefix}place:{sequence_of(version):020}"
+            place = self._place(sequence_of(version))
             await self._client.put(place, this_process(), ttl=_PLACE_TTL_S)
         except AuthError:
             return ""
         return place
 
-    async def _before(self, place: str) -> list[Key]:
-        """Return the places before this one."""
-        return [other for other in await self._places(1_000) if str(other) < place]
+    def _place(self, number: int) -> str:
+        return f"{self._prefix}place:{number:0{_DIGITS}}"
 
-    async def _places(self, limit: int) -> list[Key]:
-        prefix = f"{self._prefix}place:"
+    async def _before(self, place: str, after: str = "", limit: int = SEEN_MAX) -> list[Key]:
+        """Return the first places before this one, from the front or after another place."""
+        return [other for other in await self._places(after, limit) if other < place]
+
+    async def _near(self, place: str) -> list[Key]:
+        """Return `AWAKE` places or more that are shortly before this one, or none."""
+        number, span = int(place[-_DIGITS:]), SEEN_MAX
+        while span < number:  # other writes to the slot leave gaps between the numbers
+            near = await self._before(place, self._place(number - span))
+            if len(near) >= AWAKE:
+                return near
+            span *= 4
+        return []
+
+    async def _places(self, after: str, limit: int) -> list[str]:
+        wanted = Keys(f"{self._prefix}place:", after, limit)
         try:
-            return (await self._client.scan_page(prefix, limit=limit, values=False)).keys
+            (keys,) = await self._client._run(list_together, None, [wanted])
         except AuthError:  # this caller may not see the line, so nobody is before it
             return []
+        return [key.decode() for key in keys]
 
 
 def line_of(key: str) -> str:

@@ -7,8 +7,9 @@ want, and tries to take it when it becomes free.
 
 A process that dies in the line must not hold up the others. So the next few in the line watch, too,
 and each gives those before it a moment. If they don't take what is free, they are dead: it takes
-their turn, and removes their places. Those further behind sleep until few are before them. So what
-a handover costs does not grow with the line.
+their turn, and removes their places. Those further behind sleep until few are before them. Each
+looks only at the front of the line and at the places just before its own, so neither a handover nor
+a waiter costs more in a long line.
 
 The order is a courtesy, and nothing relies on it: whatever is taken is taken by a condition in the
 store. So a caller without access to the line, or of a release without lines, does no harm.
@@ -18,13 +19,15 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
 from kvstore.cluster.records import unpack_version
-from kvstore.errors import AuthError, KVError
+from kvstore.errors import AuthError, KVError, Overloaded
 from kvstore.recipes.clock import end_of, left_until
+from kvstore.recipes.together import Keys, list_together
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -53,8 +56,15 @@ PATIENCE_S: Final = 0.5
 ASLEEP_S: Final = 10.0
 """After this time, those who sleep look whether all who are awake have died."""
 
+SEEN_MAX: Final = 32
+"""The places that a waiter lists at a time."""
+
 LEAVING_S: Final = 1.0
 """The most time to remove a place, while what was taken may be lost again."""
+
+_DIGITS: Final = 20
+
+_ALL: Final = 1_000_000
 
 _PLACE_TTL_S: Final = 86_400.0
 """A place without an owner is gone after a day. A caller that waits longer still gets its turn."""
@@ -101,7 +111,7 @@ class Line(Generic[T]):
         end = end_of(timeout)
         while True:
             taken = None
-            if timeout == 0 or not self._places(1):
+            if timeout == 0 or not self._places("", 1):
                 taken = self._attempt()
             if taken is None and timeout != 0:
                 taken = self.wait(left_until(end))
@@ -127,13 +137,31 @@ class Line(Generic[T]):
         return taken
 
     def _take_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
+        """Sleep while others are before this place and the line moves; otherwise stand.
+
+        Raises:
+            Overloaded: the node has no room for another watch. A caller that has had one keeps its
+                place, and asks again.
+        """
+        stuck: list[Key] = []
+        is_new = True
         while True:
-            before = self._before(place)
-            if len(before) >= AWAKE and self._sleep(before[-AWAKE], left_until(end)):
-                continue
-            taken = self._stand(place, before, leaving, end)
-            if taken is not None or not left_until(end):
-                return taken
+            try:
+                before = self._before(place)
+                if len(before) >= AWAKE and before[:1] != stuck and left_until(end):
+                    near = before if len(before) < SEEN_MAX else self._near(place) or before
+                    has_left = self._sleep(near[-AWAKE], left_until(end))
+                    stuck = [] if has_left else before[:1]
+                else:
+                    stuck = []
+                    taken = self._stand(place, before, leaving, end)
+                    if taken is not None or not left_until(end):
+                        return taken
+            except Overloaded:
+                if is_new or not left_until(end):
+                    raise
+                time.sleep(min(PATIENCE_S / AWAKE, left_until(end)))
+            is_new = False
 
     def _stand(self, place: str, before: list[Key], leaving: list[Key], end: float) -> T | None:
         """Watch, and try when something is free and those before had their chance.
@@ -146,7 +174,7 @@ class Line(Generic[T]):
         with self._watch() as changes:
             while True:
                 pause = 0.0
-                if len(free) <= len(before):
+                if len(free) <= len(before) or len(before) == SEEN_MAX:
                     pause = PATIENCE_S * min(len(before), AWAKE)
                     pause += self._silence() if is_known and not free else 0
                 event = changes.poll(min(pause, left_until(end)))
@@ -165,7 +193,10 @@ class Line(Generic[T]):
                     free.discard(event.key)
 
     def _leave(self, places: list[Key]) -> None:
+        """Remove this caller's place, which comes first, and those of the dead before it."""
         with suppress(KVError):  # they expire
+            if len(places) > SEEN_MAX:  # it has not seen all of them
+                places = [places[0], *self._before(str(places[0]), limit=_ALL)]
             self._client.delete_many(places, timeout=LEAVING_S)
 
     def _sleep(self, place: Key, timeout: float) -> bool:
@@ -184,22 +215,36 @@ class Line(Generic[T]):
         """
         try:
             version = self._client.put(f"{self._prefix}last", True, ttl=1)
-            place = f"{self._prefix}place:{sequence_of(version):020}"
+            place = self._place(sequence_of(version))
             self._client.put(place, this_process(), ttl=_PLACE_TTL_S)
         except AuthError:
             return ""
         return place
 
-    def _before(self, place: str) -> list[Key]:
-        """Return the places before this one."""
-        return [other for other in self._places(1_000) if str(other) < place]
+    def _place(self, number: int) -> str:
+        return f"{self._prefix}place:{number:0{_DIGITS}}"
 
-    def _places(self, limit: int) -> list[Key]:
-        prefix = f"{self._prefix}place:"
+    def _before(self, place: str, after: str = "", limit: int = SEEN_MAX) -> list[Key]:
+        """Return the first places before this one, from the front or after another place."""
+        return [other for other in self._places(after, limit) if other < place]
+
+    def _near(self, place: str) -> list[Key]:
+        """Return `AWAKE` places or more that are shortly before this one, or none."""
+        number, span = int(place[-_DIGITS:]), SEEN_MAX
+        while span < number:  # other writes to the slot leave gaps between the numbers
+            near = self._before(place, self._place(number - span))
+            if len(near) >= AWAKE:
+                return near
+            span *= 4
+        return []
+
+    def _places(self, after: str, limit: int) -> list[str]:
+        wanted = Keys(f"{self._prefix}place:", after, limit)
         try:
-            return (self._client.scan_page(prefix, limit=limit, values=False)).keys
+            (keys,) = self._client._run(list_together, None, [wanted])
         except AuthError:  # this caller may not see the line, so nobody is before it
             return []
+        return [key.decode() for key in keys]
 
 
 def line_of(key: str) -> str:
