@@ -59,9 +59,14 @@ if TYPE_CHECKING:
     from kvstore.client.exchange import Flow
 
 WINDOW_PARTS: Final = 8
-"""Parts that are sent at once: enough to keep three nodes busy, without delaying other clients."""
+"""Parts that are sent at once, in the first step and where the way is slow."""
 
 WINDOW_BYTES: Final = WINDOW_PARTS * PART_BYTES
+
+WINDOW_PARTS_MAX: Final = 24
+WINDOW_SECONDS: Final = 0.5
+"""The nodes are idle between two steps. So a step has as many parts as can be stored in this time,
+by the speed of the step before it, up to `WINDOW_PARTS_MAX`."""
 
 STEP_SECONDS: Final = 20.0
 """The least time for a step, even if the timeout is shorter. A timeout that suits small calls would
@@ -96,6 +101,8 @@ class Upload:
     ) -> None:
         self.size = 0
         """Bytes stored so far."""
+        self.window_parts = WINDOW_PARTS
+        """How many parts the next call of `store` should have."""
         self.now = core.now
         self._core = core
         self._what = f"put of {shown(key)}"
@@ -178,14 +185,14 @@ class Upload:
             parts.append(value_of(outcome.record, self._key))
         return parts
 
-    def store(self, parts: Sequence[bytes | memoryview], deadline: float) -> Flow[None]:
+    def store(self, parts: Sequence[bytes | bytearray | memoryview], deadline: float) -> Flow[None]:
         """Store the next parts. All but the last part of a value have `PART_BYTES`.
 
         Raises:
             Unavailable: they could not be stored in time; nothing was written.
         """
-        size = sum(map(len, parts))
-        deadline = max(deadline, self.now() + STEP_SECONDS)
+        size, begun = sum(map(len, parts)), self.now()
+        deadline = max(deadline, begun + STEP_SECONDS)
         self._check_size(self.size + size)
         count = self._core.table.slot_count
         ops: list[Operation] = [
@@ -209,6 +216,8 @@ class Upload:
             yield Pause(_AGAIN_SECONDS)
         self._parts += len(parts)
         self.size += size
+        in_time = len(parts) * WINDOW_SECONDS / max(self.now() - begun, 1e-6)
+        self.window_parts = max(WINDOW_PARTS, min(int(in_time), WINDOW_PARTS_MAX))
 
     def _stored_before(self, op: Operation, deadline: float) -> Flow[Outcome]:
         """Check that a part which exists already is the one that was to be stored."""
@@ -360,8 +369,8 @@ def put_bytes(upload: Upload, data: bytes | bytearray | memoryview, patience: fl
     now = upload.now
     try:
         yield from upload.begin(now() + patience, len(view))
-        for at in range(0, len(view), WINDOW_BYTES):
-            yield from upload.store(cut(view[at : at + WINDOW_BYTES]), now() + patience)
+        while window := view[upload.size : upload.size + upload.window_parts * PART_BYTES]:
+            yield from upload.store(cut(window), now() + patience)
         return (yield from upload.publish(now() + patience))
     except KVError:
         yield from upload.abandon(now() + min(patience, ABANDON_SECONDS))

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
 from kvstore.client.outcomes import Key, shown
-from kvstore.client.uploads import ABANDON_SECONDS, WINDOW_BYTES, Upload, cut, is_large
+from kvstore.client.uploads import ABANDON_SECONDS, Upload
+from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, Unavailable
 
 if TYPE_CHECKING:
@@ -71,7 +72,8 @@ class Writing:
         self._expected_size = size
         self._new = flows.upload_for(core, key, **self._options)
         self._upload: Upload | None = None
-        self._buffer = bytearray()
+        self._parts = [bytearray()]
+        """The parts that are not stored yet. All but the last one are full."""
         self._digest = hashlib.sha256() if sha256 else None
         self._expected_digest = sha256.lower() if isinstance(sha256, str) else ""
         self._handled_before = sys.exception()
@@ -93,13 +95,18 @@ class Writing:
             ) from None
         if not view.c_contiguous:
             view = memoryview(view.tobytes())
-        self._buffer += view
         if self._digest is not None:
             self._digest.update(view)
         self.size += view.nbytes
-        while len(self._buffer) > WINDOW_BYTES:
-            gathered, self._buffer = self._buffer, self._buffer[WINDOW_BYTES:]
-            yield from self._store(memoryview(gathered)[:WINDOW_BYTES], patience)
+        rest = view.cast("B") if view.nbytes else b""
+        while len(rest) > (room := PART_BYTES - len(self._parts[-1])):
+            self._parts[-1] += rest[:room]
+            rest = rest[room:]
+            if len(self._parts) >= self._new.window_parts:
+                yield from self._store(patience)
+                self._parts = []
+            self._parts.append(bytearray())
+        self._parts[-1] += rest
 
     def failure(self) -> BaseException | None:
         """Return why the value may be incomplete: the exception that is being handled.
@@ -146,12 +153,12 @@ class Writing:
                 f"put of {shown(self._key)}: the bytes have the SHA-256 {digest.hex()} instead of "
                 f"{self._expected_digest:.80}; nothing was written"
             )
-        if self._upload is None and not is_large(self._buffer):
-            data = bytes(self._buffer)
+        if self._upload is None and len(self._parts) == 1:
+            data = bytes(self._parts[0])
             return (
                 yield from flows.put(self._core, now() + patience, self._key, data, **self._options)
             )
-        yield from self._store(memoryview(self._buffer), patience)
+        yield from self._store(patience)
         assert self._upload is not None
         return (yield from self._upload.publish(now() + patience, digest))
 
@@ -161,7 +168,7 @@ class Writing:
             seconds = min(patience, ABANDON_SECONDS)
             yield from self._upload.abandon(self._core.now() + seconds)
 
-    def _store(self, data: memoryview, patience: float) -> Flow[None]:
+    def _store(self, patience: float) -> Flow[None]:
         now = self._core.now
         if self._has_gap:
             raise Unavailable(
@@ -172,7 +179,7 @@ class Writing:
         if self._upload is None:
             self._upload = self._new
             yield from self._upload.begin(now() + patience, self._expected_size)
-        yield from self._upload.store(cut(data), now() + patience)
+        yield from self._upload.store(self._parts, now() + patience)
         self._has_gap = False
 
 

@@ -14,9 +14,10 @@ import pytest
 
 import kvstore
 from kvstore import LargeValue, VersionConflict
-from kvstore.client import ClientCore, InProcessTransport, flows
+from kvstore.client import ClientCore, InProcessTransport, flows, uploads
 from kvstore.client.drivers import AsyncDriver
 from kvstore.client.transport.in_process import IN_PROCESS
+from kvstore.client.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.cluster.large_values import HIDDEN, PART_BYTES, manifest_of, part_key
 from kvstore.cluster.operations import Delete, Found
 from kvstore.cluster.placement.slots import slot_of
@@ -280,7 +281,25 @@ def _fails(*_: object) -> None:
     raise Unavailable("a node is gone")
 
 
-def test_an_interrupted_upload_goes_on_with_the_same_content_only(db: Client) -> None:
+def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = DATA * 21
+    with db.open("steps", "wb") as file:
+        stored = []
+        for count, seconds in ((WINDOW_PARTS + 1, 1e6), (WINDOW_PARTS_MAX, 0), (WINDOW_PARTS, 0)):
+            monkeypatch.setattr(uploads, "WINDOW_SECONDS", seconds)
+            file.write(data[file.tell() :][: count * PART_BYTES])
+            stored.append(int(file.token.rpartition(".")[2]))
+        file.write(data[file.tell() :])
+    assert stored == [8, 32, 40]
+    assert db.get("steps") == data
+
+
+def test_an_interrupted_upload_goes_on_with_the_same_content_only(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(uploads, "WINDOW_PARTS_MAX", WINDOW_PARTS)
     first = db.open("resumed", "wb")
     first.write(DATA * 5)
     token = first.token

@@ -47,6 +47,7 @@ SMALLER = (
     (large_values, "PART_BYTES", PART),
     (uploads, "PART_BYTES", PART),
     (uploads, "WINDOW_BYTES", 4 * PART),
+    (uploads, "WINDOW_PARTS", 4),
     (uploads, "RENEW_AFTER_MS", 500),
     (large_values, "ABANDONED_AFTER_MS", 4_000),
     (large_values, "READERS_MS", 1_000),
