@@ -153,7 +153,7 @@ class IncomingContent:
                 continue
             for arrival in arrived:
                 for key, content in arrival.contents.items():
-                    self._store.offer_file(key, next(numbers), bytes(content))
+                    self._store.offer_file(key, next(numbers), content)
                 arrival.then(True)
                 for key in arrival.contents:
                     self._store.end_offer(key)

@@ -11,11 +11,27 @@ from typing import TYPE_CHECKING
 import msgspec
 import pytest
 
+from kvstore.cluster.large_values import upload_key
 from kvstore.cluster.limits import FRAME_BYTES_MAX, REQUEST_HOPS_MAX, REQUEST_OPERATIONS_MAX
-from kvstore.cluster.operations import Absent, Code, Done, Failed, Get, Incr, Operation, Put, Result
+from kvstore.cluster.operations import (
+    Absent,
+    Code,
+    Delete,
+    Done,
+    Failed,
+    Get,
+    Incr,
+    Operation,
+    Put,
+    Result,
+)
 from kvstore.cluster.replication.outputs import Redirect
 from kvstore.node.routing.admission import Admission
-from kvstore.node.routing.bulk_traffic import LATE_SLICES, SLICE_BYTES
+from kvstore.node.routing.bulk_traffic import (
+    LATE_SLICES,
+    SLICE_SLOW_OPERATIONS,
+    TARGET_MS,
+)
 from kvstore.node.routing.pending_request import NO_ROOM, PendingRequest
 from kvstore.node.routing.router import Router
 from kvstore.wire.frames import decode_frame, encode_frame
@@ -498,21 +514,43 @@ def test_the_part_of_a_large_request_that_never_started_was_not_written(site: Si
 
 
 def test_a_late_event_loop_gives_bulk_work_few_slices_a_tick(site: Site) -> None:
-    site.table.leader, site.table.value_bytes = ME, SLICE_BYTES
-    site.router.tick(late_ms=100)
-    site.ask(*(Get(b"%d" % n) for n in range(2 * LATE_SLICES)))
-    begun = len(site.table.calls)
+    site.table.leader = ME
+    site.ask(*[Delete(b"k")] * 4 * LATE_SLICES * SLICE_SLOW_OPERATIONS)
+    slices = []
+    for late_ms in (100, 100, 0):
+        site.router.tick(late_ms)
+        site.turn()
+        slices.append(len(site.table.calls) // SLICE_SLOW_OPERATIONS)
+    assert slices == [1 + LATE_SLICES, 1 + 2 * LATE_SLICES, 4 * LATE_SLICES]
+
+
+def test_each_event_loop_turn_carries_out_one_slice(site: Site) -> None:
+    """Also the turn in which the request arrives, and one in which the timer fires."""
+    site.table.leader = ME
+    site.ask(*(Delete(b"%d" % n) for n in range(3 * SLICE_SLOW_OPERATIONS)))
+    assert len(site.table.calls) == SLICE_SLOW_OPERATIONS
+    site.router.tick()
+    site.turn(1)
+    assert len(site.table.calls) == 2 * SLICE_SLOW_OPERATIONS
+
+
+@pytest.mark.parametrize(
+    ("small", "gives_way"), [(Put(b"k", RAW), True), (Put(upload_key(b"{0}a-1"), RAW), False)]
+)
+def test_large_writes_give_way_only_to_small_requests_of_others(
+    site: Site, small: Put, gives_way: bool
+) -> None:
+    site.table.leader = ME
+    site.ask(*[LARGE] * 100)
+    for took_ms in (5, 5, 5, 2 * TARGET_MS):
+        site.turn()
+        site.ask(small)
+        site.ms += took_ms
+        calls, site.table.calls = site.table.calls, []
+        for call in reversed(calls):
+            site.router.answer(call.ticket, DONE)
     site.turn()
-    assert len(site.table.calls) == begun
-    site.router.tick(late_ms=100)
-    counts = [len(site.table.calls)]
-    for _ in range(LATE_SLICES):
-        site.turn(1)
-        counts.append(len(site.table.calls))
-    assert counts == [begun + n for n in range(1, LATE_SLICES + 1)] + [begun + LATE_SLICES]
-    site.router.tick(late_ms=0)
-    site.turn()
-    assert len(site.table.calls) == 2 * LATE_SLICES
+    assert (not site.table.calls) is gives_way
 
 
 def test_a_node_that_carries_out_several_operations_answers_before_their_time_is_over(

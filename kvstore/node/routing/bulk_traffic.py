@@ -13,8 +13,9 @@ compared with the fastest ones: the difference is time that they spend in the qu
 links, and small writes wait in the same queues. This is the idea of LEDBAT (RFC 6817), by which
 background transfers give way to other traffic. On a slow disk one value of each node is in
 progress: a sync that covers more takes longer, and no value is stored sooner. While small requests
-come in, large writes also pause after each slow one, so that the disk catches up. If the event loop
-is late, the time was spent there, and fewer writes at a time would only take longer.
+come in, large writes also pause after each slow one, so that the disk catches up. While none come,
+the queues may be longer. If the event loop is late, the time was spent there, and fewer writes at a
+time would only take longer.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ if TYPE_CHECKING:
     from kvstore.node.routing.pending_request import PendingRequest, Ticket
 
 SLICE_OPERATIONS: Final = 1_000
-"""Operations of one slice: a few milliseconds of work."""
+"""Gets of one slice: a few milliseconds of work."""
+
+SLICE_SLOW_OPERATIONS: Final = 400
+"""The same for writes, and for scans of slots."""
 
 SLICE_BYTES: Final = LARGE_BYTES
 """A slice ends with the operation that reaches this size, read or written."""
@@ -38,6 +42,9 @@ SLICE_BYTES: Final = LARGE_BYTES
 TARGET_MS: Final = 25
 """A large write may take this much longer than the fastest one of the last seconds. What it takes
 longer is time in queues, and small writes wait in the same queues."""
+
+TARGET_ALONE_MS: Final = 150
+"""The same while no small requests run. The first one that comes may wait so long."""
 
 FASTEST_MS: Final = 10_000
 """How long the fastest write is remembered, at least."""
@@ -137,9 +144,11 @@ class WriteWindow:
             self._fastest_ms = 1 << 30
         self._fastest_ms = min(self._fastest_ms, now_ms - began_ms)
         fastest_ms = min(self._fastest_ms, self._fastest_before_ms)
-        if now_ms - began_ms > fastest_ms + TARGET_MS and not is_late:
+        gives_way = now_ms < self._small_until_ms
+        target_ms = TARGET_MS if gives_way else TARGET_ALONE_MS
+        if now_ms - began_ms > fastest_ms + target_ms and not is_late:
             self.limit_bytes = max(self.limit_bytes * CUT, WINDOW_BYTES_MIN)
-            if now_ms < self._small_until_ms:
+            if gives_way:
                 self._pause_until_ms = now_ms + min(now_ms - began_ms, PAUSE_MS_MAX)
         else:
             self.limit_bytes = min(self.limit_bytes + GROWTH * size, WINDOW_BYTES_MAX)
@@ -151,23 +160,38 @@ class BulkQueue:
     Args:
         carry_out: Carries out the next slice of a request; returns whether that was the last one.
         is_blocked: Whether the next operation of a request has to wait for others.
+        wake: Has `advance` called soon.
     """
 
     def __init__(
         self,
         carry_out: Callable[[PendingRequest], bool],
         is_blocked: Callable[[PendingRequest], bool],
+        wake: Callable[[], None],
     ) -> None:
         self._carry_out = carry_out
         self._is_blocked = is_blocked
+        self._wake = wake
+        self._has_had_turn = False
+        """Whether `begin` has carried out the slice of this event loop turn."""
         self.waiting: deque[PendingRequest] = deque()
         """Requests of which a part is left."""
 
-    def add(self, pending: PendingRequest) -> None:
+    def begin(self, pending: PendingRequest) -> None:
+        """Carry out the first slice of a request, unless it has to wait."""
+        if not (self.waiting or self._is_blocked(pending)):
+            if self._carry_out(pending):
+                return
+            self._has_had_turn = True
         self.waiting.append(pending)
+        self._wake()
 
-    def advance(self, wake: Callable[[], None]) -> None:
-        """Carry out one slice of the first request that is not blocked, after calling ``wake``."""
+    def advance(self) -> bool:
+        """Carry out one slice of the first request that is not blocked; False if none was."""
+        if self._has_had_turn:
+            self._has_had_turn = False
+            self._wake()
+            return False
         for _ in range(len(self.waiting)):
             pending = self.waiting.popleft()
             if not pending.missing:  # its time is over, or its caller is gone
@@ -175,7 +199,8 @@ class BulkQueue:
             if self._is_blocked(pending):
                 self.waiting.append(pending)
                 continue
-            wake()
+            self._wake()
             if not self._carry_out(pending):
                 self.waiting.append(pending)
-            return
+            return True
+        return False

@@ -16,9 +16,9 @@ from collections import defaultdict
 from functools import partial
 from itertools import count
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
-from kvstore.cluster.large_values import PARTS
+from kvstore.cluster.large_values import PARTS, is_hidden
 from kvstore.cluster.limits import REQUEST_HOPS_MAX, REQUEST_OPERATIONS_MAX
 from kvstore.cluster.operations import READS, Atomic, Code, Failed, Get, Put, Scan, first_key
 from kvstore.cluster.placement.slots import slot_of, slots_of
@@ -30,6 +30,7 @@ from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
     SLICE_BYTES,
     SLICE_OPERATIONS,
+    SLICE_SLOW_OPERATIONS,
     BulkQueue,
     WriteWindow,
 )
@@ -120,7 +121,7 @@ class Router:
         self._numbers = count(1)
         self.pending: dict[PendingRequest, None] = {}
         """Requests without an answer."""
-        self._bulk = BulkQueue(self._carry_out, self._is_blocked)
+        self._bulk = BulkQueue(self._carry_out, self._is_blocked, wake)
         self.bulk_waiting = self._bulk.waiting
         """Requests that `end_tick` has to continue."""
         self._window = WriteWindow(now_ms)
@@ -212,9 +213,7 @@ class Router:
             else:
                 self.writes_total += count
             if count > 1 or pending.is_large or (is_read and reads.taken_bytes > read_bytes_max):
-                if self._bulk.waiting or self._is_blocked(pending) or not self._carry_out(pending):
-                    self._bulk.add(pending)
-                    self._wake()
+                self._bulk.begin(pending)
                 continue
             pending.next = 1
             if is_read:
@@ -240,7 +239,8 @@ class Router:
         ops, reads, left = pending.request.ops, self._table.reads, pending.left
         begin_bytes, written_bytes = reads.taken_bytes, 0
         if not left:
-            end = min(pending.next + SLICE_OPERATIONS, len(ops))
+            count = SLICE_OPERATIONS if type(ops[pending.next]) is Get else SLICE_SLOW_OPERATIONS
+            end = min(pending.next + count, len(ops))
             left.extend(range(pending.next, end))
             pending.next = end
         if not pending.is_large and READS.isdisjoint(map(type, ops)):
@@ -279,7 +279,8 @@ class Router:
             return False
         if self._table.leader_of(ticket[0].slots[ticket[1]]) != self._me:
             return False
-        return self.write_first(op.key, bytes(op.value), partial(self._on_content, ticket))
+        content = cast("bytes", memoryview(op.value))
+        return self.write_first(op.key, content, partial(self._on_content, ticket))
 
     def _on_content(self, ticket: Ticket, is_durable: bool) -> None:
         self._wake()
@@ -355,9 +356,8 @@ class Router:
         """Forward the operations of this tick: one request for each node and kind."""
         if self.outgoing:
             self._forward_outgoing()
-        if self._bulk.waiting and (self._late_slices or not self._is_late):
-            self._late_slices = max(self._late_slices - 1, 0)
-            self._bulk.advance(self._wake)
+        if self._bulk.waiting and (self._late_slices > 0 or not self._is_late):
+            self._late_slices -= self._bulk.advance()
 
     def _forward_outgoing(self) -> None:
         outgoing, self.outgoing = self.outgoing, defaultdict(list)
@@ -568,6 +568,7 @@ class Router:
             self.pending.pop(pending, None)
         self.answer_callers(done)  # first: the callers wait
         operations = size_bytes = served = begun_ms = 0
+        small = None
         has_turns = bool(self._turns.open)
         for pending in done:
             operations += len(pending.results)
@@ -581,6 +582,7 @@ class Router:
                 or type(pending.results[-1]) is Failed
             ):
                 served += 1
+                small = pending.request
                 if pending.begun_ms > begun_ms:
                     begun_ms = pending.begun_ms
             request, pending.request = pending.request, ANSWERED
@@ -588,7 +590,7 @@ class Router:
                 results: list[Result] = pending.results  # type: ignore[assignment]
                 self._begin_turns(self._turns.after(request.ops, results))
         self._admission.end(operations, size_bytes, self.now_ms - begun_ms, len(done), served)
-        if served:
+        if small is not None and not _is_of_upload(small.ops[0]):
             self._window.note_small(self.now_ms)
 
     def _begin_turns(self, reads: Sequence[Ticket]) -> None:
@@ -606,9 +608,7 @@ class Router:
         if self._turns.open:
             self._begin_turns(self._turns.overdue())
         self._is_late = late_ms > LATE_MS
-        if self._bulk.waiting:
-            self._late_slices = LATE_SLICES - 1  # the others follow, one in each event loop turn
-            self._bulk.advance(self._wake)
+        self._late_slices = LATE_SLICES
 
     def stop(self) -> None:
         """End all requests: this node serves nothing any more."""
@@ -665,6 +665,12 @@ class Router:
             if members == 1:
                 why = "the only node that holds this key is down or cannot be reached"
         return Failed(Code.UNAVAILABLE, why if is_read else f"{why}; nothing was written", 100)
+
+
+def _is_of_upload(op: Operation) -> bool:
+    """Whether this begins, renews or publishes an upload, which need not give way to itself."""
+    last = op.writes[-1] if type(op) is Atomic else op
+    return type(last) is Put and is_hidden(last.key)
 
 
 def slots_for(ops: Sequence[Operation], slot_count: int) -> list[int]:
