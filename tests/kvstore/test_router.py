@@ -30,6 +30,7 @@ from kvstore.node.routing.admission import Admission
 from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
     SLICE_SLOW_OPERATIONS,
+    TARGET_ALONE_MS,
     TARGET_MS,
 )
 from kvstore.node.routing.pending_request import NO_ROOM, PendingRequest
@@ -493,9 +494,9 @@ def test_a_large_write_that_waited_for_a_primary_is_no_fast_one(site: Site) -> N
     site.lead(ME)
     site.router.answer(site.table.calls.pop().ticket, DONE)
     site.ask(*[LARGE] * 100)
-    for _ in range(10):
+    for _ in range(4):
         site.turn()
-        site.ms += 50
+        site.ms += TARGET_ALONE_MS + 1
         calls, site.table.calls = site.table.calls, []
         for call in calls:
             site.router.answer(call.ticket, DONE)

@@ -68,8 +68,10 @@ LATE_SLICES: Final = 16
 """Slices for each tick of a late event loop, one in each turn: enough for two full answers."""
 
 CUT: Final = 0.8
-"""The limit shrinks by this factor after each slow write, and grows by a part of each fast one."""
+"""The limit shrinks by this factor after each slow write."""
+
 GROWTH: Final = 0.25
+"""It grows by the size of each fast write; by this part of it while small requests run."""
 
 
 class WriteWindow:
@@ -151,7 +153,8 @@ class WriteWindow:
             if gives_way:
                 self._pause_until_ms = now_ms + min(now_ms - began_ms, PAUSE_MS_MAX)
         else:
-            self.limit_bytes = min(self.limit_bytes + GROWTH * size, WINDOW_BYTES_MAX)
+            growth = GROWTH * size if gives_way else size
+            self.limit_bytes = min(self.limit_bytes + growth, WINDOW_BYTES_MAX)
 
 
 class BulkQueue:
