@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot import Slot
     from kvstore.cluster.scheduling.handovers import Handovers
 
-UNDER_WAY_MAX = 128
+UNDER_WAY_MAX = 64
 """Slots in progress for one peer: a few milliseconds of work on each side."""
 
 LOOKS_MAX = 2_048
