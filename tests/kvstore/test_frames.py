@@ -370,7 +370,8 @@ REQUEST = b"\x99\x46\x01\x01\x01\xc2\x64\x00"
 PUT = REQUEST + b"\x91\x93\x01\xc4\x01k"
 """The same up to the value of its only put."""
 
-DEEP = 100_000
+DEEP = 1_000_000
+"""Python 3.14 goes as deep as the stack allows."""
 HUGE = b"\xff\xff\xff\xff"
 
 BOMBS = {
