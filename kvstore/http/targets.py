@@ -26,7 +26,7 @@ KV_PREFIX: Final = "/v1/kv/"
 """The path before a key. The rest of the path is the key, percent-encoded."""
 
 _BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
-_SECONDS: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?", re.ASCII)
+_SECONDS: Final = re.compile(r"[0-9]{1,12}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,3})?", re.ASCII)
 """A number as programs write it. Go sends 30 days as 2.592e+06."""
 _ABSOLUTE: Final = re.compile(r"https?://[^/?]*", re.IGNORECASE)
 

@@ -63,7 +63,7 @@ async def test_arguments_in_a_body_are_refused_where_they_are_not_read(http: Har
     assert (await http.ask("GET", "/v1/kv/n")).body == b"3"
 
 
-@pytest.mark.parametrize("seconds", ["2.592e+06", "4.999836921691895", "1E2", "60"])
+@pytest.mark.parametrize("seconds", ["2.592e+06", "4.999836921691895", "1E2", "1E002", "60"])
 async def test_seconds_may_be_written_as_programs_write_numbers(http: Harness, seconds) -> None:
     query = f"ttl={quote(seconds)}"
     assert (await http.ask("PUT", f"/v1/kv/k?{query}", b"x")).status == 201
