@@ -30,6 +30,7 @@ from kvstore.wire.protocol import (
     ChangeTopology,
     Founding,
     Hello,
+    LossQuery,
     MomentQuery,
     Refused,
     TopologyQuery,
@@ -53,7 +54,7 @@ CONNECTIONS_MAX: Final = 10_000
 REFUSAL_LOG_INTERVAL_S: Final = 10.0
 """Between two log lines about refusals of one kind: a refused client may retry for days."""
 
-FOR_ADMINISTRATORS: Final = (ChangeTopology, Founding, TopologyQuery)
+FOR_ADMINISTRATORS: Final = (ChangeTopology, Founding, LossQuery, TopologyQuery)
 """Frames that a client may only send as an administrator."""
 
 NO_NODE: Final = "only the certificate of a node makes a node of this cluster"
