@@ -405,7 +405,12 @@ class AsyncClient:
         return await self._run(many.delete_many, timeout, keys)
 
     def scan(
-        self, prefix: Key = "", *, limit: int | None = None, timeout: float | None = None
+        self,
+        prefix: Key = "",
+        *,
+        limit: int | None = None,
+        skip_stopped: bool = False,
+        timeout: float | None = None,
     ) -> AsyncIterator[tuple[Any, Any]]:
         """Iterate over every key that begins with `prefix`, with its value.
 
@@ -416,20 +421,27 @@ class AsyncClient:
         Args:
             prefix: What the keys begin with.
             limit: Stop after so many keys; None for all.
+            skip_stopped: Go on with the other slots if some do not answer in time.
             timeout: Seconds for each page; None is the client's timeout.
 
         Raises:
             PartialFailure: at the end, if values cannot be decoded; ``errors`` names their keys.
+            SlotsMissing: a slot does not answer; with `skip_stopped` at the end, with all of them.
         """
-        pairs = Pairs(self._core, prefix, limit)
+        pairs = Pairs(self._core, prefix, limit, skips=skip_stopped)
         self._driver.deadline(timeout)
         return self._each(pairs, timeout)
 
     def scan_entries(
-        self, prefix: Key = "", *, limit: int | None = None, timeout: float | None = None
+        self,
+        prefix: Key = "",
+        *,
+        limit: int | None = None,
+        skip_stopped: bool = False,
+        timeout: float | None = None,
     ) -> AsyncIterator[tuple[Any, Entry]]:
         """Iterate as `scan`, but over entries: values with version, expiry and content type."""
-        pairs = Pairs(self._core, prefix, limit, entries=True)
+        pairs = Pairs(self._core, prefix, limit, entries=True, skips=skip_stopped)
         self._driver.deadline(timeout)
         return self._each(pairs, timeout)
 
@@ -460,7 +472,12 @@ class AsyncClient:
         return await self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
 
     def watch(
-        self, prefix: Key = "", *, resume: str | None = None, timeout: float | None = None
+        self,
+        prefix: Key = "",
+        *,
+        resume: str | None = None,
+        skip_stopped: bool = False,
+        timeout: float | None = None,
     ) -> AsyncWatch:
         """Watch the keys that begin with `prefix`, from now on or from a token on.
 
@@ -471,13 +488,14 @@ class AsyncClient:
         Args:
             prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.
             resume: The token of a watch of the same prefix, to go on after its last event.
+            skip_stopped: Begin without the slots that do not answer in time; they follow later.
             timeout: Seconds to begin; a watch itself has no timeout. None is the client's timeout.
 
         Raises:
             Unavailable: some slots could not be watched in time.
             BadRequest: the prefix or the token can never work.
         """
-        return self._driver.watch(prefix, resume, timeout)
+        return self._driver.watch(prefix, resume, timeout, skips=skip_stopped)
 
     async def _each(self, pairs: Pairs, timeout: float | None) -> AsyncIterator[tuple[Any, Any]]:
         while not pairs.ended:
