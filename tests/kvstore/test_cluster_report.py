@@ -101,7 +101,7 @@ def test_two_dead_nodes_are_one_problem_with_cause_effect_and_remedy() -> None:
     assert report.problems == [
         f"2 of 5 nodes are down: n2 and n3. {percent} % of the keys cannot be used until one of "
         "them is back: start them, or check their network if they run (lost for good? `kvstore "
-        "dump saved.jsonl --data-dir DIR`)"
+        "accept-loss n2 n3`)"
     ]
     assert report.diagnosis[0].nodes == ["n2", "n3"]
 

@@ -44,8 +44,6 @@ node takes to answer, which is less than a second."""
 
 SEE_CERTIFICATES: Final = "the lines about certificates say what is wrong with them"
 
-SAVE_WHAT_IS_LEFT: Final = "(lost for good? `kvstore dump saved.jsonl --data-dir DIR`)"
-
 NAMES_MAX: Final = 4
 """Longer lists of nodes are shortened."""
 
@@ -112,7 +110,7 @@ def _absent(report: ClusterReport) -> list[Trouble]:
             effect = "The other nodes serve all keys" + ("" if spare else ", but none may fail now")
         disk = f" (disk lost? `{_replacement(missing[0], report)}`)" if one else ""
         if report.slots.stopped:
-            disk = f" {SAVE_WHAT_IS_LEFT}"
+            disk = f" (lost for good? `kvstore accept-loss {' '.join(n.name for n in missing)}`)"
         cause = _states(missing, report) + _or_cut_off(report)
         remedy = _start(missing, report) + disk
         if all(any(_refuses(other, node) for other in report.nodes) for node in missing):
@@ -295,7 +293,7 @@ def _stopped(report: ClusterReport) -> list[Trouble]:
             "problem",
             _unusable(report),
             f"They wait for a majority of {join_names(names)}",
-            f"start them {SAVE_WHAT_IS_LEFT}",
+            "start them (lost for good? `kvstore accept-loss`)",
             names,
         )
     ]
