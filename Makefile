@@ -93,7 +93,7 @@ test-libraries: $(VENV)/installed-torch $(VENV)/installed-libraries $(VENV)/inst
 test-torch: test-libraries
 
 .PHONY: test-machines
-test-machines: $(VENV)/installed-test ## set up machines with systemd, and follow docs/production.md word for word (needs root)
+test-machines: $(VENV)/installed-test ## set up machines with systemd, and follow the pages on production, upgrades and backups (needs root)
 	@$(BIN)/python -m pytest -q -m machines
 
 .PHONY: test-redis
