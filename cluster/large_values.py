@@ -14,6 +14,10 @@ holds. So a reader sees the old value or the new one, and a blind put of the key
 **Reading.** Only the manifest is read from the primary with a quorum. Any replica may answer for a
 part, because a part is written once and never changes: it is the right one, or absent.
 
+**Appending.** The client adds parts to the published upload, and then replaces the manifest if it
+is unchanged. A part never changes, so an incomplete last part is stored as *pieces*, mostly one for
+each append (`Appended`). Pieces that were joined stay as long as the upload.
+
 **Removing.** Nothing has to happen when a key is overwritten, deleted or expires. The primaries
 look at what they lead from time to time (`kvstore.node.garbage_collection`), by two rules:
 
@@ -22,10 +26,10 @@ look at what they lead from time to time (`kvstore.node.garbage_collection`), by
 2. A part is deleted when its upload record does not exist.
 
 The two rules never delete content in use, because a manifest is only ever written together with its
-upload record, an upload id is never used again, and a key that has stopped referring to an upload
-never does so again. They also leave no garbage behind, even if a client or a node dies or a message
-arrives late: a part cannot be written before its upload record, and each rule looks only at the
-records that exist now.
+upload record or in place of one of the same upload, an upload id is never used again, and a key
+that has stopped referring to an upload never does so again. They also leave no garbage behind, even
+if a client or a node dies or a message arrives late: a part cannot be written before its upload
+record, and each rule looks only at the records that exist now.
 
 **Hidden keys** begin with `HIDDEN`. Eight of its 16 bytes were drawn at random, so no user had such
 keys before, and now the store refuses them. They lie in a table of their own, so scans, counts and
@@ -61,6 +65,13 @@ PART_BYTES: Final = 1_048_576
 SIZE_BYTES_MAX: Final = 1 << 40
 """A terabyte, which is a million parts."""
 
+PIECES_MAX: Final = 128
+"""The most pieces of a last part. The next append joins them."""
+
+_APPENDED_PARTS: Final = 1 << 30
+_PIECES: Final = 1 << 31
+"""Added to the numbers of appended parts, and of pieces, in their keys."""
+
 ABANDONED_AFTER_MS: Final = 300_000
 """An upload that was not renewed for so long is given up. Until then it can be resumed."""
 
@@ -92,6 +103,20 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     state: State
 
 
+class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Where the end of a value is that was appended to.
+
+    Attributes:
+        from_part: Appends have written the parts from this number on.
+        first: The number of the first piece of the last part, if that part is incomplete.
+        end: The number of the next piece that will be written.
+    """
+
+    from_part: int
+    first: int
+    end: int
+
+
 class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record at the key of a large value; ``sha256`` is empty if the writer did not want it."""
 
@@ -99,10 +124,25 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: int
     part_bytes: int
     sha256: bytes = b""
+    appended: Appended | None = None
 
     def part_size(self, number: int) -> int:
         """Return the size of a part in bytes."""
         return min(self.part_bytes, self.size - number * self.part_bytes)
+
+    def keys_of(self, number: int) -> list[bytes]:
+        """Return the key of a part, or the keys of its pieces in their order."""
+        appended = self.appended
+        if appended is None or number < appended.from_part:
+            return [part_key(self.upload, number)]
+        if self.part_size(number) == self.part_bytes:
+            return [part_key(self.upload, _APPENDED_PARTS + number)]
+        return [part_key(self.upload, _PIECES + n) for n in range(appended.first, appended.end)]
+
+    @property
+    def content_id(self) -> bytes:
+        """An id in the form of an upload's that no other content has, also after an append."""
+        return self.upload if self.appended is None else b"%b-%x" % (self.upload, self.size)
 
 
 encode = msgspec.msgpack.Encoder().encode
@@ -124,6 +164,8 @@ def decode_manifest(packed: bytes | msgspec.Raw) -> Manifest:
         raise RecordError(
             f"a large value of {manifest.size} bytes in parts of {manifest.part_bytes}"
         )
+    if (end := manifest.appended) and not 0 <= end.first <= end.end <= end.first + PIECES_MAX:
+        raise RecordError(f"a large value that ends with the pieces {end.first} to {end.end}")
     return manifest
 
 

@@ -30,7 +30,7 @@ from fsspec.core import get_compression
 from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import stringify_path
 
-from kvstore.client import ValueReader, ValueWriter, connect
+from kvstore.client import ValueReader, connect
 from kvstore.client.listing import Listed, list_all, list_one
 from kvstore.client.scanning import is_used
 from kvstore.cluster.records import version_numbers
@@ -246,38 +246,12 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
             opened = self.client.open(path)
             return _WithoutCache(self, path, opened, **options) if cache_type == "none" else opened
         if mode == "ab":
-            file = self._open_at_end(path)
+            file = self.client.open(path, "ab")
         elif mode in ("wb", "xb"):
             file = self.client.open(path, mode, size=size)  # type: ignore[call-overload]
         else:
             raise UnsupportedOperation(f"mode {mode!r}: a file is written whole, or appended to")
         file.autocommit = autocommit
-        return file
-
-    def _open_at_end(self, path: str) -> ValueWriter:
-        """Open a file for appending: copy what it has, on condition that nobody else changes it.
-
-        Parts of large values never change, and belong to one upload. So the copy cannot share them.
-        """
-        try:
-            old = self.client.open(path)
-        except FileNotFoundError:
-            return self.client.open(path, "xb")
-        with old:
-            entry = old.entry
-            file = self.client.open(
-                path,
-                "wb",
-                size=old.size,
-                ttl=entry.expires_at,
-                if_version=entry.version,
-                content_type=entry.content_type,
-            )
-            try:
-                shutil.copyfileobj(old, file, COPY_BYTES)
-            except BaseException:
-                file.abandon()
-                raise
         return file
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **kwargs: Any) -> None:

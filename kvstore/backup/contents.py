@@ -134,9 +134,9 @@ def slot_file_name(slot: int, position: bytes) -> str:
     return f"{SLOTS}{slot:04x}-{position.hex()}"
 
 
-def value_file_name(upload: bytes) -> str:
+def value_file_name(content_id: bytes) -> str:
     """Return the name of the file for the content of a large value."""
-    return VALUES + upload.decode()
+    return VALUES + content_id.decode()
 
 
 def pack_slot(rows: list[Row]) -> bytes:
@@ -163,7 +163,7 @@ def describe_slot(name: str, rows: list[Row]) -> SlotFile:
         RecordError: a record is damaged.
     """
     manifests = [manifest_of(record) for _, record in rows if is_manifest(record)]
-    values = [value_file_name(manifest.upload) for manifest in manifests if manifest is not None]
+    values = [value_file_name(manifest.content_id) for manifest in manifests if manifest]
     return SlotFile(name, len(rows), sum(map(len, chain.from_iterable(rows))), values)
 
 

@@ -201,7 +201,7 @@ class _Copying:
             manifest = manifest_of(record)
             if manifest is None:
                 continue
-            name = value_file_name(manifest.upload)
+            name = value_file_name(manifest.content_id)
             if name not in self._there:
                 content = self._nodes.read_value(key, record, loop)
                 async with self._one_value:

@@ -28,10 +28,24 @@ from kvstore.backup.folder import open_folder
 from kvstore.client import Client, ClientCore
 from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT, check_seconds
 from kvstore.client.transport.in_process import IN_PROCESS
-from kvstore.cluster.large_values import PART_BYTES, PARTS, is_hidden, upload_of
+from kvstore.cluster.large_values import (
+    PART_BYTES,
+    PARTS,
+    Manifest,
+    encode,
+    is_hidden,
+    manifest_of,
+    upload_of,
+)
 from kvstore.cluster.operations import Absent, Code, Failed, Found, Get, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.records import VERSION_BYTES, encode_record, is_expired
+from kvstore.cluster.records import (
+    MANIFEST_FORMAT,
+    VERSION_BYTES,
+    decode_record,
+    encode_record,
+    is_expired,
+)
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.values import pack_value
 from kvstore.wire.protocol import Request, Response, RouteNode, RouteQuery, Routes
@@ -146,9 +160,9 @@ class BackupTransport:
         if file is None:
             return []
         return [
-            row
-            for row in read_slot(self._folder, file.name)
-            if not is_expired(row[1], self._taken_ms)
+            (key, _in_whole_parts(record))
+            for key, record in read_slot(self._folder, file.name)
+            if not is_expired(record, self._taken_ms)
         ]
 
     def _part(self, key: bytes) -> Result:
@@ -174,3 +188,13 @@ class BackupTransport:
         pieces = checked_pieces(self._folder, name, self._backup.checksums[name])
         deque(sums_of_parts(pieces, sums), maxlen=0)
         return bytes(sums)
+
+
+def _in_whole_parts(record: bytes) -> bytes:
+    """Let the manifest of a value that was appended to name its file, which has no pieces."""
+    manifest = manifest_of(record)
+    if manifest is None or manifest.appended is None:
+        return record
+    version, _, content_type, expires_at_ms = decode_record(record, MANIFEST_FORMAT)
+    whole = encode(Manifest(manifest.content_id, manifest.size, manifest.part_bytes))
+    return encode_record(version, whole, content_type, expires_at_ms, MANIFEST_FORMAT)

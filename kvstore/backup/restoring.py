@@ -226,7 +226,7 @@ class Restoring:
             sha256=manifest.sha256.hex() or False,
             size=manifest.size,
         ) as file:
-            for piece in self._pieces(value_file_name(manifest.upload)):
+            for piece in self._pieces(value_file_name(manifest.content_id)):
                 file.write(piece)
 
     def _waited(self, tries: int, errors: Collection[KVError]) -> bool:

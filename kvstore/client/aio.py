@@ -159,6 +159,11 @@ class AsyncClient:
 
     @overload
     def open(
+        self, key: Key, mode: Literal["ab"], *, timeout: float | None = None
+    ) -> Opening[AsyncValueWriter]: ...
+
+    @overload
+    def open(
         self,
         key: Key,
         mode: Literal["wb", "xb"],
@@ -185,9 +190,10 @@ class AsyncClient:
 
         Args:
             key: The key.
-            mode: "rb" reads, "wb" writes, "xb" writes a key that does not exist yet.
+            mode: "rb" reads, "wb" writes, "xb" writes a key that does not exist yet. "ab" appends
+                or creates; ``close`` raises `VersionConflict` if the key was written meanwhile.
             timeout: Seconds that may pass without progress; None is the client's timeout.
-            options: Only for writing. ``ttl``, ``if_version`` and ``content_type`` are those of
+            options: For "wb" and "xb". ``ttl``, ``if_version`` and ``content_type`` are those of
                 `put`. ``sha256=True`` stores the SHA-256 of a value over 1 MiB, and `get_entry`
                 returns it; the expected SHA-256 in hex is checked first. With ``size``, a value for
                 which the disks have no room is refused early (`DiskFull`). In mode "wb", ``resume``

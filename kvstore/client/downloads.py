@@ -9,6 +9,7 @@ version. One that pauses for too long, or may not write the key, gets an error, 
 from __future__ import annotations
 
 from io import BytesIO
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
@@ -16,7 +17,7 @@ from msgspec import DecodeError
 
 from kvstore.client.outcomes import Key, refuse, shown
 from kvstore.client.uploads import STEP_SECONDS
-from kvstore.cluster.large_values import manifest_of, part_key, upload_key
+from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, decode_record, record_version
@@ -99,36 +100,38 @@ class Content:
         missing = [number for number, part in parts.items() if part is None]
         if missing:
             found = yield from self._ask(missing, deadline, eventual=False)
-            for number, outcome in zip(missing, found, strict=True):
-                parts[number] = self._content_of(outcome, number)
+            for number, outcomes in zip(missing, found, strict=True):
+                parts[number] = self._content_of(outcomes, number)
                 if parts[number] is None:
-                    yield from self._explain(outcome, number, deadline)
+                    yield from self._explain(outcomes, number, deadline)
         return [part for part in parts.values() if part is not None]
 
     def _ask(
         self, numbers: Sequence[int], deadline: float, *, eventual: bool
-    ) -> Flow[list[Outcome]]:
-        """Return the record of each part, or that it is absent."""
+    ) -> Flow[list[list[Outcome]]]:
+        """Return for each part its record or those of its pieces, or that they are absent."""
         manifest, core = self._manifest, self._core
         yield from core.ready(deadline)  # the manifest may have come without a routing table
-        keys = [part_key(manifest.upload, number) for number in numbers]
+        of_parts = [manifest.keys_of(number) for number in numbers]
+        keys = list(chain.from_iterable(of_parts))
         slots = [slot_of(key, core.table.slot_count) for key in keys]
-        size = len(keys) * manifest.part_bytes
+        size = len(numbers) * manifest.part_bytes
         ops: list[Operation] = [Get(key, eventual) for key in keys]
         outcomes = yield from core.execute(ops, slots, deadline, size_bytes=size)
         for outcome in outcomes:
             if type(outcome) is not Found and type(outcome) is not Absent:
                 refuse(outcome, f"get of {shown(self._key)}", reads=True)
-        return outcomes
+        rest = iter(outcomes)
+        return [list(islice(rest, len(of_part))) for of_part in of_parts]
 
-    def _content_of(self, outcome: Outcome, number: int) -> memoryview | None:
+    def _content_of(self, outcomes: list[Outcome], number: int) -> memoryview | None:
         """Return the content of a part, without copying it; None if this is not the part."""
-        if type(outcome) is not Found:
-            return None
+        records = [memoryview(each.record) for each in outcomes if type(each) is Found]
         try:
-            part = _decode(decode_record(cast("bytes", memoryview(outcome.record))).value)
+            pieces = [_decode(decode_record(cast("bytes", each)).value) for each in records]
         except (RecordError, DecodeError):
             return None
+        part = pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
         return part if len(part) == self._manifest.part_size(number) else None
 
     def _keep(self, deadline: float) -> Flow[None]:
@@ -150,14 +153,14 @@ class Content:
         manifest = manifest_of(now.record) if type(now) is Found else None
         return manifest is not None and manifest.upload == self._manifest.upload
 
-    def _explain(self, outcome: Outcome, number: int, deadline: float) -> Flow[None]:
+    def _explain(self, outcomes: list[Outcome], number: int, deadline: float) -> Flow[None]:
         """Find out why there is no such part, and raise the error for it.
 
         Raises:
             ValueReplaced: the key has another value by now, or none.
             CorruptValue: the key still has this value, so the part is lost.
         """
-        if type(outcome) is Found:
+        if all(type(outcome) is Found for outcome in outcomes):
             raise CorruptValue(f"key {shown(self._key)}: part {number} is not what was stored")
         if (yield from self._is_current(deadline)):
             raise CorruptValue(

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
+from kvstore.client.appending import Appending
 from kvstore.client.downloads import Content, Reading
 from kvstore.client.outcomes import Entry, Key, LargeValue, entry_of, shown
 from kvstore.client.writing import Writing, size_of, stream_of
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from kvstore.client.drivers import Driver
     from kvstore.client.exchange import Flow
 
-MODES: Final = ("rb", "wb", "xb")
+MODES: Final = ("rb", "wb", "xb", "ab")
 
 BUFFER_BYTES: Final = 65_536
 """Smaller reads are served from a buffer of this size. Larger ones are copied once, into the memory
@@ -258,14 +259,14 @@ def opened(
     """Open a key: return a `Writing`, or the record that is to be read.
 
     Raises:
-        BadRequest: the mode is not one of `MODES`, or a file for reading has options for writing.
+        BadRequest: the mode is not one of `MODES`, or it takes no options.
         FileNotFoundError: the key does not exist, and the mode is "rb".
         FileExistsError: the key exists, and the mode is "xb".
     """
     if mode not in MODES:
         raise BadRequest(f"mode is one of {MODES}, not {mode!r:.40}")
-    if mode == "rb" and options:
-        raise BadRequest(f"{', '.join(options)}: only for a file that is written")
+    if mode in ("rb", "ab") and options:
+        raise BadRequest(f"{', '.join(options)}: only for a file that is written from its start")
     if mode == "wb":
         given = dict(options)
         token = given.pop("resume", "")
@@ -274,10 +275,14 @@ def opened(
             yield from writing.resume(token, deadline - core.now())
         return writing
     record = yield from flows.find(core, deadline, key)
-    if mode == "xb":
-        if record is not None:
-            raise FileExistsError(errno.EEXIST, "The key exists already", key)
-        return Writing(core, key, if_absent=True, **options)
     if record is None:
-        raise FileNotFoundError(errno.ENOENT, "There is no such key", key)
+        if mode == "rb":
+            raise FileNotFoundError(errno.ENOENT, "There is no such key", key)
+        return Writing(core, key, if_absent=True, **options)
+    if mode == "xb":
+        raise FileExistsError(errno.EEXIST, "The key exists already", key)
+    if mode == "ab":
+        if not is_manifest(record):
+            bytes_of(entry_of(record, key), key)
+        return Appending(core, key, record)
     return record

@@ -26,7 +26,7 @@ from kvstore.client.files import ValueReader
 from kvstore.client.outcomes import entry_of, shown, text_key, value_of
 from kvstore.client.scanning import checked_prefix, page_of
 from kvstore.cluster.ballot import Position
-from kvstore.cluster.large_values import manifest_of, part_key
+from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.limits import SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import is_expired
@@ -186,14 +186,18 @@ class StoppedNodes:
         Raises:
             CorruptValue: None has it.
         """
-        name = part_key(manifest.upload, number)
-        size = manifest.part_size(number)
+        part = b"".join(self._content(name, key) for name in manifest.keys_of(number))
+        if len(part) != manifest.part_size(number):
+            raise CorruptValue(f"key {shown(key)}: part {number} is on none of these disks")
+        return part
+
+    def _content(self, name: bytes, key: Key) -> bytes:
+        """Return the bytes of a part or a piece; none if no disk has them."""
         for record in self._each(Table.CONTENT, name):
             with suppress(CorruptValue):
-                part = value_of(record, key)
-                if type(part) is bytes and len(part) == size:
-                    return part
-        raise CorruptValue(f"key {shown(key)}: part {number} is on none of these disks")
+                if type(found := value_of(record, key)) is bytes:
+                    return found
+        return b""
 
     def _find(self, table: Table, key: bytes) -> bytes | None:
         return next(self._each(table, key), None)

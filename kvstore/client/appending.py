@@ -1,0 +1,168 @@
+"""Appending to a value, at the cost of the new bytes (`cluster.large_values` has the format).
+
+An append takes one of two ways, and either ends with one put on the condition that the key is
+unchanged. Mostly it adds to the parts of a large value. But it stores the whole value anew
+
+- while the value is short, and once when it becomes a large value;
+- after many appends, so that the nodes delete the pieces that are no longer needed;
+- if it adds more than it may hold in memory;
+- if another append, perhaps of a program that has died, has taken the keys that it needs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.client import flows
+from kvstore.client.downloads import Content
+from kvstore.client.outcomes import entry_of, shown, value_of
+from kvstore.client.uploads import STEP_SECONDS, cut, put_bytes
+from kvstore.client.writing import Writing
+from kvstore.cluster.large_values import (
+    PART_BYTES,
+    PIECES_MAX,
+    Appended,
+    Manifest,
+    encode,
+    manifest_of,
+)
+from kvstore.cluster.operations import ABSENT, Atomic, Found, Get, Put, PutManifest
+from kvstore.cluster.placement.slots import slots_of
+from kvstore.cluster.records import record_version
+from kvstore.errors import Unavailable, ValueReplaced, VersionConflict
+from kvstore.values import check_key, pack_value
+
+if TYPE_CHECKING:
+    from kvstore.client.core import ClientCore
+    from kvstore.client.exchange import Flow
+    from kvstore.client.outcomes import Key
+
+SHORT_BYTES: Final = 65_536
+"""A value up to this size stays one record: writing it costs no more than adding a piece."""
+
+NEW_BYTES_MAX: Final = 8 * PART_BYTES
+"""What an append may hold in memory."""
+
+BYTES_PER_PIECE: Final = 32_768
+"""A value is stored anew when it has had a piece for every so many bytes. That adds this much to
+the mean cost of an append, however long the value is."""
+
+
+class Appending(Writing):
+    """Bytes that are being appended to a value. Its content type and time to live stay.
+
+    Args:
+        core: The client's core.
+        key: The key.
+        record: The record of the key, which holds bytes or a manifest.
+    """
+
+    def __init__(self, core: ClientCore, key: Key, record: bytes) -> None:
+        self._entry = entry = entry_of(record, key)
+        self._put: dict[str, Any] = {
+            "ttl": flows.KEEP,
+            "if_version": entry.version,
+            "content_type": entry.content_type,
+        }
+        super().__init__(core, key, **self._put)
+        self._what = f"append to {shown(key)}"
+        self._record = record
+        self._manifest = manifest_of(record)
+        self.size = len(entry.value) if self._manifest is None else self._manifest.size
+        self._added: bytearray | None = bytearray()
+        """The new bytes; None once the value is being stored anew."""
+        self._lacks_old_bytes = False
+
+    def write(self, data: Any, patience: float) -> Flow[None]:
+        """Take the next bytes; see `Writing.write`."""
+        if self._added is not None:
+            try:
+                view = memoryview(data)
+            except TypeError:
+                return (yield from super().write(data, patience))  # it says what is wrong
+            if len(self._added) + view.nbytes <= NEW_BYTES_MAX:
+                self._added += view.tobytes()
+                self.size += view.nbytes
+                return None
+        yield from self._begin_anew(patience)
+        return (yield from super().write(data, patience))
+
+    def finish(self, patience: float) -> Flow[str]:
+        """Make the new bytes a part of the value; returns its version."""
+        added, old = self._added, self._manifest
+        if added is not None and not added:
+            return self._entry.version
+        if added and old and (new := (yield from self._add(old, added, patience))):
+            key, expect = check_key(self._key), record_version(self._record)
+            options = self._entry.content_type, flows.ttl_ms_of(flows.KEEP), expect
+            put = Atomic([PutManifest(key, msgspec.Raw(encode(new)), *options)])
+            outcome = yield from self._core.execute_one(put, key, self._core.now() + patience)
+            return flows.version_of_put(outcome, self._key)
+        if added and SHORT_BYTES < self.size <= PART_BYTES:  # `Writing` would make it one record
+            whole = (yield from self._read(0, patience)) + added
+            upload = flows.upload_for(self._core, self._key, **self._put)
+            return (yield from put_bytes(upload, whole, patience))
+        yield from self._begin_anew(patience)
+        return (yield from super().finish(patience))
+
+    def _add(self, old: Manifest, added: bytearray, patience: float) -> Flow[Manifest | None]:
+        """Store new bytes beside a value; return its next manifest, or None to store it anew."""
+        last, filled = divmod(old.size, PART_BYTES)
+        before = old.appended or Appended(last, 0, 0)
+        if before.end >= max(PIECES_MAX, old.size // BYTES_PER_PIECE):
+            return None
+        first, data = before.first, bytes(added)
+        if not 0 < before.end - first < PIECES_MAX or filled + len(added) >= PART_BYTES:
+            first, data = before.end, (yield from self._read(last * PART_BYTES, patience)) + data
+        parts = cut(memoryview(data))
+        appended = replace(before, first=first, end=before.end + bool(self.size % PART_BYTES))
+        new = replace(old, size=self.size, sha256=b"", appended=appended)
+        keys = [new.keys_of(number)[-1] for number in range(last, last + len(parts))]
+        return new if (yield from self._store_once(keys, parts, patience)) else None
+
+    def _store_once(
+        self, keys: list[bytes], parts: list[memoryview], patience: float
+    ) -> Flow[bool]:
+        """Store parts unless their keys exist; return whether the keys have these parts now.
+
+        Only reading tells that: for a token with limits, a put of a part that exists succeeds too.
+        """
+        core = self._core
+        deadline = core.now() + max(patience, STEP_SECONDS)
+        slots, size = slots_of(keys, core.table.slot_count), sum(map(len, parts))
+        pairs = zip(keys, parts, strict=True)
+        puts = [Put(key, msgspec.Raw(pack_value(part)), expect=ABSENT) for key, part in pairs]
+        yield from core.execute([*puts], slots, deadline, size_bytes=size)
+        found = yield from core.execute([*map(Get, keys)], slots, deadline, size_bytes=size)
+        return all(
+            type(one) is Found and value_of(one.record, self._key) == part
+            for one, part in zip(found, parts, strict=True)
+        )
+
+    def _begin_anew(self, patience: float) -> Flow[None]:
+        """Write the old bytes and those that were added, unless that has happened."""
+        if self._lacks_old_bytes:
+            raise Unavailable(f"{self._what}: an earlier write has failed; nothing was written")
+        if self._added is None:
+            return
+        added, self._added, self._lacks_old_bytes = self._added, None, True
+        old_size, self.size = self.size - len(added), 0
+        while self.size < old_size:
+            yield from super().write((yield from self._read(self.size, patience)), patience)
+        yield from super().write(added, patience)
+        self._lacks_old_bytes = False
+
+    def _read(self, begin: int, patience: float) -> Flow[bytes]:
+        """Return old bytes from a position on: the rest of them, or at least a part."""
+        if self._manifest is None:
+            return bytes(self._entry.value[begin:])
+        content = Content(self._core, self._key, self._record)
+        try:
+            parts = yield from content.read(begin, content.size, self._core.now() + patience)
+        except ValueReplaced as error:
+            problem = f"{self._what}: the value was replaced meanwhile; nothing was written"
+            raise VersionConflict(problem, None) from error
+        return b"".join(parts)
