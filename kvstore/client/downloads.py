@@ -92,10 +92,13 @@ class Content:
 
         Parts never change, so any replica may answer, without asking the others. Only the parts of
         which it has no intact copy are read from the primaries of their slots. A primary finds one
-        of another replica, or knows that there is none.
+        of another replica, or knows that there is none. Primaries also answer for appended bytes:
+        under their key, a replica may still have those of another append that never committed.
         """
         deadline = max(deadline, self.now() + STEP_SECONDS)
-        found = yield from self._ask(numbers, deadline, eventual=True)
+        appended = self._manifest.appended
+        eventual = appended is None or numbers[-1] < appended.from_part
+        found = yield from self._ask(numbers, deadline, eventual=eventual)
         parts = dict(zip(numbers, map(self._content_of, found, numbers), strict=True))
         missing = [number for number, part in parts.items() if part is None]
         if missing:

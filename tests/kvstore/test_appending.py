@@ -75,6 +75,24 @@ def test_appends_of_any_size_add_up(db, monkeypatch):
     assert db.get("grows") == DATA + b"first" + bytes(NEW_BYTES_MAX) + b"last"
 
 
+def test_only_primaries_answer_for_what_was_appended(db, monkeypatch):
+    """A replica that was cut off may have the piece of an append that failed under the same key."""
+
+    def noted(ops, *arguments, **options):
+        asked.extend(ops)
+        return execute(ops, *arguments, **options)
+
+    db.put("asked", DATA)
+    append(db, "asked", b"more")
+    asked, execute = [], db._core.execute
+    with db.open("asked") as file:
+        monkeypatch.setattr(db._core, "execute", noted)
+        file.seek(len(DATA))
+        assert file.read() == b"more"
+    assert asked
+    assert not any(op.eventual for op in asked)
+
+
 def test_the_sha256_of_the_old_bytes_goes(db):
     with db.open("hashed", "wb", sha256=True) as file:
         file.write(DATA)
