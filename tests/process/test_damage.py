@@ -157,9 +157,10 @@ def test_a_node_with_a_full_disk_refuses_writes_and_serves_reads(tmp_path: Path)
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_deletes_free_a_disk_that_writes_alone_have_filled(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mib", [300, 1_024])
+def test_deletes_free_a_disk_that_writes_alone_have_filled(tmp_path: Path, mib: int) -> None:
     """The store writes merged files before it deletes the old ones, so it needs room for both."""
-    folder, keys, size_bytes = tmp_path / "disk", [], 300 << 20
+    folder, keys, size_bytes = tmp_path / "disk", [], mib << 20
     with small_disk(folder, size_bytes) as is_small:
         if not is_small:
             pytest.skip("a small disk needs root")
