@@ -12,7 +12,6 @@ middle of an upload, and again in the middle of a download.
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import socket
@@ -43,6 +42,7 @@ from scripts.compare.processes import stopping
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
+from scripts.compare.uploads import measure_uploads, write_copies
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -58,13 +58,17 @@ WAIT_MS: Final = 60_000
 @click.command()
 @click.option("--mib", type=click.IntRange(min=PIECE_MIB), default=1_024, show_default=True)
 @click.option("--dir", "parent", type=click.Path(file_okay=False, exists=True, path_type=Path))
-def large(mib: int, parent: Path | None) -> None:
-    """Measure the upload and download of one value of so many MiB."""
+@click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
+def large(mib: int, parent: Path | None, rounds: int) -> None:
+    """Measure one value of so many MiB, and then rounds of uploads of a quarter of it."""
     exit_on_signals()
     with tempfile.TemporaryDirectory(prefix="ringkv-large-", dir=parent) as made:
         directory = Path(made)
         click.echo("\n".join([*examine(directory).lines(), ""]))
         for line in measure(directory, mib):
+            click.echo(line)
+        click.echo()
+        for line in measure_uploads(directory, PIECE_MIB * max(1, mib // PIECE_MIB // 4), rounds):
             click.echo(line)
 
 
@@ -72,7 +76,7 @@ def measure(directory: Path, mib: int) -> Iterator[str]:
     """Yield the lines of a table, and a sentence on what a killed node changes."""
     yield "| | upload, MiB/s | download, MiB/s | a node, MiB | the client, MiB |"
     yield "| --- | --- | --- | --- | --- |"
-    written = mib / seconds(lambda: _write_files(directory, mib))
+    written = mib / write_copies(directory, mib)
     streamed = mib / seconds(lambda: _stream(mib))
     yield f"| the machine | {written:,.0f} | {streamed:,.0f} | | |"
     notes = []
@@ -98,19 +102,6 @@ def measure(directory: Path, mib: int) -> Iterator[str]:
         shutil.rmtree(place)  # has gigabytes
     yield ""
     yield from notes
-
-
-def _write_files(directory: Path, mib: int) -> None:
-    """Write and sync three files, as three copies need it."""
-    files = [(directory / f"copy-{number}").open("wb", buffering=0) for number in range(3)]
-    for piece in pieces(mib):
-        for file in files:
-            file.write(piece)
-        for file in files:
-            os.fsync(file.fileno())
-    for file in files:
-        file.close()
-        Path(file.name).unlink()
 
 
 def _stream(mib: int) -> None:

@@ -1,0 +1,117 @@
+"""Uploads as a share of what the disk can do: the second table of `make bench-large`.
+
+Three nodes on one disk cannot be faster than three synced copies, written one after the other by
+plain file writes. The speed of a disk changes from minute to minute. So each round writes these
+copies and then uploads a file in each way, and the table has the medians of the ratios.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor, wait
+from functools import partial
+from importlib.util import find_spec
+from multiprocessing import get_context
+from statistics import median
+from typing import TYPE_CHECKING, Final
+
+import kvstore
+from kvstore.models import Registry
+from scripts.common.cluster import new_cluster, running
+from scripts.common.figures import percentile
+from scripts.compare.large_client import MIB, TIMEOUT_S, pieces, seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from concurrent.futures import Future
+    from pathlib import Path
+
+COPIES: Final = 3
+SMALL_PAUSE_S: Final = 0.002
+"""The pause between two small puts."""
+
+
+def write_copies(directory: Path, mib: int) -> float:
+    """Write and sync three files, one after the other; return how long that took."""
+    paths = [directory / f"copy-{number}" for number in range(COPIES)]
+
+    def write() -> None:
+        for path in paths:
+            with path.open("wb", buffering=0) as file:
+                file.writelines(pieces(mib))
+                os.fsync(file.fileno())
+
+    taken_s = seconds(write)
+    for path in paths:
+        path.unlink()
+    return taken_s
+
+
+def _put(url: str, path: Path) -> float:
+    with kvstore.connect(url, timeout=TIMEOUT_S) as db, path.open("rb") as file:
+        return seconds(partial(db.put, path.name, file))
+
+
+def _publish(url: str, path: Path) -> float:
+    with kvstore.connect(url, timeout=TIMEOUT_S) as db:
+        return seconds(partial(Registry(db).publish, "model", path))
+
+
+def _through_fsspec(url: str, path: Path) -> float:
+    from kvstore.filesystem import KVFileSystem
+
+    files = KVFileSystem(url, TIMEOUT_S)
+    return seconds(partial(files.put_file, str(path), path.name))
+
+
+def measure_uploads(directory: Path, mib: int, rounds: int) -> Iterator[str]:
+    """Yield the lines of the table."""
+    ways: dict[str, tuple[Callable[[str, Path], float], bool]] = {
+        "put": (_put, False),
+        "put beside small puts": (_put, True),
+        "publish": (_publish, False),
+    }
+    if find_spec("fsspec"):
+        ways["fsspec"] = _through_fsspec, False
+    copies_s: list[float] = []
+    uploads_s: defaultdict[str, list[float]] = defaultdict(list)
+    small_s: defaultdict[str, list[float]] = defaultdict(list)
+    place, source = directory / "uploads", directory / "source"
+    with (
+        running(new_cluster(place)) as cluster,
+        kvstore.connect(cluster.url, timeout=TIMEOUT_S) as db,
+        ProcessPoolExecutor(1, get_context("spawn")) as uploader,
+    ):
+        for _ in range(rounds):
+            copies_s.append(write_copies(directory, mib))
+            for name, (upload, is_beside) in ways.items():
+                _write_random(source, mib)
+                taken = uploader.submit(upload, cluster.url, source)
+                if is_beside:
+                    small_s[name] += _small_puts(db, taken)
+                uploads_s[name].append(taken.result())
+    shutil.rmtree(place)
+    source.unlink()
+    yield f"| {mib} MiB, {rounds} rounds | MiB/s | of three synced copies | small puts, p99 |"
+    yield "| --- | --- | --- | --- |"
+    yield f"| three synced copies | {mib / median(copies_s):,.0f} | 1 | |"
+    for name, times in uploads_s.items():
+        ratio = median(plain / ours for plain, ours in zip(copies_s, times, strict=True))
+        waits = sorted(small_s[name])
+        p99 = f"{1_000 * percentile(waits, 99):,.0f} ms " if waits else ""
+        yield f"| {name} | {mib / median(times):,.0f} | {ratio:.2f} | {p99}|"
+
+
+def _write_random(path: Path, mib: int) -> None:
+    """Make a file of which the store has no part yet."""
+    with path.open("wb", buffering=0) as file:
+        file.writelines(os.urandom(MIB) for _ in range(mib))
+        os.fsync(file.fileno())
+
+
+def _small_puts(db: kvstore.Client, upload: Future[float]) -> Iterator[float]:
+    """Put small values until the upload ends; yield how long each took."""
+    while wait([upload], SMALL_PAUSE_S).not_done:
+        yield seconds(partial(db.put, os.urandom(1).hex(), "x" * 100))
