@@ -2,17 +2,25 @@
 
 The other side must prove that it is a node of this cluster. While the cluster changes over to TLS,
 a node that does not speak TLS yet gets a plain connection.
+
+Some paths lose large packets without a word, usually because of a wrong MTU in a VPN or a network
+of containers. A connection then opens, and stands still at its first large message, with all small
+ones behind it. The links notice that (`ports.peers`), and from then on connections to that address
+ask for small packets, which both directions keep to.
 """
 
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from kvstore.client.transport.dialling import dial_async
 from kvstore.errors import system_reason
 from kvstore.security.identity import NODE_NAME, common_name
+from kvstore.setting_values import split_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,6 +28,9 @@ if TYPE_CHECKING:
     from kvstore.security.tls import Credentials
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
+
+SMALL_SEGMENT_BYTES: Final = 1_024
+"""With all headers this is below 1,280, the least that IPv6 and the usual tunnels carry."""
 
 
 class Dialler:
@@ -35,6 +46,8 @@ class Dialler:
     ) -> None:
         self._credentials = credentials
         self._allows_plain = allows_plain
+        self.narrow: dict[str, str] = {}
+        """Addresses to which large packets get lost, each with the IP address that answers."""
 
     async def connect(self, make: Callable[[], P], address: str) -> P:
         """Connect a protocol to ``host:port``.
@@ -45,7 +58,7 @@ class Dialler:
         if self._credentials is not None:
             refused = self._credentials.refused
             try:
-                transport, protocol = await dial_async(address, make, self._credentials.peer)
+                transport, protocol = await self._dial(address, make, self._credentials.peer)
             except (ssl.SSLError, ConnectionResetError) as error:
                 if not self._allows_plain:
                     if isinstance(error, ssl.SSLError):
@@ -60,7 +73,26 @@ class Dialler:
                 why = f"its certificate has the common name {name!r}, not {NODE_NAME!r} as a node's"
                 refused.note(address, why)
                 raise ConnectionError(f"{address}: {why}")
-        return (await dial_async(address, make))[1]
+        return (await self._dial(address, make))[1]
+
+    async def _dial(
+        self, address: str, make: Callable[[], P], context: ssl.SSLContext | None = None
+    ) -> tuple[asyncio.BaseTransport, P]:
+        if address not in self.narrow:
+            return await dial_async(address, make, context)
+        loop, (host, port) = asyncio.get_running_loop(), split_address(address)
+        ip = self.narrow[address]
+        sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
+        try:
+            sock.setblocking(False)
+            with suppress(OSError, AttributeError):  # not every system allows it
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SMALL_SEGMENT_BYTES)
+            await loop.sock_connect(sock, (ip, port))
+        except BaseException:
+            sock.close()
+            raise
+        name = None if context is None else host
+        return await loop.create_connection(make, sock=sock, ssl=context, server_hostname=name)
 
     async def open_stream(self, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect to ``host:port`` for a question and its answer; errors are those of `connect`."""

@@ -18,6 +18,8 @@ connection is broken.
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -62,6 +64,11 @@ TCP alone retries for a quarter of an hour, more and more rarely, so a path that
 stay unused. If only the path from this node to the peer is cut, gossip reports the peer as alive
 through other nodes, and nothing else shows that forwarded requests never arrive."""
 
+STALL_S: Final = 5.0
+STALLS_MAX: Final = 2
+"""If so many connections in a row open and time out within `STALL_S`, small packets arrive and
+large ones do not (`node.dialling`). A cut or a frozen peer would not let the next one open."""
+
 PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
 """Pause between attempts; doubled after each failure, with full jitter."""
@@ -97,6 +104,8 @@ class PeerLink:
         self._stranger = ""
         """The name of another node that answered at this address."""
         self._peers = peers
+        self._stalls = 0
+        self._has_timed_out = False
         self._sent_before = 0
         self._connection: Connection | None = None
         self._lost = asyncio.Event()
@@ -146,15 +155,17 @@ class PeerLink:
             self._peers.send_slots(self.node, half)
 
     async def _run(self) -> None:
-        pause_s = PAUSE_S_MIN
+        pause_s, now = PAUSE_S_MIN, asyncio.get_running_loop().time
         while True:
             try:
                 await self._connect()
             except OSError as error:
                 self._peers.failed(self, error)
+                self._note_end(is_stall=False)
             else:
-                pause_s = PAUSE_S_MIN
+                pause_s, opened_at = PAUSE_S_MIN, now()
                 await self._lost.wait()
+                self._note_end(is_stall=self._has_timed_out and now() - opened_at < STALL_S)
                 self._sent_before = self.sent_bytes
                 self._connection, self.takes_more = None, False
                 self._peers.lost(self)
@@ -163,6 +174,19 @@ class PeerLink:
                     await self._hurry.wait()
             self._hurry.clear()
             pause_s = min(pause_s * 2, PAUSE_S_MAX)
+
+    def _note_end(self, *, is_stall: bool) -> None:
+        """Choose the size of packets for the next connection: large, unless they have stalled."""
+        if self.role != "node":
+            return
+        self._stalls = self._stalls + 1 if is_stall else 0
+        narrow = self._peers.dialler.narrow
+        if self._stalls < STALLS_MAX:
+            narrow.pop(self.address, None)
+        elif self.address not in narrow:
+            assert self._connection is not None
+            narrow[self.address] = self._connection.remote.rpartition(":")[0].strip("[]")
+            log.warning("large packets to a peer get lost, using small ones", peer=self.name)
 
     def hurry(self) -> None:
         """Connect without waiting any longer: the peer is running."""
@@ -236,6 +260,7 @@ class PeerLink:
             self._welcomed.set_result(None)
 
     def _on_close(self, connection: Connection, reason: str) -> None:
+        self._has_timed_out = os.strerror(errno.ETIMEDOUT) in reason
         self._lost.set()
         if self._welcomed is not None and not self._welcomed.done():
             self._welcomed.set_exception(ConnectionError(reason))
@@ -331,6 +356,15 @@ class Peers:
     def names(self) -> dict[NodeId, bool]:
         """Each peer, and whether its data link is up."""
         return {node: link.up for node, link in self._data.items()}
+
+    def problems(self) -> list[str]:
+        """Return a line for each peer that only gets small packets."""
+        return [
+            f"large packets to {link.name} get lost, so small ones are used. Correct the MTU on "
+            f"the way to {link.address}; a restart of one of the two nodes then ends this"
+            for link in self._data.values()
+            if link.address in self.dialler.narrow
+        ]
 
     def is_up(self, node: NodeId) -> bool:
         """Whether the data link to this peer is up."""

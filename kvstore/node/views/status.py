@@ -267,7 +267,7 @@ class StatusBoard:
             problems=[
                 *figures.problems,
                 *membership.old_copies.problems(name_of),
-                *self._health.problems(),
+                *self._links.problems() + self._health.problems(),
             ],
             peer_sent_bytes_total=self._links.sent_bytes,
             watches=self._watching.count,
