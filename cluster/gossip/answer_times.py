@@ -7,10 +7,14 @@ near and some are far, the deviation is large enough for the far ones.
 
 A late answer counts too, but as at most twice the estimate. Otherwise one node that was frozen for
 a while would make this node patient with all others.
+
+The *distance* is another figure: how long the way itself takes. Load only adds to an answer time,
+so the quickest answer of a member shows its distance (as in BBR; Cardwell and others, 2016).
 """
 
 from __future__ import annotations
 
+from statistics import median_high
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -33,6 +37,9 @@ class AnswerTimes:
         self._smoothed_ms = 0.0
         self._deviation_ms = 0.0
         self._pinged_ms: dict[tuple[NodeId, int], int] = {}
+        self._quickest_ms: dict[NodeId, int] = {}
+        self.distance_ms = 0
+        """The round trip to a typical member, without any waiting."""
 
     @property
     def extra_ms(self) -> int:
@@ -50,6 +57,13 @@ class AnswerTimes:
         pinged_ms = self._pinged_ms.pop((node, number), None)
         if pinged_ms is None:
             return
+        if now_ms - pinged_ms < self._quickest_ms.get(node, LATEST_MS):
+            self._quickest_ms[node] = now_ms - pinged_ms
+            self.distance_ms = median_high(self._quickest_ms.values())
         took_ms = min(now_ms - pinged_ms, 2 * (self._usual_ms + self.extra_ms))
         self._deviation_ms += (abs(took_ms - self._smoothed_ms) - self._deviation_ms) / 4
         self._smoothed_ms += (took_ms - self._smoothed_ms) / 8
+
+    def forget(self, node: NodeId) -> None:
+        """Forget the distance of a node that is no member any more."""
+        self._quickest_ms.pop(node, None)

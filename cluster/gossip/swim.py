@@ -120,6 +120,11 @@ class Swim:
         """The score of `gossip.awareness`; 0 is healthy."""
         return self._awareness.score
 
+    @property
+    def distance_ms(self) -> int:
+        """The round trip to a typical member (`gossip.answer_times`)."""
+        return self._answers.distance_ms
+
     def members(self) -> dict[NodeId, Member]:
         """Return all members, this node included; the caller must not change them."""
         return self._members
@@ -156,6 +161,7 @@ class Swim:
         assert node != self.me
         del self._members[node]
         self._order.remove(node)
+        self._answers.forget(node)
         if node in self._down:
             self._down.remove(node)
         self._suspicions.pop(node, None)

@@ -374,7 +374,8 @@ class Node:
         self.disk_backlog.tick(self.clock.now_ms())
         self.health.tick()
         self.table.tick()
-        self.gets.tick()
+        distance_ms = self.admission.distance_ms = self.gossip.swim.distance_ms
+        self.gets.tick(self.clock.now_ms(), distance_ms)
         self.moments.tick()
         self.router.tick(late_ms)
         self.watching.tick()

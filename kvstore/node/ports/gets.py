@@ -104,8 +104,8 @@ class SharedRead(msgspec.Struct, eq=False):
     """Empty once they were given to the router."""
     size_bytes: int = 0
     """The size of the records."""
-    is_late: bool = False
-    """Whether they have waited for a whole tick."""
+    seen_ms: int | None = None
+    """When the first tick found them waiting."""
 
 
 class Gets:
@@ -358,14 +358,20 @@ class Gets:
 
     # -- time ----------------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Give late gets to the router, which watches over the time of requests."""
+    def tick(self, now_ms: int, distance_ms: int) -> None:
+        """Give late gets to the router, which watches over the time of requests.
+
+        They are late after a whole tick and two round trips to the other nodes.
+        """
         if self._has_taken:
             self._has_taken = False
             self._router.last_request_ms = self._router.now_ms
-        late = [reading for reading in self._readings if reading.is_late]
+        late = []
         for reading in self._readings:
-            reading.is_late = True
+            if reading.seen_ms is None:
+                reading.seen_ms = now_ms
+            elif now_ms - reading.seen_ms >= 2 * distance_ms:
+                late.append(reading)
         self._give_up(late)
 
     def _give_up(self, late: list[SharedRead]) -> None:

@@ -11,6 +11,9 @@ the queue drains and some request waits hardly at all. If the shortest wait stay
 for two intervals, the limit is cut; while it stays below the target, the limit grows again. One bad
 interval proves nothing: after a takeover, all writes that waited for the slot end late together.
 
+The way to other nodes is no queue. A request may take it twice, to the primary and to a second
+copy, so that time does not count as a wait.
+
 A request whose timeout is shorter than the current wait is refused too. A refusal says when to try
 again: the more requests are refused for each one that is served, the later.
 
@@ -87,6 +90,8 @@ class Admission:
         self.size_bytes = 0
         self.wait_ms = 0
         """The shortest wait of the last interval; a new request waits at least as long."""
+        self.distance_ms = 0
+        """The round trip to other nodes; the node keeps it up to date."""
         self._begun_ms = now_ms()
         self._shortest_ms: int | None = None
         self._most_requests = 0
@@ -176,10 +181,14 @@ class Admission:
         now_ms = self._now_ms()
         if now_ms - self._begun_ms >= INTERVAL_MS:
             self._adjust(now_ms)
+        if not self.requests:  # or the last slow request would count until the next burst
+            self.wait_ms = 0
 
     def _adjust(self, now_ms: int) -> None:
         """Adjust the limit at the end of an interval."""
         shortest_ms, self._shortest_ms = self._shortest_ms, None
+        if shortest_ms is not None:
+            shortest_ms = max(shortest_ms - 2 * self.distance_ms, 0)
         self.wait_ms = self.wait_ms // 2 if shortest_ms is None else shortest_ms
         if shortest_ms is not None and shortest_ms > TARGET_MS:
             self._bad_intervals += 1

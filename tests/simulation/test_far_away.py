@@ -1,0 +1,43 @@
+"""Nodes and callers are far from each other, in virtual time: distance is not taken for a fault."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvstore.cluster.replication.reads import Reads
+from kvstore.node.routing.admission import REQUESTS_DEFAULT
+from tests.simulation.calm_cluster import CalmCluster
+
+ROUND_TRIP_S = 0.15
+
+
+def far_cluster() -> CalmCluster:
+    cluster = CalmCluster(8, delay_seconds=ROUND_TRIP_S / 2)
+    cluster.pass_time(10)
+    return cluster
+
+
+def test_the_way_to_other_nodes_does_not_count_as_load() -> None:
+    cluster = far_cluster()
+    db = cluster.caller.client
+
+    async def write(number: int) -> None:
+        await asyncio.sleep(number / 100)
+        for _ in range(5):
+            await db.put(f"k{number}", 1)
+
+    async def write_all() -> None:
+        await asyncio.gather(*map(write, range(40)))
+
+    cluster.call(write_all())
+    assert [m.node.admission.limit for m in cluster.machines] == [REQUESTS_DEFAULT] * 3
+
+
+def test_a_get_waits_for_its_confirmation_instead_of_beginning_again(monkeypatch) -> None:
+    cluster = far_cluster()
+    db, withdrawn = cluster.caller.client, []
+    cluster.call(db.put_many({f"k{number}": 1 for number in range(10)}))
+    monkeypatch.setattr(Reads, "withdraw", lambda _, late: withdrawn.extend(late))
+    for number in range(10):
+        assert cluster.call(db.get(f"k{number}")) == 1
+    assert not withdrawn
