@@ -14,6 +14,7 @@ import click
 from kvstore.cli.data import key_argument, preview, shown, write_line
 from kvstore.cli.formats import entry_object
 from kvstore.cli.output import cluster_options, connect, output_option
+from kvstore.client.scanning import slots_named
 from kvstore.errors import BadRequest, CorruptValue, SetupError
 from kvstore.json_values import dump_json
 
@@ -38,6 +39,9 @@ SAVE_SECONDS: Final = 1.0
     metavar="FILE",
     help="Keep the position in FILE, and continue from there next time.",
 )
+@click.option(
+    "--skip-stopped", is_flag=True, help="Begin without slots that do not answer; they follow."
+)
 def watch(
     url: str,
     timeout: float,
@@ -45,6 +49,7 @@ def watch(
     prefix: str,
     limit: int | None,
     resume_file: Path | None,
+    skip_stopped: bool,
 ) -> None:
     """Print each change to the keys that begin with PREFIX, or to all keys, until Ctrl-C.
 
@@ -55,12 +60,16 @@ def watch(
     """
     with (
         connect(url, timeout) as client,
-        client.watch(key_argument(prefix), resume=_saved_token(resume_file)) as events,
+        client.watch(
+            key_argument(prefix), resume=_saved_token(resume_file), skip_stopped=skip_stopped
+        ) as events,
         suppress(KeyboardInterrupt),
     ):
         position = _Position(resume_file)
         position.keep(events)  # an interruption from here on loses no change
-        click.echo(f"kvstore: watching {prefix!r}", err=True)
+        missing = events.missing_slots
+        without = f", for now without {slots_named(missing)}" if missing else ""
+        click.echo(f"kvstore: watching {prefix!r}{without}", err=True)
         printed: WatchEvent | None = None
         try:
             left = limit

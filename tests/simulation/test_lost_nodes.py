@@ -17,7 +17,7 @@ from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.cluster.topology.changes import Patience, Weigh
-from kvstore.errors import BadRequest, KVError, Unavailable
+from kvstore.errors import BadRequest, KVError, SlotsMissing, Unavailable
 from tests.simulation.machines import Caller, Machine, MachineSettings
 from tests.simulation.network import Network
 from tests.simulation.process_loop import Universe
@@ -194,3 +194,62 @@ def test_the_topology_does_not_go_back_with_the_system_slot() -> None:
     site.call(site.accept_loss(*lost))
     changed = site.change(n1, Weigh("n1", 2.0))
     assert (changed.epoch, changed.away_after_s) == (newer.epoch + 1, 77)
+
+
+def with_stopped_slots() -> tuple[Site, list[Machine], set[int]]:
+    """Return a quiet cluster, its two dead nodes, and the slots that wait for them."""
+    site = Site(2, nodes=5)
+    site.is_writing = False
+    site.call(asyncio.wait(site.writers))
+    down = site.machines[:2]
+    for machine in down:
+        machine.crash(silently=False)
+    site.pass_time(5)
+    stopped = {s for s in range(SLOTS) if not any(has_quorum(m, s) for m in site.running())}
+    assert 1 < len(stopped) < SLOTS
+    return site, down, stopped
+
+
+def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
+    site, _, stopped = with_stopped_slots()
+    found = []
+
+    async def scan(**options) -> None:
+        found.clear()
+        async for key, _ in site.db.scan("k", **options):
+            found.append(key)
+
+    with pytest.raises(SlotsMissing, match=f"in slot {min(stopped)}:"):
+        site.call(scan())
+    with pytest.raises(SlotsMissing, match="the others were handed out") as missing:
+        site.call(scan(skip_stopped=True))
+    assert missing.value.slots == stopped
+    assert sorted(found) == sorted(k for k in KEYS if slot_of(k.encode(), SLOTS) not in stopped)
+
+
+@pytest.mark.parametrize("are_lost", [False, True])
+def test_a_watch_begins_without_stopped_slots_and_misses_nothing_of_them(are_lost: bool) -> None:
+    site, down, stopped = with_stopped_slots()
+
+    async def begin(**options):
+        return await site.db.watch("k", **options).__aenter__()
+
+    async def hear_all() -> None:
+        unheard = set(KEYS)
+        while unheard:
+            event = await anext(watch)
+            unheard -= {event.key} if event.value == "new" else set()
+
+    with pytest.raises(SlotsMissing) as missing:
+        site.call(begin())
+    watch = site.call(begin(skip_stopped=True))
+    assert watch.missing_slots == missing.value.slots == stopped
+    assert watch.token
+    if are_lost:
+        site.call(site.accept_loss(*down))
+    else:
+        down[0].start()
+        site.pass_time(5)
+    site.call(site.db.put_many(dict.fromkeys(KEYS, "new")))  # before the watch asks again
+    site.call(hear_all())
+    assert not watch.missing_slots
