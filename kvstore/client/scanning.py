@@ -9,7 +9,8 @@ cursor stays valid while other keys come and go: a key that exists all the time 
 once.
 
 Each window tells how full the slots are, in keys and in bytes, and so how large the next one may
-be.
+be. If the first window is empty, probably all are. A node can say that of all its slots at once, so
+the second window asks each node for it too.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from kvstore.values import check_key
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from kvstore.client.core import ClientCore
+    from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
 
 WINDOW_SLOTS_MIN: Final = 32
@@ -225,9 +226,15 @@ class Walk:
         ops: list[Operation] = [
             Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots
         ]
-        outcomes = yield from self._core.execute(ops, slots, deadline)
+        is_second = first == WINDOW_SLOTS_MIN and not keys and stop == self._end
+        searches = _searches(self._core, self._prefix) if is_second else []
+        asked = [*slots, *(search.slot for search in searches)]
+        outcomes = yield from self._core.execute([*ops, *searches], asked, deadline)
+        if searches and _found_nothing(outcomes[len(ops) :]):
+            self._place = ScanPlace(stop, b"")
+            return
         taken = size = 0
-        for slot, page in zip(slots, outcomes, strict=True):
+        for slot, page in zip(slots, outcomes, strict=False):
             if type(page) is not Page:
                 if type(page) is Failed and page.code is Code.OVERLOADED and len(slots) > 1:
                     # The pages of all slots did not fit into one answer: ask for fewer.
@@ -374,15 +381,23 @@ def is_unused(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
     """
     raw_prefix = checked_prefix(prefix)
     yield from core.ready(deadline)
-    below, primaries = slots_below(raw_prefix, core.table.slot_count), core.table.primaries
+    searches = _searches(core, raw_prefix)
+    slots = [search.slot for search in searches]
+    return _found_nothing((yield from core.execute([*searches], slots, deadline)))
+
+
+def _searches(core: ClientCore, prefix: bytes) -> list[Scan]:
+    """Return one question for each primary: whether any of its slots has a key with the prefix."""
     led: defaultdict[str, list[int]] = defaultdict(list)
-    for slot in below:
-        led[primaries[slot]].append(slot)
-    ops: list[Operation] = [
-        Scan(slots[0], raw_prefix, b"", 1, False, slots=array("H", slots).tobytes())
+    for slot in slots_below(prefix, core.table.slot_count):
+        led[core.table.primaries[slot]].append(slot)
+    return [
+        Scan(slots[0], prefix, b"", 1, False, slots=array("H", slots).tobytes())
         for slots in led.values()
     ]
-    outcomes = yield from core.execute(ops, [slots[0] for slots in led.values()], deadline)
+
+
+def _found_nothing(outcomes: Iterable[Outcome]) -> bool:
     return all(type(outcome) is Page and outcome.of_all for outcome in outcomes)
 
 

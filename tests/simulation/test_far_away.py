@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from kvstore.client.scanning import WINDOW_SLOTS_MIN
+from kvstore.cluster import slot_table
 from kvstore.cluster.replication.reads import Reads
 from kvstore.node.routing.admission import REQUESTS_DEFAULT
 from tests.simulation.calm_cluster import CalmCluster
@@ -41,3 +43,13 @@ def test_a_get_waits_for_its_confirmation_instead_of_beginning_again(monkeypatch
     for number in range(10):
         assert cluster.call(db.get(f"k{number}")) == 1
     assert not withdrawn
+
+
+def test_an_empty_scan_does_not_walk_through_all_slots(monkeypatch) -> None:
+    cluster = CalmCluster(512)
+    db, walked, read_page = cluster.caller.client, [], slot_table.read_page
+    cluster.call(db.put("rare", 1))
+    monkeypatch.setattr(slot_table, "read_page", lambda *all_: walked.append(1) or read_page(*all_))
+    assert cluster.call(db.scan_page("none")).keys == []
+    assert len(walked) == 5 * WINDOW_SLOTS_MIN, "two windows"
+    assert cluster.call(db.scan_page("rare")).keys == ["rare"]
