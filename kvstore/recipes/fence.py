@@ -14,7 +14,19 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.client.outcomes import entry_of, refuse
-from kvstore.cluster.operations import ABSENT, Absent, Atomic, Conflict, Done, Found, Get, Put
+from kvstore.cluster.operations import (
+    ABSENT,
+    Absent,
+    Atomic,
+    Conflict,
+    Done,
+    Found,
+    Get,
+    Operation,
+    Page,
+    Put,
+    Scan,
+)
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.values import pack_value, version_from_text, version_to_text
 
@@ -27,7 +39,7 @@ _TTL_MS: Final = 30 * 86_400_000
 
 
 def take_with_fence(
-    core: ClientCore, deadline: float, put: Put, now_us: int
+    core: ClientCore, deadline: float, put: Put, now_us: int, places: bytes = b""
 ) -> Flow[tuple[str, int] | None]:
     """Write a key that does not exist, together with its next fence.
 
@@ -36,15 +48,24 @@ def take_with_fence(
         deadline: When to stop trying.
         put: Writes the key on the condition that it is absent.
         now_us: The Unix time in microseconds.
+        places: The prefix of a waiting line, if those in it come first. It is read together with
+            the key, which saves a round trip. For a caller that may not read it, it is empty.
 
     Returns:
-        The version of the key, and the fence; None if the key exists.
+        The version of the key, and the fence; None if the key exists, or others wait for it.
     """
     yield from core.ready(deadline)
     slot = slot_of(put.key, core.table.slot_count)
     beside = key_beside(put.key, core.table.slot_count)
+    reads: list[Operation] = [Get(put.key), Get(beside)]
+    slots = [slot, slot]
+    if places:
+        slots.append(slot_of(places, core.table.slot_count))
+        reads.append(Scan(slots[-1], places, b"", 1, False))
     while True:
-        owner, last = yield from core.execute([Get(put.key), Get(beside)], [slot, slot], deadline)
+        owner, last, *line = yield from core.execute(reads, slots, deadline)
+        if any(type(page) is Page and page.keys for page in line):
+            return None
         if _record(owner, put.key) is not None:
             return None
         fence, expect = now_us, ABSENT

@@ -18,6 +18,7 @@ from kvstore import recipes
 from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher
 from kvstore.recipes.fence import take_with_fence
 from kvstore.recipes.sync import line, rate_limit
+from kvstore.recipes.together import list_together
 from kvstore.values import version_from_text
 from tests.waiting import wait_for
 
@@ -261,13 +262,8 @@ def test_a_caller_without_access_to_the_line_gets_the_lock(db):
                 raise AuthError("the token does not allow this key")
             return super().put(key, *args, **options)
 
-        def scan_page(self, prefix, **options):
-            if prefix.startswith("waiting:"):
-                raise AuthError("the token does not allow this prefix")
-            return self.db.scan_page(prefix, **options)
-
         def _run(self, flow, *args):
-            if flow is take_with_fence:
+            if flow in (take_with_fence, list_together):
                 raise AuthError("the token does not allow this key")
             return self.db._run(flow, *args)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from kvstore import recipes
 from kvstore.client.scanning import WINDOW_SLOTS_MIN
 from kvstore.cluster import slot_table
 from kvstore.cluster.replication.reads import Reads
@@ -53,3 +54,12 @@ def test_an_empty_scan_does_not_walk_through_all_slots(monkeypatch) -> None:
     assert cluster.call(db.scan_page("none")).keys == []
     assert len(walked) == 5 * WINDOW_SLOTS_MIN, "two windows"
     assert cluster.call(db.scan_page("rare")).keys == ["rare"]
+
+
+def test_a_free_lock_is_taken_with_one_read_and_one_write(monkeypatch) -> None:
+    cluster = CalmCluster(8)
+    db, calls = cluster.caller.client, []
+    execute = db._core.execute
+    monkeypatch.setattr(db._core, "execute", lambda *a, **k: calls.append(1) or execute(*a, **k))
+    cluster.call(recipes.lock(db, "free", ttl=3_600).acquire())
+    assert len(calls) == 2

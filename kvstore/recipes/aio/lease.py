@@ -115,7 +115,7 @@ class AsyncLease:
             if last.is_held:
                 raise BadRequest(f"the lease on {self.key!r} was acquired already")
             await last.release()
-        hold = await self._line.take(timeout)
+        hold = await self._line.take(timeout, at_once=self._take)
         if hold is None:
             raise NotAcquired(f"{self.key!r} belongs to another owner")
         self._losers.discard(hold.caller)
@@ -141,15 +141,15 @@ class AsyncLease:
         if self._hold is not None:
             await self._hold.write_now()
 
-    async def _take(self) -> AsyncHold | None:
+    async def _take(self, places: str = "") -> AsyncHold | None:
         hold = AsyncHold(self._client, self.key, lambda: self.value, self.ttl, self._on_lost)
-        return hold if await hold.take(partial(self._write, hold)) else None
+        return hold if await hold.take(partial(self._write, hold, places)) else None
 
-    async def _write(self, hold: AsyncHold) -> str | None:
+    async def _write(self, hold: AsyncHold, places: str) -> str | None:
         now_us = time.time_ns() // 1_000
         put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
         try:
-            taken = await self._client._run(take_with_fence, None, put, now_us)
+            taken = await self._client._run(take_with_fence, None, put, now_us, places.encode())
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:
                 version = await self._client.put(self.key, self.value, ttl=self.ttl, if_absent=True)

@@ -102,15 +102,23 @@ class AsyncLine(Generic[T]):
         self._frees = frees
         self._silence = silence
 
-    async def take(self, timeout: float | None) -> T | None:
+    async def take(
+        self, timeout: float | None, at_once: Callable[[str], Awaitable[T | None]] | None = None
+    ) -> T | None:
         """Try at once if nobody waits, and then in turn; None if the time is over.
 
         A process that was frozen may have lost what it took before it hears of it, so it goes on.
+
+        Args:
+            timeout: Seconds to wait; None for ever.
+            at_once: Does the first step in fewer round trips: attempts unless a key has a prefix.
         """
         end = end_of(timeout)
         while True:
             taken = None
-            if timeout == 0 or not await self._places("", 1):
+            if timeout != 0 and at_once is not None:
+                taken = await at_once(f"{self._prefix}place:")
+            elif timeout == 0 or not await self._places("", 1):
                 taken = await self._attempt()
             if taken is None and timeout != 0:
                 taken = await self.wait(left_until(end))

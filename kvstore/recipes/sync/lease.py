@@ -116,7 +116,7 @@ class Lease:
             if last.is_held:
                 raise BadRequest(f"the lease on {self.key!r} was acquired already")
             last.release()
-        hold = self._line.take(timeout)
+        hold = self._line.take(timeout, at_once=self._take)
         if hold is None:
             raise NotAcquired(f"{self.key!r} belongs to another owner")
         self._losers.discard(hold.caller)
@@ -142,15 +142,15 @@ class Lease:
         if self._hold is not None:
             self._hold.write_now()
 
-    def _take(self) -> Hold | None:
+    def _take(self, places: str = "") -> Hold | None:
         hold = Hold(self._client, self.key, lambda: self.value, self.ttl, self._on_lost)
-        return hold if hold.take(partial(self._write, hold)) else None
+        return hold if hold.take(partial(self._write, hold, places)) else None
 
-    def _write(self, hold: Hold) -> str | None:
+    def _write(self, hold: Hold, places: str) -> str | None:
         now_us = time.time_ns() // 1_000
         put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
         try:
-            taken = self._client._run(take_with_fence, None, put, now_us)
+            taken = self._client._run(take_with_fence, None, put, now_us, places.encode())
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:
                 version = self._client.put(self.key, self.value, ttl=self.ttl, if_absent=True)
