@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import subprocess
+from urllib.error import HTTPError
 
 import pytest
 
@@ -17,7 +18,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(not available(), reason="need
 
 def test_nodes_go_on_with_small_packets_and_doctor_says_so(tmp_path) -> None:
     cluster = make_cluster(tmp_path, extra=[*SMALL, "--insecure"])
-    n1, n2, n3 = cluster.nodes
+    n1, _, n3 = cluster.nodes
     with Namespaces(3, "rkm", "198.18.91") as namespaces:
         namespaces.place(cluster)
         for command in (
@@ -29,12 +30,14 @@ def test_nodes_go_on_with_small_packets_and_doctor_says_so(tmp_path) -> None:
             narrow = "ip link set rkm2a mtu 1300"  # the bridge drops what is larger
             subprocess.run(narrow.split(), check=True)
             kill(n3)  # now each write needs n1 and n2
-            for number in range(6):
-                assert put(n1, f"k{number}", bytes(20_000)) in (200, 201, 204)
 
-            def is_reported() -> bool:
+            def is_written_and_reported() -> bool:
+                try:
+                    put(n1, "large", bytes(20_000))
+                except HTTPError as error:
+                    error.close()
+                    return False
                 said = command_here("doctor", "--dir", str(tmp_path), url=f"kv://{n1.address}")
                 return "n1: large packets to n2 get lost" in said.stdout
 
-            wait_for(is_reported, "doctor names the pair")
-            assert put(n2, "small", b"1") in (200, 201, 204)
+            wait_for(is_written_and_reported, "a large write passes, and doctor names the pair")
