@@ -131,8 +131,8 @@ class Walk:
         """Raise `SlotsMissing` if slots were passed over."""
         if self.missing:
             raise SlotsMissing(
-                f"{self._what}: the keys of {slots_named(self.missing)} are missing, for lack of a "
-                "primary with a quorum; the others were handed out",
+                f"{self._what}: the keys of {slots_named(self.missing)} are missing, for lack of "
+                "an answer; the others were handed out",
                 self.missing,
             )
 
@@ -240,13 +240,7 @@ class Walk:
                     # The pages of all slots did not fit into one answer: ask for fewer.
                     self._window = max(1, slot - first)
                     return
-                error = error_of(page, f"{self._what} in slot {slot}", reads=True)
-                if type(page) is not Failed or page.code is not Code.UNAVAILABLE:
-                    raise error
-                if not self._skips:
-                    raise SlotsMissing(str(error), [slot])
-                self.missing.append(slot)
-                self._place = ScanPlace(slot + 1, b"")
+                self._skip(slot, page)
                 continue
             found, fits = page.keys, room - taken
             keys += found[:fits]
@@ -260,6 +254,16 @@ class Walk:
             self._place = ScanPlace(slot + 1, b"")
         full = max(taken / WINDOW_KEYS, size / WINDOW_BYTES, 1 / WINDOW_GROWTH_MAX)
         self._window = min(WINDOW_SLOTS_MAX, max(1, int((slot - first + 1) / full)))
+
+    def _skip(self, slot: int, outcome: Outcome) -> None:
+        """Pass over a slot that did not answer, or else raise its error."""
+        code = outcome.code if type(outcome) is Failed else None
+        if self._skips and code in (Code.UNAVAILABLE, Code.DEADLINE):
+            self.missing.append(slot)
+            self._place = ScanPlace(slot + 1, b"")
+            return
+        error = error_of(outcome, f"{self._what} in slot {slot}", reads=True)
+        raise SlotsMissing(str(error), [slot]) if code is Code.UNAVAILABLE else error
 
 
 def page_of(
