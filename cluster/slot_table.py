@@ -38,7 +38,7 @@ from kvstore.cluster.replication.scan import read_page
 from kvstore.cluster.replication.slot import Call, Candidate, Primary, Slot, SlotRow
 from kvstore.cluster.replication.slot_config import SlotConfig, shared
 from kvstore.cluster.replication.store import Damage
-from kvstore.cluster.replication.survivors import Rescue, held_copy, rescue
+from kvstore.cluster.replication.survivors import Rescue, rescue
 from kvstore.cluster.replication.watches import Watches
 from kvstore.cluster.replication.writes import accept, acknowledge, must_renew, write
 from kvstore.cluster.scheduling.catching_up import CatchingUp
@@ -147,15 +147,20 @@ class SlotTable:
         self.moves.set_owners(owners)
 
     def can_rescue(self, order: Rescue) -> bool:
-        """Return whether the slot is still as it was when the rescue was planned (R19)."""
+        """Return whether the slot is still stopped, and in the ballot of the plan (R19).
+
+        Its sequence may have grown: a primary without a quorum still proposes learners and expiry.
+        """
         if order.slot >= self.slot_count:
             return False
-        slot = self.slots[order.slot]
+        slot, is_led = self.slots[order.slot], self.leader_of(order.slot) is not None
         if slot is not None and (slot.damaged or slot.promised.round >= order.era * ERA_ROUNDS):
             return False
-        if order.copy is None:
-            return held_copy(slot) is None and self.leader_of(order.slot) is None
-        return held_copy(slot) == order.copy
+        if slot is None or not slot.holds_state:
+            return order.copy is None and not is_led
+        if order.copy is None or slot.established != order.copy.position.established:
+            return False
+        return not (is_led and is_quorum(self.reachable, slot.config))
 
     def rescue(self, order: Rescue) -> None:
         """Begin a new era of a slot that has lost its quorum for good, and take it over (R19)."""

@@ -47,7 +47,7 @@ class HeldCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rescue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Begin an era of a slot. The first of ``members`` does it, if its copy is still ``copy``.
+    """Begin an era of a slot. The first of ``members`` does it, with its ``copy``.
 
     Without a copy the slot begins empty.
     """

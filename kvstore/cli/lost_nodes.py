@@ -57,6 +57,11 @@ class Loss(NamedTuple):
     rescues: list[Rescue]
     damaged: list[int]
 
+    @property
+    def extent(self) -> tuple[list[NodeId], list[tuple[int, bool]]]:
+        """What the operator agrees to: the nodes, the slots, and which of them begin empty."""
+        return self.lost, [(order.slot, order.copy is None) for order in self.rescues]
+
 
 class Survivors:
     """The nodes of a cluster, without those that the operator calls lost.
@@ -120,13 +125,14 @@ class Survivors:
         lost = members.difference(found).union(node.id for node in self.lost)
         return Loss(sorted(lost), rescues, damaged)
 
-    async def accept(self, loss: Loss) -> None:
+    async def accept(self, agreed: Loss) -> None:
         """Carry out what `survey` has found, and wait until the slots are served.
 
         Raises:
             Unavailable: The cluster has changed since, or a node fails.
         """
-        if await self.survey() != loss:
+        loss = await self.survey()
+        if loss.extent != agreed.extent:
             raise Unavailable("the cluster has changed, so nothing was done: run the command again")
         for node in self.nodes:  # first all of them shut the lost nodes out
             await self._tell(node, AcceptLoss(loss.lost, []))

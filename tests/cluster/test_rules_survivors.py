@@ -135,18 +135,34 @@ def test_r19_a_damaged_copy_is_not_rescued() -> None:
     assert plan_rescues({3: [copy]}, 1) == ([], [SLOT])
 
 
-def test_r19_a_copy_that_has_changed_since_the_plan_is_refused() -> None:
+def test_r19_a_slot_that_is_or_was_served_since_the_plan_is_refused() -> None:
     c = Cluster()
     (order,) = plan(c, 3)
-    c.put(1, b"k", 1)
-    c.settle()
     assert not c.nodes[3].table.can_rescue(order)
+    c.depose(1)
+    c.isolate(3)
+    c.nodes[3].table.peer_down(2)
+    assert not c.nodes[3].table.can_rescue(order)
+
+
+def test_r19_a_primary_without_a_quorum_may_have_proposed_more_since_the_plan() -> None:
+    c = Cluster(ids=(1, 2, 3, 4, 5))
+    for lost in (2, 3):
+        c.isolate(lost)
+    (order,) = plan(c, 1, 4, 5)
+    c.want((1, 4, 5))
+    c.calm_down()
+    assert c.slot(1).config.learners == (4, 5)
+    c.nodes[1].table.rescue(order)
+    c.calm_down()
+    assert (c.serves(1), c.slot(1).config.sets) == (True, ((1, 4, 5),))
 
 
 @pytest.mark.parametrize("keep", [0, 1])
 def test_r19_a_crash_leaves_the_old_era_or_the_new_one(keep: int) -> None:
     c = with_a_write_that_3_lacks()
-    c.isolate(3)
+    for lost in (1, 2):
+        c.isolate(lost)
     c.sync(3)
     (order,) = plan(c, 3)
     c.nodes[3].table.rescue(order)

@@ -253,3 +253,15 @@ def test_a_watch_begins_without_stopped_slots_and_misses_nothing_of_them(are_los
     site.call(site.db.put_many(dict.fromkeys(KEYS, "new")))  # before the watch asks again
     site.call(hear_all())
     assert not watch.missing_slots
+
+
+def test_nodes_that_were_replaced_already_need_no_name() -> None:
+    site, down, stopped = with_stopped_slots()
+    for machine in down:
+        machine.new_disk()
+        machine.replaces = machine.host
+        machine.start()
+    site.pass_time(5)
+    assert {order.slot for order in site.call(site.accept_loss()).rescues} == stopped
+    site.until(site.is_whole)
+    assert site.call(site.db.get_many(KEYS)) == site.acknowledged
