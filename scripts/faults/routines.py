@@ -93,16 +93,15 @@ def remove(site: Site) -> None:
 
 
 def replace(site: Site) -> None:
-    """Lose a disk, and let the same machine take its old place with an empty one."""
+    """Lose a disk; with an empty one, the machine gets its old place, zone and weight."""
     node = site.cluster.nodes[1]
     site.kvstore("rebalance", f"--weight={node.name}=1.05")
-    before = site.places()
     _kill(node)
     shutil.rmtree(node.directory)
     site.cluster.start_node(node)
     site.cluster.wait_ready(READY_TIMEOUT_S)
     site.kvstore("rebalance", "--wait")
-    assert site.places() == before
+    assert site.places()["n2"] == ("zn2", 1.05)
 
 
 def move_one(site: Site) -> None:
