@@ -7,6 +7,9 @@ import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from kvstore.storage.engine import Table
+from kvstore.storage.rocksdb import RocksEngine
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
@@ -67,6 +70,16 @@ class BrittleDisk:
     def remove(self) -> None:
         """Unmount it."""
         self._mounted.close()
+
+
+def corrupt_a_record(store: Path) -> None:
+    """Change a bit of the first record in a closed store, so that the engine's checksums fit."""
+    engine = RocksEngine(store)
+    ((key, record),) = engine.scan(Table.RECORDS, b"", b"\xff" * 8, limit=1)
+    batch = engine.batch()
+    batch.put(Table.RECORDS, key, record[:-1] + bytes([record[-1] ^ 1]))
+    engine.write(batch)
+    engine.close()
 
 
 def _mount(mounted: ExitStack, *arguments: str) -> bool:
