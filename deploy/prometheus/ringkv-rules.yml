@@ -18,9 +18,10 @@ groups:
         for: 1m
         labels: {severity: page}
       - alert: RingkvRequestsFail
+        # The answer "not ready" to a load balancer is no failure.
         expr: >-
-          sum by (job) (rate(kvstore_requests_total{outcome=~"unavailable|unknown|error"}[5m])) > 1
-          and sum by (job) (rate(kvstore_requests_total{outcome=~"unavailable|unknown|error"}[5m]))
+          sum by (job) (rate(kvstore_requests_total{operation!="ready", outcome=~"unavailable|unknown|error"}[5m])) > 1
+          and sum by (job) (rate(kvstore_requests_total{operation!="ready", outcome=~"unavailable|unknown|error"}[5m]))
           > 0.05 * sum by (job) (rate(kvstore_requests_total[5m]))
         for: 5m
         labels: {severity: page}

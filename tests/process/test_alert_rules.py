@@ -67,6 +67,10 @@ HARMLESS = {
         3,
         {"kvstore_disk_free_bytes": "50000000000-200000000x70"},
     ),
+    "a load balancer asks a node that is not ready": (
+        1,
+        {'kvstore_requests_total{operation="ready",outcome="unavailable"}': "0+300x70"},
+    ),
     "one node has errors while the others serve": (
         1,
         {'kvstore_requests_total{outcome="error"}': "0+61x70"},
