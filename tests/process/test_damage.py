@@ -17,7 +17,7 @@ from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
 from tests.process.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
-from tests.process.disks import small_disk
+from tests.process.disks import corrupt_a_record, small_disk
 from tests.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
@@ -82,12 +82,7 @@ def test_a_flipped_bit_in_a_table_file_is_reported_and_repaired(filled: LocalClu
 def test_a_corrupted_record_is_repaired(filled: LocalCluster) -> None:
     """The engine's checksums fit here, because the engine itself stored the wrong bytes."""
     bad = filled.nodes[2]
-    engine = RocksEngine(stopped(bad))
-    ((key, record),) = engine.scan(Table.RECORDS, b"", b"\xff" * 8, limit=1)
-    batch = engine.batch()
-    batch.put(Table.RECORDS, key, record[:-1] + bytes([record[-1] ^ 1]))
-    engine.write(batch)
-    engine.close()
+    corrupt_a_record(stopped(bad))
     filled.start_node(bad)
     filled.wait_ready(WAIT_S)
     wait_for(lambda: figures(bad).get("repaired_total", 0) == 1, "the copy is replaced")
