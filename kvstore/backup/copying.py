@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from kvstore.backup.contents import PartSums, Row
     from kvstore.backup.folder import BackupFolder
-    from kvstore.client.address import Target
+    from kvstore.client.lowlevel import Target
     from kvstore.wire.protocol import Moment
 
 MOMENTS_MAX: Final = 5

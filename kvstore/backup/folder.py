@@ -22,6 +22,7 @@ from filelock import FileLock, Timeout
 
 import kvstore
 from kvstore import recipes
+from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import BadRequest, SetupError
 from kvstore.recipes import NotAcquired
 from kvstore.setting_values import user_path
@@ -168,7 +169,7 @@ class ClusterFolder:
     @property
     def cluster_id(self) -> str:
         """See `BackupFolder`."""
-        return self._client._core.table.cluster_id
+        return cluster_id_of(self._client)
 
     def names(self, folder: str = "") -> set[str]:
         """See `BackupFolder`."""

@@ -11,11 +11,8 @@ import time
 from itertools import count, cycle
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.core import ClientCore
-from kvstore.client.downloads import Content
-from kvstore.client.drivers import AsyncDriver
-from kvstore.client.exchange import Broken, NotSent, Send
-from kvstore.client.transport.streams import StreamTransport
+from kvstore.client import ClientCore
+from kvstore.client.lowlevel import AsyncDriver, Broken, Content, NotSent, Send, StreamTransport
 from kvstore.cluster.records import are_intact
 from kvstore.errors import AuthError, Unavailable, ValueReplaced
 from kvstore.wire.protocol import (
@@ -34,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from kvstore.backup.contents import Row
-    from kvstore.client.address import Target
+    from kvstore.client.lowlevel import Target
 
 TAKE_SECONDS: Final = 70.0
 """The time for the nodes to agree on a moment."""

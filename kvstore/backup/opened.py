@@ -26,8 +26,7 @@ from kvstore.backup.contents import (
 )
 from kvstore.backup.folder import open_folder
 from kvstore.client import Client, ClientCore
-from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT, check_seconds
-from kvstore.client.transport.in_process import IN_PROCESS
+from kvstore.client.lowlevel import IN_PROCESS, TIMEOUT_SECONDS_DEFAULT, check_seconds
 from kvstore.cluster.large_values import (
     PART_BYTES,
     PARTS,
@@ -53,7 +52,7 @@ from kvstore.wire.protocol import Request, Response, RouteNode, RouteQuery, Rout
 if TYPE_CHECKING:
     from kvstore.backup.contents import Backup, PartSums, Row
     from kvstore.backup.folder import BackupFolder
-    from kvstore.client.exchange import Reply, Send
+    from kvstore.client.lowlevel import Reply, Send
     from kvstore.cluster.operations import Operation, Result
 
 SLOTS_IN_MEMORY: Final = 64

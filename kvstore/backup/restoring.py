@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import Raw
 
 from kvstore.backup.contents import checked_pieces, read_slot, value_file_name
-from kvstore.client.many import Prepared
-from kvstore.client.outcomes import moment_of
+from kvstore.client.lowlevel import Prepared, moment_of, run_flow
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.operations import ABSENT, Found, Get, Put
 from kvstore.cluster.placement.slots import slots_of
@@ -40,10 +39,8 @@ if TYPE_CHECKING:
 
     from kvstore.backup.contents import Backup, SlotFile
     from kvstore.backup.folder import BackupFolder
-    from kvstore.client import Client
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
-    from kvstore.client.outcomes import Key
+    from kvstore.client import Client, ClientCore, Key
+    from kvstore.client.lowlevel import Flow
     from kvstore.cluster.large_values import Manifest
     from kvstore.cluster.records import Record
 
@@ -172,7 +169,7 @@ class Restoring:
         puts = Prepared(wanted)
         if self._some_exist:  # a refused put costs much more than a get
             conditional = [key for key, put in wanted.items() if put.expect is not None]
-            for key in self._client._run(_existing, None, conditional):
+            for key in run_flow(self._client, _existing, conditional):
                 del puts[key]
         kept, tries = len(wanted) - len(puts), 0
         unsettled: set[Key] = set()

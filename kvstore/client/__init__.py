@@ -2,7 +2,8 @@
 
 Each operation is a generator, a flow, in `flows`, `many` or `scanning`. `core` decides which node
 to ask, under which operation id, and what an answer settles. `drivers` run the flows, and the
-modules in `transport` deliver their requests.
+modules in `transport` deliver their requests. `lowlevel` has what the products beside the store
+need for operations of their own.
 """
 
 from kvstore.client.aio import AsyncClient, connect_async
@@ -11,7 +12,7 @@ from kvstore.client.core import ClientCore
 from kvstore.client.exchange import AsyncTransport, Transport
 from kvstore.client.files import ValueReader, ValueWriter
 from kvstore.client.mapping import KeyMapping
-from kvstore.client.outcomes import Entry, LargeValue
+from kvstore.client.outcomes import Entry, Key, LargeValue
 from kvstore.client.scanning import ScanPage
 from kvstore.client.sync import Client, connect
 from kvstore.client.transport.in_process import InProcessTransport
@@ -27,6 +28,7 @@ __all__ = [
     "ClientCore",
     "Entry",
     "InProcessTransport",
+    "Key",
     "KeyMapping",
     "LargeValue",
     "ScanPage",

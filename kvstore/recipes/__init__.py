@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, overload
 
 from kvstore.client import AsyncClient, Client
-from kvstore.client.arguments import seconds_of
+from kvstore.client.lowlevel import seconds_of
 from kvstore.recipes import aio, sync
 from kvstore.recipes.aio.line import this_process
 from kvstore.recipes.allowance import Allowance
@@ -24,8 +24,8 @@ from kvstore.recipes.errors import JobLost, LeaseLost, NotAcquired
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from kvstore.client.flows import Seconds
-    from kvstore.client.outcomes import Key
+    from kvstore.client import Key
+    from kvstore.client.lowlevel import Seconds
 
 __all__ = [
     "Allowance",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from kvstore.client.outcomes import entry_of, refuse
+from kvstore.client.lowlevel import entry_of, refuse
 from kvstore.cluster.operations import (
     ABSENT,
     Absent,
@@ -31,8 +31,8 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.values import pack_value, version_from_text, version_to_text
 
 if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore, Outcome
-    from kvstore.client.exchange import Flow
+    from kvstore.client import ClientCore
+    from kvstore.client.lowlevel import Flow, Outcome
 
 _TTL_MS: Final = 30 * 86_400_000
 """Then time alone is enough. Without an end, there would be a record for each key ever locked."""

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvstore.client.outcomes import refuse
+from kvstore.client.lowlevel import refuse
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX
 from kvstore.cluster.operations import Atomic, Conflict, Done, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.values import check_key, version_to_text
 
 if TYPE_CHECKING:
-    from kvstore.client.core import ClientCore
-    from kvstore.client.exchange import Flow
+    from kvstore.client import ClientCore
+    from kvstore.client.lowlevel import Flow
     from kvstore.cluster.operations import Delete, Operation, Put
 
 

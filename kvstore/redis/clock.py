@@ -16,7 +16,7 @@ from kvstore.errors import KVError
 from kvstore.redis.records import CLOCK
 
 if TYPE_CHECKING:
-    from kvstore.client.aio import AsyncClient
+    from kvstore.client import AsyncClient
 
 FOLLOW_SECONDS: Final = 60.0
 """How often a gateway looks at the nodes' clock."""

@@ -23,7 +23,7 @@ import random
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.outcomes import text_key
+from kvstore.client.lowlevel import text_key
 from kvstore.errors import KVError
 from kvstore.log import get_logger
 from kvstore.redis import tree

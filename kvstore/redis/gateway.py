@@ -15,7 +15,7 @@ from hashlib import sha1
 from itertools import count
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from kvstore.client.credentials import ClientCredentials
+from kvstore.client.lowlevel import ClientCredentials
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.database import Database
 from kvstore.redis.errors import RedisError
@@ -24,7 +24,7 @@ from kvstore.redis.records import HEAD, tag_of
 from kvstore.redis.store import Store
 
 if TYPE_CHECKING:
-    from kvstore.client.address import Target
+    from kvstore.client.lowlevel import Target
     from kvstore.redis.session import Session
 
 DATABASES_MAX: Final = 16

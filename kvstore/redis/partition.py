@@ -40,7 +40,7 @@ from kvstore.redis.units import TIMED_OUT, Unit
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from kvstore.client.watch.watch import WatchEvent
+    from kvstore.client import WatchEvent
     from kvstore.redis.absences import Watched
     from kvstore.redis.messages import Subscriptions
     from kvstore.redis.store import Store

@@ -13,7 +13,7 @@ from kvstore.redis.gateway import Gateway
 from kvstore.redis.session import Session
 
 if TYPE_CHECKING:
-    from kvstore.client.address import Target
+    from kvstore.client.lowlevel import Target
     from kvstore.security.tls import Credentials
 
 log = get_logger(__name__)

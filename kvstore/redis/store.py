@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.client.aio import AsyncClient
-from kvstore.client.core import ClientCore, Unsettled
-from kvstore.client.drivers import AsyncDriver
-from kvstore.client.operation_id import OwnId, operation_id_from_text
-from kvstore.client.outcomes import refuse, shown
-from kvstore.client.transport.streams import StreamTransport
+from kvstore.client import AsyncClient, ClientCore
+from kvstore.client.lowlevel import (
+    AsyncDriver,
+    OwnId,
+    StreamTransport,
+    Unsettled,
+    operation_id_from_text,
+    refuse,
+    shown,
+)
 from kvstore.cluster.operations import Absent, Atomic, Conflict, Done, Found, Get
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record
@@ -18,9 +22,8 @@ from kvstore.redis.clock import Clock
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.client.address import Target
-    from kvstore.client.core import Outcome
-    from kvstore.client.watch.watch import AsyncWatch
+    from kvstore.client import AsyncWatch
+    from kvstore.client.lowlevel import Outcome, Target
     from kvstore.cluster.operations import Check, Delete, Operation, Put, PutManifest
     from kvstore.cluster.records import Record
 

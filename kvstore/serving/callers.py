@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 import kvstore
-from kvstore.client.address import parse_url
+from kvstore.client.lowlevel import parse_url
 from kvstore.errors import AuthError, KVError, SetupError
 from kvstore.models import AsyncRegistry
 from kvstore.serving.problems import Problem

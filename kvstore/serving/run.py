@@ -13,7 +13,7 @@ from msgspec import to_builtins
 
 import kvstore
 from kvstore import recipes
-from kvstore.client.address import parse_url
+from kvstore.client.lowlevel import parse_url
 from kvstore.errors import SetupError, Unavailable
 from kvstore.log import get_logger
 from kvstore.serving.callers import Callers

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from filelock import AsyncFileLock
 
+from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import CorruptValue, SetupError
 from kvstore.models.aio.reader import damaged
 from kvstore.models.aio.records import AsyncRecords
@@ -208,4 +209,4 @@ class AsyncDownloads:
 
     @property
     def _cluster(self) -> str:
-        return self._client._core.table.cluster_id
+        return cluster_id_of(self._client)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from filelock import FileLock
 
+from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import CorruptValue, SetupError
 from kvstore.models.cache import Cache
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
@@ -206,4 +207,4 @@ class Downloads:
 
     @property
     def _cluster(self) -> str:
-        return self._client._core.table.cluster_id
+        return cluster_id_of(self._client)

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.client.flows import put_operation
+from kvstore.client.lowlevel import async_run_flow, put_operation
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.recipes.aio.hold import AsyncHold
@@ -178,7 +178,7 @@ class AsyncJob:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     async def _write(self, *writes: Put | Delete) -> str | None:
-        return await self._client._run(write_together, None, [*writes])
+        return await async_run_flow(self._client, write_together, [*writes])
 
     def _put(
         self,

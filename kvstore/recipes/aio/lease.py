@@ -7,14 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
-from kvstore.client.flows import put_operation
+from kvstore.client.lowlevel import AsyncKeyWatch, async_run_flow, put_operation
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.aio.hold import AsyncHold, check_ttl
 from kvstore.recipes.aio.line import AsyncLine, line_of
 from kvstore.recipes.concurrency import async_caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
 from kvstore.recipes.fence import take_with_fence
-from kvstore.recipes.key_watch import AsyncKeyWatch
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -149,7 +148,9 @@ class AsyncLease:
         now_us = time.time_ns() // 1_000
         put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
         try:
-            taken = await self._client._run(take_with_fence, None, put, now_us, places.encode())
+            taken = await async_run_flow(
+                self._client, take_with_fence, put, now_us, places.encode()
+            )
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:
                 version = await self._client.put(self.key, self.value, ttl=self.ttl, if_absent=True)

@@ -23,6 +23,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
+from kvstore.client.lowlevel import async_run_flow
 from kvstore.cluster.records import unpack_version
 from kvstore.errors import AuthError, KVError, Overloaded
 from kvstore.recipes.clock import end_of, left_until
@@ -32,9 +33,7 @@ from kvstore.values import version_from_text
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from kvstore.client import AsyncClient
-    from kvstore.client.outcomes import Key
-    from kvstore.client.watch.watch import AsyncWatch, WatchEvent
+    from kvstore.client import AsyncClient, AsyncWatch, Key, WatchEvent
 
 
 class Taken(Protocol):
@@ -250,7 +249,7 @@ class AsyncLine(Generic[T]):
     async def _places(self, after: str, limit: int) -> list[str]:
         wanted = Keys(f"{self._prefix}place:", after, limit)
         try:
-            (keys,) = await self._client._run(list_together, None, [wanted])
+            (keys,) = await async_run_flow(self._client, list_together, [wanted])
         except AuthError:  # this caller may not see the line, so nobody is before it
             return []
         return [key.decode() for key in keys]

@@ -12,8 +12,7 @@ from kvstore.recipes.concurrency import AsyncRenewal, async_call
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from kvstore.client import AsyncClient, AsyncWatch, WatchEvent
-    from kvstore.client.outcomes import Key
+    from kvstore.client import AsyncClient, AsyncWatch, Key, WatchEvent
 
 _PAUSE_S: Final = 1.0
 """After a watch that failed, such as by a revoked token or because this process was too slow."""

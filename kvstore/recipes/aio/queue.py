@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.client.lowlevel import async_run_flow
 from kvstore.errors import BadRequest
 from kvstore.recipes.aio.hold import check_ttl
 from kvstore.recipes.aio.job import DIGITS, AsyncJob
@@ -215,5 +216,5 @@ class AsyncQueue:
             Keys(f"{self.prefix}{kind}:", after and f"{self.prefix}{kind}:{after}", limit)
             for kind, after, limit in wanted
         ]
-        found = await self.client._run(list_together, None, keys)
+        found = await async_run_flow(self.client, list_together, keys)
         return [[key[-DIGITS:].decode() for key in numbers] for numbers in found]

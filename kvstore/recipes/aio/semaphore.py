@@ -6,12 +6,12 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
+from kvstore.client.lowlevel import AsyncKeyWatch
 from kvstore.errors import BadRequest, VersionConflict
 from kvstore.recipes.aio.hold import AsyncHold, check_ttl
 from kvstore.recipes.aio.line import AsyncLine, line_of, this_process
 from kvstore.recipes.concurrency import async_caller
 from kvstore.recipes.errors import NotAcquired
-from kvstore.recipes.key_watch import AsyncKeyWatch
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient

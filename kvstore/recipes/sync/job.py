@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.client.flows import put_operation
+from kvstore.client.lowlevel import put_operation, run_flow
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.recipes.errors import JobLost
@@ -178,7 +178,7 @@ class Job:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     def _write(self, *writes: Put | Delete) -> str | None:
-        return self._client._run(write_together, None, [*writes])
+        return run_flow(self._client, write_together, [*writes])
 
     def _put(
         self,

@@ -8,12 +8,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
-from kvstore.client.flows import put_operation
+from kvstore.client.lowlevel import KeyWatch, put_operation, run_flow
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
 from kvstore.recipes.fence import take_with_fence
-from kvstore.recipes.key_watch import KeyWatch
 from kvstore.recipes.sync.hold import Hold, check_ttl
 from kvstore.recipes.sync.line import Line, line_of
 from kvstore.values import version_from_text
@@ -150,7 +149,7 @@ class Lease:
         now_us = time.time_ns() // 1_000
         put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
         try:
-            taken = self._client._run(take_with_fence, None, put, now_us, places.encode())
+            taken = run_flow(self._client, take_with_fence, put, now_us, places.encode())
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:
                 version = self._client.put(self.key, self.value, ttl=self.ttl, if_absent=True)

@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 from urllib.parse import quote
 
+from kvstore.client.lowlevel import run_flow
 from kvstore.cluster.records import unpack_version
 from kvstore.errors import AuthError, KVError, Overloaded
 from kvstore.recipes.clock import end_of, left_until
@@ -33,9 +34,7 @@ from kvstore.values import version_from_text
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from kvstore.client import Client
-    from kvstore.client.outcomes import Key
-    from kvstore.client.watch.watch import Watch, WatchEvent
+    from kvstore.client import Client, Key, Watch, WatchEvent
 
 
 class Taken(Protocol):
@@ -249,7 +248,7 @@ class Line(Generic[T]):
     def _places(self, after: str, limit: int) -> list[str]:
         wanted = Keys(f"{self._prefix}place:", after, limit)
         try:
-            (keys,) = self._client._run(list_together, None, [wanted])
+            (keys,) = run_flow(self._client, list_together, [wanted])
         except AuthError:  # this caller may not see the line, so nobody is before it
             return []
         return [key.decode() for key in keys]

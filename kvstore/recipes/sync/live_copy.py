@@ -13,8 +13,7 @@ from kvstore.recipes.concurrency import Renewal, call
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from kvstore.client import Client, Watch, WatchEvent
-    from kvstore.client.outcomes import Key
+    from kvstore.client import Client, Key, Watch, WatchEvent
 
 _PAUSE_S: Final = 1.0
 """After a watch that failed, such as by a revoked token or because this process was too slow."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.client.lowlevel import run_flow
 from kvstore.errors import BadRequest
 from kvstore.recipes.clock import awake_or_not
 from kvstore.recipes.errors import NotAcquired
@@ -214,5 +215,5 @@ class Queue:
             Keys(f"{self.prefix}{kind}:", after and f"{self.prefix}{kind}:{after}", limit)
             for kind, after, limit in wanted
         ]
-        found = self.client._run(list_together, None, keys)
+        found = run_flow(self.client, list_together, keys)
         return [[key[-DIGITS:].decode() for key in numbers] for numbers in found]

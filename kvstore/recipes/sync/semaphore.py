@@ -7,10 +7,10 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
+from kvstore.client.lowlevel import KeyWatch
 from kvstore.errors import BadRequest, VersionConflict
 from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import NotAcquired
-from kvstore.recipes.key_watch import KeyWatch
 from kvstore.recipes.sync.hold import Hold, check_ttl
 from kvstore.recipes.sync.line import Line, line_of, this_process
 

@@ -1,0 +1,93 @@
+"""What code needs that builds operations of its own: recipes, backups and the Redis gateway.
+
+The products beside the store use what `kvstore.client` exports, and these names. `make lint` checks
+that they import no other module of the client. So everything else in it can change without a look
+at them. Programs that only read and write keys never need this module.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+
+from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT, Target, check_seconds, parse_url
+from kvstore.client.arguments import seconds_of
+from kvstore.client.core import Outcome, Unsettled
+from kvstore.client.credentials import ClientCredentials
+from kvstore.client.downloads import Content
+from kvstore.client.drivers import AsyncDriver
+from kvstore.client.exchange import Broken, Flow, NotSent, Reply, Send
+from kvstore.client.flows import Seconds, put_operation
+from kvstore.client.many import Prepared
+from kvstore.client.operation_id import OwnId, operation_id_from_text
+from kvstore.client.outcomes import entry_of, moment_of, refuse, shown, text_key
+from kvstore.client.transport.in_process import IN_PROCESS
+from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.watch.key_watch import AsyncKeyWatch, KeyWatch
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from kvstore.client import AsyncClient, Client, ClientCore
+
+__all__ = [
+    "IN_PROCESS",
+    "TIMEOUT_SECONDS_DEFAULT",
+    "AsyncDriver",
+    "AsyncKeyWatch",
+    "Broken",
+    "ClientCredentials",
+    "Content",
+    "Flow",
+    "KeyWatch",
+    "NotSent",
+    "Outcome",
+    "OwnId",
+    "Prepared",
+    "Reply",
+    "Seconds",
+    "Send",
+    "StreamTransport",
+    "Target",
+    "Unsettled",
+    "async_run_flow",
+    "check_seconds",
+    "cluster_id_of",
+    "entry_of",
+    "moment_of",
+    "operation_id_from_text",
+    "parse_url",
+    "put_operation",
+    "refuse",
+    "run_flow",
+    "seconds_of",
+    "shown",
+    "text_key",
+]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def run_flow(
+    client: Client,
+    flow: Callable[Concatenate[ClientCore, float, P], Flow[T]],
+    *arguments: P.args,
+    **options: P.kwargs,
+) -> T:
+    """Run a flow within the client's timeout; it gets the core and its deadline first."""
+    return client._run(flow, None, *arguments, **options)
+
+
+def async_run_flow(
+    client: AsyncClient,
+    flow: Callable[Concatenate[ClientCore, float, P], Flow[T]],
+    *arguments: P.args,
+    **options: P.kwargs,
+) -> Awaitable[T]:
+    """Do the same with an asyncio client."""
+    return client._run(flow, None, *arguments, **options)
+
+
+def cluster_id_of(client: Client | AsyncClient) -> str:
+    """Return the id of the cluster that has answered this client; empty before its first call."""
+    return client._core.table.cluster_id
