@@ -10,7 +10,7 @@ groups:
         for: 1m
         labels: {severity: page}
       - alert: RingkvNotServing
-        expr: avg by (job) (kvstore_ready) <= 0.5
+        expr: max by (job) (kvstore_ready) == 0
         for: 1m
         labels: {severity: page}
       - alert: RingkvKeysStopped
@@ -30,7 +30,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
       - alert: RingkvNodeNotServing
-        expr: kvstore_ready == 0 and on (job) avg by (job) (kvstore_ready) > 0.5
+        expr: kvstore_ready == 0 and on (job) max by (job) (kvstore_ready) == 1
         for: 5m
         labels: {severity: ticket}
       - alert: RingkvCopiesMissing

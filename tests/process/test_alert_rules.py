@@ -44,7 +44,7 @@ CUT_OFF = {"kvstore_ready": "0", "kvstore_cluster_slots_stopped": "4096"}
 
 FAULTS = {  # how many of three nodes say something else, and what
     "RingkvAllNodesDown": (3, GONE),
-    "RingkvNotServing": (2, {"kvstore_ready": "0"}),
+    "RingkvNotServing": (3, {"kvstore_ready": "0"}),
     "RingkvKeysStopped": (2, {"kvstore_cluster_slots_stopped": "12"}),
     "RingkvRequestsFail": (3, {'kvstore_requests_total{outcome="error"}': "0+120x70"}),
     "RingkvNodeDown": (1, GONE),
@@ -83,6 +83,7 @@ def test_each_alert_comes_for_its_fault_and_no_other(tmp_path):
     tests = [case(0, {}, None)]
     tests += [case(nodes, changed, alert) for alert, (nodes, changed) in FAULTS.items()]
     tests += [case(nodes, changed, None) for nodes, changed in HARMLESS.values()]
+    tests += [case(2, {"kvstore_ready": "0"}, "RingkvNodeNotServing")]  # both ends of a cut link
     file = tmp_path / "tests.yml"  # JSON is YAML, too
     file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": tests}))
     done = subprocess.run(

@@ -177,7 +177,7 @@ def test_cut_links_page_nobody_while_clients_work(watched):
     watched.wait_for(without={"RingkvLinkCut", "RingkvNodeNotServing", *PAGES})
     with Load(watched.site.cluster.url, SLOTS, rest_s=0.2):
         network.lose(*links[0])
-        watched.wait_for("RingkvLinkCut")
+        watched.wait_for("RingkvLinkCut", without=PAGES)
         for link in links:
             network.lose(*link)
         watched.wait_for("RingkvNodeNotServing", of=third, without=PAGES)
