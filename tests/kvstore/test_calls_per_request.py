@@ -7,8 +7,8 @@ those of the nodes and of the asyncio client.
 
 from __future__ import annotations
 
-import cProfile
-import pstats
+import sys
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -19,6 +19,7 @@ from tests.kvstore.http_harness import serving
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from types import CodeType, FrameType
 
 TURNS = 10
 VALUE = b"x" * 100
@@ -26,27 +27,29 @@ MANY = {f"key-{number}": VALUE for number in range(100)}
 
 
 class Profile:
-    """Counts the calls of the product and of aiohttp within a `with` block."""
+    """Counts the calls of the product and of aiohttp within a `with` block, in this thread.
+
+    `cProfile` counts those of all threads since Python 3.12.
+    """
 
     def __init__(self) -> None:
         self.most: list[tuple[float, str]] = []
-        self._profile = cProfile.Profile(builtins=False)
+        self._calls: Counter[CodeType] = Counter()
 
     def __enter__(self) -> Profile:
-        self._profile.enable()
+        sys.setprofile(self._count)
         return self
 
+    def _count(self, frame: FrameType, event: str, _: object) -> None:
+        if event == "call":
+            self._calls[frame.f_code] += 1
+
     def __exit__(self, *exception: object) -> None:
-        self._profile.disable()
-        stats = pstats.Stats(self._profile).stats  # type: ignore[attr-defined]
-        self.most = sorted(
-            [
-                (calls / TURNS, f"{file.rpartition('/')[2]}:{line} {name}")
-                for (file, line, name), (_, calls, *_) in stats.items()
-                if ("/kvstore/" in file or "/aiohttp/" in file) and "/tests/" not in file
-            ],
-            reverse=True,
-        )
+        sys.setprofile(None)
+        for code, calls in self._calls.most_common():
+            file = code.co_filename
+            if ("/kvstore/" in file or "/aiohttp/" in file) and "/tests/" not in file:
+                self.most.append((calls / TURNS, f"{file.rpartition('/')[2]} {code.co_name}"))
 
     @property
     def calls(self) -> int:

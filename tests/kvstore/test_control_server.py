@@ -35,6 +35,13 @@ def ask(url: str, origin: str = PAGE, order: Any = None) -> Any:
         return json.load(answer)
 
 
+def refusal(url: str, origin: str = PAGE, order: Any = None) -> int:
+    with pytest.raises(urllib.error.HTTPError) as refused:
+        ask(url, origin, order)
+    refused.value.close()
+    return refused.value.code
+
+
 def test_a_page_of_a_node_sees_the_processes_and_gives_orders(url: str) -> None:
     stopped = [{"name": name, "state": "stopped"} for name in ("n1", "n2")]
     assert ask(url) == {"nodes": stopped, "load": None}
@@ -43,18 +50,15 @@ def test_a_page_of_a_node_sees_the_processes_and_gives_orders(url: str) -> None:
 
 @pytest.mark.parametrize("origin", ["https://elsewhere.example", "http://127.0.0.1:5", "null", ""])
 def test_other_pages_are_refused(url: str, origin: str) -> None:
-    with pytest.raises(urllib.error.HTTPError, match="403"):
-        ask(url, origin)
+    assert refusal(url, origin) == 403
 
 
 def test_another_path_is_unknown(url: str) -> None:
-    with pytest.raises(urllib.error.HTTPError, match="404"):
-        ask(f"{url}x")
+    assert refusal(f"{url}x") == 404
 
 
 @pytest.mark.parametrize(
     "order", [{"action": "kill", "node": "n9"}, {"action": "?", "node": "n1"}, {}, []]
 )
 def test_an_order_that_makes_no_sense_is_refused(url: str, order: Any) -> None:
-    with pytest.raises(urllib.error.HTTPError, match="400"):
-        ask(url, order=order)
+    assert refusal(url, order=order) == 400

@@ -26,7 +26,7 @@ from kvstore.cluster.replication.messages import Confirm, Confirmed, Prepare, Sl
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY
 from kvstore.http.exposition import expose
 from kvstore.node.ports import port
-from kvstore.wire.frames import LENGTH_BYTES, encode_frame
+from kvstore.wire.frames import ANY_KIND_BYTES_MAX, LENGTH_BYTES, encode_frame
 from kvstore.wire.protocol import (
     MAGIC,
     PROTOCOL_VERSION,
@@ -68,7 +68,8 @@ if TYPE_CHECKING:
 STRANGER_ID = 0xBAD
 
 HUGE = b"\xff\xff\xff\xff"
-DEEP = 100_000
+DEEP = 1_000_000
+"""Python 3.14 goes as deep as the stack allows."""
 
 
 @pytest.fixture
@@ -183,7 +184,7 @@ BROKEN: dict[str, tuple[bytes, str]] = {
     "wrong field": (framed(b"\x92\x48\xa1x"), "Expected `int`, got `str`"),
     "cut inside": (framed(encode_frame(put(b"k"))[LENGTH_BYTES:-1]), "not a message"),
     "more behind": (framed(encode_frame(put(b"k"))[LENGTH_BYTES:] + b"\0"), "not a message"),
-    "deep": (framed(b"\x91" * DEEP), "not a message"),
+    "deep": (framed(b"\x91" * ANY_KIND_BYTES_MAX), "not a message"),
     "deep value": (framed(PUT + b"\x91" * DEEP + b"\xc0\x90"), "not a message"),
     "deep maps in a value": (framed(PUT + b"\x81\xa1k" * DEEP + b"\xc0\x90"), "not a message"),
     "map bomb": (framed(b"\xdf" + HUGE), "not a message"),

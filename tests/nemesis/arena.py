@@ -9,14 +9,12 @@ processes and removes the namespaces and mounts.
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -49,10 +47,7 @@ SETTINGS: Final = (
 
 def fetch(node: LocalNode, path: str) -> Any:
     """Fetch a JSON document from a node; return None if the node does not answer in time."""
-    url = f"http://{node.host}:{node.http_port}{path}"
-    with suppress(OSError, ValueError), urllib.request.urlopen(url, timeout=FETCH_SECONDS) as got:
-        return json.load(got)
-    return None
+    return node.fetch(path, FETCH_SECONDS)
 
 
 class Arena:

@@ -58,5 +58,6 @@ def test_the_program_of_the_page_serves(programs, cluster):
             assert json.load(answer) == {"visits": 0}, "the link leads there"
         with urllib.request.urlopen(f"{url}/links/{code}", timeout=WAIT_S) as answer:
             assert json.load(answer) == {"visits": 1}
-        with pytest.raises(urllib.error.HTTPError, match="404"):
+        with pytest.raises(urllib.error.HTTPError, match="404") as refused:
             urllib.request.urlopen(f"{url}/none", timeout=WAIT_S)
+        refused.value.close()

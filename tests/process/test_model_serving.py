@@ -146,7 +146,8 @@ def test_a_request_that_makes_no_sense_is_refused(gateway, body, problem):
     with pytest.raises(HTTPError) as found:
         urllib.request.urlopen(request)
     assert found.value.code == 400
-    error = json.load(found.value)["error"]
+    with found.value:
+        error = json.load(found.value)["error"]
     assert problem in error["message"]
     assert error["type"] == "invalid_request_error"
 
@@ -209,6 +210,7 @@ def test_pages_of_other_sites_may_not_ask(gateway):
             with urllib.request.urlopen(request) as answer:
                 return answer.status, answer.headers["Access-Control-Allow-Origin"]
         except HTTPError as error:
+            error.close()
             return error.code, None
 
     assert status() == (200, None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import urllib.request
 from typing import TYPE_CHECKING
 
 import psutil
@@ -36,9 +35,8 @@ def memory_bytes(node: LocalNode) -> int:
 
 def held_by(node: LocalNode, key: str) -> bytes | None:
     """Read a key from this node's own copy."""
-    url = f"http://127.0.0.1:{node.http_port}/v1/kv/{key}?consistency=eventual"
     try:
-        with urllib.request.urlopen(url, timeout=60) as answer:
+        with node.open(f"/v1/kv/{key}?consistency=eventual", 60) as answer:
             body: bytes = answer.read()
             return body
     except OSError:

@@ -33,7 +33,8 @@ def ask(url, trusted, key="", path="chat/completions"):
         with urllib.request.urlopen(request, context=trusted) as answer:
             return answer.status, json.load(answer)
     except HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 def serve(run, certs, url):

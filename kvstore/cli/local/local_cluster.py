@@ -171,7 +171,11 @@ class LocalNode:
         tls = urllib.request.HTTPSHandler(context=self.credentials.context)
         # Without the proxy of `http_proxy`, which does not reach the nodes of this machine.
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
-        return direct.open(request, timeout=timeout_s)
+        try:
+            return direct.open(request, timeout=timeout_s)
+        except urllib.error.HTTPError as error:
+            error.close()  # it holds the connection
+            raise
 
 
 class LocalCluster:
