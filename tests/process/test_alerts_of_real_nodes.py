@@ -12,13 +12,11 @@ import shutil
 import signal
 import subprocess
 import time
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import kvstore
-from kvstore.errors import KVError
 from kvstore.security.certificates import create_certificate, read_certificate
 from scripts.bootstrap.monitoring import RULES, write_configuration, write_token
 from scripts.bootstrap.options import Node
@@ -194,8 +192,8 @@ def test_one_node_after_the_other_dies(watched):
 
     async def call_in_vain():
         async with kvstore.connect_async(watched.site.cluster.url, timeout=2) as db:
-            with suppress(KVError):
-                await db.put_many({f"vain:{number}": number for number in range(100)})
+            puts = (db.put(f"vain:{number}", number) for number in range(200))
+            await asyncio.gather(*puts, return_exceptions=True)
 
     kill(second)
     watched.wait_for("RingkvNotServing", "RingkvKeysStopped")
