@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Primary, Slot
 
+PAGE_KEYS_MAX = 4_096
+"""A page ends early after about so many keys: some milliseconds in which nobody else is served."""
+
 
 def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     """Read the page at this moment; the caller answers it by rule 6.
@@ -33,7 +36,8 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     records: list[bytes] = []
     expired: list[bytes] = []
     room, more = SCAN_PAGE_BYTES_MAX, True
-    while more and room > 0 and len(keys) <= op.limit and len(expired) < EXPIRY_TICK_KEYS_MAX:
+    enough = min(op.limit + 1, PAGE_KEYS_MAX)
+    while more and room > 0 and len(keys) < enough and len(expired) < EXPIRY_TICK_KEYS_MAX:
         count = min(op.limit + 1 - len(keys), EXPIRY_TICK_KEYS_MAX)
         rows = ctx.store.scan(slot.prefix, begin, count, room, op.prefix)
         room -= sum([len(key) + len(record) for key, record in rows])

@@ -67,6 +67,10 @@ TURN_BYTES_MAX = 1_048_576
 """Once a turn of the event loop has read so much content for other nodes, the rest waits. To read,
 check, encode and send it takes some milliseconds, in which nobody else is served."""
 
+SLOT_COST_BYTES = 8_192
+KEY_COST_BYTES = 128
+"""Finding a slot's content, and each key in it, takes as long as reading so many bytes."""
+
 
 class Stage(IntEnum):
     """How far a move has come."""
@@ -280,6 +284,7 @@ class Moves:
         for answer in sends.get(sender, [])[before:]:
             if isinstance(answer, Install | Chunk):
                 changes = answer.changes if isinstance(answer, Chunk) else answer.content.changes
+                self._turn_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * len(changes)
                 self._turn_bytes += sum(len(record) for _, record in changes if record)
 
     def _may_send(self, slot: Slot, peer: NodeId) -> bool:

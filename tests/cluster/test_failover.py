@@ -20,7 +20,7 @@ from kvstore.cluster.replication.messages import (
     Willing,
 )
 from kvstore.cluster.replication.slot import Candidate, Primary
-from kvstore.cluster.scheduling import catching_up, scrub
+from kvstore.cluster.scheduling import catching_up, moves, scrub
 from kvstore.cluster.scheduling.catching_up import UNDER_WAY_MAX
 from kvstore.cluster.scheduling.digest import STRETCH_BYTES
 from kvstore.cluster.scheduling.handovers import HANDOVER_SLOTS_MAX
@@ -179,7 +179,8 @@ def test_a_slow_peer_is_not_reminded_of_slots_that_have_yet_to_take_their_turn()
     assert len(c.sent(1, 3, Establish)) <= MANY
 
 
-def test_a_returning_peer_catches_up_a_few_slots_at_a_time() -> None:
+def test_a_returning_peer_catches_up_a_few_slots_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "SLOT_COST_BYTES", 0)  # no time passes here, so all is one turn
     c = cluster_with_returning_node()
     c.release(1, 3)
     most = 0

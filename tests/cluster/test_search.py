@@ -7,8 +7,9 @@ from array import array
 import msgspec
 import pytest
 
-from kvstore.cluster.operations import Page, Put, Scan
+from kvstore.cluster.operations import Atomic, Page, Put, Scan
 from kvstore.cluster.replication.messages import Confirmed, Refuse
+from kvstore.cluster.replication.scan import PAGE_KEYS_MAX
 from tests.cluster.core_harness import Cluster
 
 NOTHING = Page([], [], more=False, of_all=True)
@@ -78,3 +79,13 @@ def test_a_deposed_node_does_not_answer(c: Cluster) -> None:
     assert asked.answer is None
     c.deliver(2, 1, Refuse)
     assert asked.answer is None
+
+
+def test_a_page_of_very_many_keys_ends_early_and_says_so(c: Cluster) -> None:
+    keys = [b"{t}%05d" % number for number in range(PAGE_KEYS_MAX + 1)]
+    c.submit(1, c.new(Atomic([Put(key, msgspec.Raw(b"\1")) for key in keys]), slot=0))
+    c.nodes[1].end_tick()
+    asked = [c.ask(1, Scan(0, b"", after, 10_000, False)) for after in (b"", keys[-2])]
+    c.settle()
+    assert asked[0].answer == Page(keys[:-1], [], more=True)
+    assert asked[1].answer == Page(keys[-1:], [], more=False)

@@ -121,11 +121,19 @@ def test_a_move_whose_target_died_does_not_block_others() -> None:
     assert moving_slots(c) == [0]
 
 
-def test_one_turn_reads_little_for_a_node_that_returns() -> None:
+@pytest.mark.parametrize(
+    ("size", "turn_bytes"),
+    [(moves.TURN_BYTES_MAX * 2 // 3, moves.TURN_BYTES_MAX), (1, 2 * moves.SLOT_COST_BYTES)],
+    ids=["large values", "many slots"],
+)
+def test_one_turn_reads_little_for_a_node_that_returns(
+    size: int, turn_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It missed a value in each slot. Together they would keep the event loop busy for long."""
+    monkeypatch.setattr(moves, "TURN_BYTES_MAX", turn_bytes)
     c = Cluster(owners=(MEMBERS,) * SLOTS)
     c.isolate(3)
-    large = msgspec.Raw(msgpack.packb(bytes(moves.TURN_BYTES_MAX * 2 // 3)))
+    large = msgspec.Raw(msgpack.packb(bytes(size)))
     for number in range(SLOTS):
         c.submit(1, c.new(Put(b"k", large), slot=number))
     c.nodes[1].end_tick()
