@@ -16,6 +16,8 @@ from tests.waiting import WAIT_S, until
 if TYPE_CHECKING:
     from pathlib import Path
 
+    import pytest
+
     from kvstore.cluster.operations import Operation
     from tests.kvstore.cluster_harness import Cluster, Site
 
@@ -76,3 +78,23 @@ async def test_there_is_no_detour_to_a_dead_leader(tmp_path: Path) -> None:
         response = await ask(one, Put(key, RAW))
         assert isinstance(response.results[0], Done), response.results
         assert one.node.neighbours.detour(slot_of(key, SLOT_COUNT)) is None
+
+
+async def test_nodes_stay_ready_while_they_serve_through_another_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise one cut link takes two of three nodes out of a load balancer."""
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        one, other, _ = cluster.sites
+        preferred = [owners[0] for owners in one.node.table.moves.wanted[:SLOT_COUNT]]
+        tables = [site.node.table for site in cluster.sites]
+        await until(
+            lambda: all(table.leaders_of(range(SLOT_COUNT)) == preferred for table in tables),
+            "no slot changes its primary any more",
+        )
+        monkeypatch.setattr("kvstore.node.views.status.HANDOVER_GRACE_MS", 0)
+        cut_link(one, other)
+        await until(
+            lambda: not any(site.node.board.not_ready_reason() for site in cluster.sites),
+            "all nodes are ready",
+        )

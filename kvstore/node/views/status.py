@@ -51,7 +51,7 @@ class Unled(NamedTuple):
     slot: int
     """One of them."""
     waiting: int
-    """How many of them have a copy here and a quorum that this node reaches."""
+    """How many of them have a copy here, a quorum that this node reaches, and no detour."""
     since_ms: int
     """When the first of these lost its primary."""
     is_alone: bool
@@ -200,6 +200,7 @@ class StatusBoard:
 
         A slot that has lost its quorum is no reason, nor is one of which only other nodes have
         copies: a load balancer would then take all nodes out of service, and none of them can help.
+        Nor is a primary behind a cut link, if requests reach it through another node.
         """
         reason = self._reason()
         self._is_ready = not reason
@@ -236,7 +237,11 @@ class StatusBoard:
         def has_quorum(slot: Slot | None) -> bool:
             return slot is not None and slot.holds_state and is_quorum(reachable, slot.config)
 
-        self._unled_since = {n: since.get(n, now_ms) for n in unled if has_quorum(table.slots[n])}
+        self._unled_since = {
+            number: since.get(number, now_ms)
+            for number in unled
+            if has_quorum(table.slots[number]) and self._neighbours.detour(number) is None
+        }
         if not unled:
             return ALL_LED
         is_alone = {*leaders} <= {None, self._me} and not any(map(has_quorum, table.slots))
