@@ -24,7 +24,6 @@ from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Get, results_of
 from kvstore.cluster.replication.gets import in_c
 from kvstore.cluster.replication.messages import Confirm, Confirmed
-from kvstore.node.routing.bulk_traffic import SLICE_OPERATIONS
 from kvstore.node.routing.pending_request import LocalCall
 from kvstore.security.access import EVERYTHING
 from kvstore.wire.frames import FrameDecoder, encode_frame, found_frames
@@ -47,7 +46,10 @@ if TYPE_CHECKING:
     from kvstore.traffic import Traffic
     from kvstore.wire.protocol import Request
 
-KEYS_MAX: Final = 16 * SLICE_OPERATIONS
+AT_ONCE_KEYS_MAX: Final = 1_000
+"""Keys that are read at once: a few milliseconds of work. The router cuts more into slices."""
+
+KEYS_MAX: Final = 16 * AT_ONCE_KEYS_MAX
 """Keys of gets in progress. Further ones go through the router, which refuses them if there are too
 many."""
 
@@ -213,7 +215,7 @@ class Gets:
 
     def _take_frames(self, connection: Connection, frames: bytes) -> bool:
         """Do the same as `take` with requests that were not decoded."""
-        gets, access = in_c.gets_in(frames, SLICE_OPERATIONS, KEY_BYTES_MAX), connection.access
+        gets, access = in_c.gets_in(frames, AT_ONCE_KEYS_MAX, KEY_BYTES_MAX), connection.access
         if gets is None or not (access is EVERYTHING or access.may_read(gets[1])):
             return False
         numbers, keys = gets
@@ -391,7 +393,7 @@ def _keys_of(ops: Sequence[Operation]) -> list[bytes] | None:
     """Return the keys of plain gets; None if an operation is anything else."""
     if (
         {*map(type, ops)} != {Get}
-        or len(ops) > SLICE_OPERATIONS
+        or len(ops) > AT_ONCE_KEYS_MAX
         or any(map(_EVENTUAL, ops))
         or any(map(_TURN_MS, ops))
     ):
