@@ -179,7 +179,8 @@ class Writing:
         if self._upload is None:
             self._upload = self._new
             yield from self._upload.begin(now() + patience, self._expected_size)
-        yield from self._upload.store(self._parts, now() + patience)
+        if self._parts[0]:  # else the upload was resumed at its end
+            yield from self._upload.store(self._parts, now() + patience)
         self._has_gap = False
 
 

@@ -296,6 +296,15 @@ def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
     assert db.get("steps") == data
 
 
+def test_an_upload_that_is_resumed_at_its_end_stores_no_further_part(db: Client) -> None:
+    first = db.open("whole", "wb")
+    first.write(DATA * 5)
+    second = db.open("whole", "wb", resume=first.token)
+    second.close()
+    assert second.token == first.token
+    assert db.get("whole") == (DATA * 5)[: WINDOW_PARTS * PART_BYTES]
+
+
 def test_an_interrupted_upload_goes_on_with_the_same_content_only(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
