@@ -29,7 +29,7 @@ from kvstore.cluster.replication.outputs import Redirect
 from kvstore.node.routing.admission import Admission
 from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
-    SLICE_SLOW_OPERATIONS,
+    SLICE_OPERATIONS,
     TARGET_ALONE_MS,
     TARGET_MS,
 )
@@ -516,23 +516,23 @@ def test_the_part_of_a_large_request_that_never_started_was_not_written(site: Si
 
 def test_a_late_event_loop_gives_bulk_work_few_slices_a_tick(site: Site) -> None:
     site.table.leader = ME
-    site.ask(*[Delete(b"k")] * 4 * LATE_SLICES * SLICE_SLOW_OPERATIONS)
+    site.ask(*[Delete(b"k")] * 4 * LATE_SLICES * SLICE_OPERATIONS)
     slices = []
     for late_ms in (100, 100, 0):
         site.router.tick(late_ms)
         site.turn()
-        slices.append(len(site.table.calls) // SLICE_SLOW_OPERATIONS)
+        slices.append(len(site.table.calls) // SLICE_OPERATIONS)
     assert slices == [1 + LATE_SLICES, 1 + 2 * LATE_SLICES, 4 * LATE_SLICES]
 
 
 def test_each_event_loop_turn_carries_out_one_slice(site: Site) -> None:
     """Also the turn in which the request arrives, and one in which the timer fires."""
     site.table.leader = ME
-    site.ask(*(Delete(b"%d" % n) for n in range(3 * SLICE_SLOW_OPERATIONS)))
-    assert len(site.table.calls) == SLICE_SLOW_OPERATIONS
+    site.ask(*(Delete(b"%d" % n) for n in range(3 * SLICE_OPERATIONS)))
+    assert len(site.table.calls) == SLICE_OPERATIONS
     site.router.tick()
     site.turn(1)
-    assert len(site.table.calls) == 2 * SLICE_SLOW_OPERATIONS
+    assert len(site.table.calls) == 2 * SLICE_OPERATIONS
 
 
 @pytest.mark.parametrize(

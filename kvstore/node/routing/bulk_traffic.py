@@ -30,11 +30,8 @@ if TYPE_CHECKING:
 
     from kvstore.node.routing.pending_request import PendingRequest, Ticket
 
-SLICE_OPERATIONS: Final = 1_000
-"""Gets of one slice: a few milliseconds of work."""
-
-SLICE_SLOW_OPERATIONS: Final = 400
-"""The same for writes, and for scans of slots."""
+SLICE_OPERATIONS: Final = 400
+"""Operations of one slice: a few milliseconds of work."""
 
 SLICE_BYTES: Final = LARGE_BYTES
 """A slice ends with the operation that reaches this size, read or written."""

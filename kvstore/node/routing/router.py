@@ -30,7 +30,6 @@ from kvstore.node.routing.bulk_traffic import (
     LATE_SLICES,
     SLICE_BYTES,
     SLICE_OPERATIONS,
-    SLICE_SLOW_OPERATIONS,
     BulkQueue,
     WriteWindow,
 )
@@ -239,8 +238,7 @@ class Router:
         ops, reads, left = pending.request.ops, self._table.reads, pending.left
         begin_bytes, written_bytes = reads.taken_bytes, 0
         if not left:
-            count = SLICE_OPERATIONS if type(ops[pending.next]) is Get else SLICE_SLOW_OPERATIONS
-            end = min(pending.next + count, len(ops))
+            end = min(pending.next + SLICE_OPERATIONS, len(ops))
             left.extend(range(pending.next, end))
             pending.next = end
         if not pending.is_large and READS.isdisjoint(map(type, ops)):
