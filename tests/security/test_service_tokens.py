@@ -59,7 +59,7 @@ async def test_the_documented_commands_work_on_a_secure_cluster(tmp_path, monkey
 
         made = {}
         for page in ("monitoring.md", "backup.md"):
-            command = documented(page, r"^# kvstore tokens (create .*) > .*$")
+            command = documented(page, r"^# .*kvstore tokens (create .*) > .*$")
             made[page] = await run(tokens, command, KVSTORE_URL=url, KVSTORE_CERTS=str(certs))
         admin = await run(tokens, "create admin --admin")
         listed = {
