@@ -159,6 +159,18 @@ async def test_two_nodes_that_moved_need_only_know_the_third(tmp_path: Path) -> 
             await all_know(cluster, site)
 
 
+async def test_two_nodes_that_moved_tell_the_third_when_it_is_back(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        *moving, third = cluster.sites
+        for site in (*moving, third):
+            await site.stop()
+        moved = [cluster.moved(site) for site in moving]
+        await asyncio.gather(*(site.start() for site in moved))
+        await third.start()
+        for site in moved:
+            await all_know(cluster, site)
+
+
 async def test_another_node_at_an_address_is_not_taken_for_the_one_that_was_there(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

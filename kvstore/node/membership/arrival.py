@@ -162,10 +162,12 @@ class Arrival:
         """The addresses at which this node was started: of its port, and of its HTTP port."""
         return self._me.address, self._me.http_address
 
-    @property
-    def moved_cluster(self) -> tuple[str, ...]:
-        """Where to look for the other nodes if they may have new addresses, too."""
-        listed = (*self._entry.founders, *self._entry.join)
+    def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
+        """Where to look for the other nodes, if they may not know where this one is.
+
+        They may have new addresses too, or may not have answered when this node started.
+        """
+        listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))
         others = (address for address in listed if address != self._me.address)
         return tuple(others) if self._entry.restored or self.moved else ()
 

@@ -129,7 +129,7 @@ class Membership:
                 "change those of a member",
                 **ignored,
             )
-        if me is not None and (addresses := self.arrival.moved_cluster):
+        if me is not None and (addresses := self.arrival.moved_cluster(topology)):
             self._tasks.start(find_moved_nodes(me, addresses, self._links), "moved nodes")
 
     def _remember_nodes(self, topology: Topology) -> None:
