@@ -22,7 +22,7 @@ import kvstore
 from scripts.common.cluster import new_cluster, running
 from scripts.common.figures import MIB
 from scripts.common.runner import dir_option, measuring
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -1,6 +1,6 @@
 """Measure what clients notice when a node dies, freezes or returns: `make bench-failover`.
 
-Clusters of three node processes run under the load of `scripts.faults.failover_load`, which writes
+Clusters of three node processes run under the load of `scripts.faults.load`, which writes
 to all slots all the time. Each fault hits each node in turn. `docs/benchmarks/failover.md` explains
 the tables. The nodes are stopped whatever happens.
 """
@@ -20,7 +20,7 @@ from scripts.common import secure_cluster
 from scripts.common.cluster import NODES, new_cluster, stop
 from scripts.common.machine import examine
 from scripts.common.runner import dir_option, measuring
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 from scripts.faults.recovery import Return, fill, keys_of_few_slots, missed, serves_after_s
 from scripts.faults.scenarios import Rows, freeze, kill, rolling_restart, table, wait_back
 

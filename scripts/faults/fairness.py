@@ -33,7 +33,7 @@ from kvstore.errors import KVError
 from scripts.common.cluster import NODES, leaders, new_cluster, running
 from scripts.common.figures import MIB
 from scripts.common.runner import dir_option, measuring
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -26,7 +26,7 @@ from scripts.common.cluster import new_cluster, running
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
 from scripts.common.runner import dir_option, measuring
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 from scripts.faults.moves import (
     MIB,
     add,

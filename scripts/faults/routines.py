@@ -1,6 +1,6 @@
 """Do all that operators do to a cluster, and all that happens to it: `make routines`.
 
-The load of `scripts.faults.failover_load` writes to all slots all the time. Each routine ends when
+The load of `scripts.faults.load` writes to all slots all the time. Each routine ends when
 all slots are back on their nodes. `docs/benchmarks/failover.md` has the table. At the end, every
 acknowledged write must be there.
 """
@@ -26,7 +26,7 @@ from scripts.common.earlier_release import LAST_RELEASE, source_of
 from scripts.common.figures import columns
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 from scripts.faults.scenarios import (
     AFTER_S,
     POLL_S,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-    from scripts.faults.failover_load import Load
+    from scripts.faults.load import Load
     from scripts.faults.pauses import Observation
 
 WATCHED_S: Final = 3.0

@@ -32,7 +32,7 @@ import click
 import kvstore
 from kvstore.errors import KVError, PartialFailure, Unavailable
 from scripts.common.cluster import exit_on_signals
-from scripts.faults.failover_load import one_key_per_slot
+from scripts.faults.load import one_key_per_slot
 from tests.nemesis.altered_node import NOTHING, PLANTED
 from tests.nemesis.arena import POLL_SECONDS, SLOT_COUNT, Arena
 from tests.nemesis.clients import ClientSettings, look, run_process

@@ -21,7 +21,7 @@ from kvstore.security.certificates import create_certificate, read_certificate
 from scripts.bootstrap.monitoring import RULES, write_configuration, write_token
 from scripts.bootstrap.options import Node
 from scripts.common import network_namespaces
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 from scripts.faults.scenarios import wait_back
 from scripts.faults.site import Site
 from tests.process.cluster_processes import kill

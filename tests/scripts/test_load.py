@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from scripts.faults.failover_load import Load
+from scripts.faults.load import Load
 from scripts.faults.pauses import Call, observe
 from tests.waiting import wait_for
 
