@@ -17,18 +17,16 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 from functools import partial
 from hashlib import sha256
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import kvstore
-from scripts.common.cluster import exit_on_signals
 from scripts.common.machine import examine
+from scripts.common.runner import dir_option, measuring
 from scripts.compare.large_client import (
     MIB,
     PIECE_MIB,
@@ -46,6 +44,7 @@ from scripts.compare.uploads import measure_uploads, write_copies
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from kvstore.client.files import ValueReader, ValueWriter
 
@@ -57,13 +56,11 @@ WAIT_MS: Final = 60_000
 
 @click.command()
 @click.option("--mib", type=click.IntRange(min=PIECE_MIB), default=1_024, show_default=True)
-@click.option("--dir", "parent", type=click.Path(file_okay=False, exists=True, path_type=Path))
+@dir_option
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
 def large(mib: int, parent: Path | None, rounds: int) -> None:
     """Measure one value of so many MiB, and then rounds of uploads of a quarter of it."""
-    exit_on_signals()
-    with tempfile.TemporaryDirectory(prefix="ringkv-large-", dir=parent) as made:
-        directory = Path(made)
+    with measuring(parent) as directory:
         click.echo("\n".join([*examine(directory).lines(), ""]))
         for line in measure(directory, mib):
             click.echo(line)

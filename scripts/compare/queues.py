@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
-import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing import get_context
-from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -26,7 +24,8 @@ import psutil
 import kvstore
 from kvstore import recipes
 from kvstore.errors import KVError, PartialFailure
-from scripts.common.cluster import exit_on_signals, free_ports, new_cluster, running
+from scripts.common.cluster import free_ports, new_cluster, running
+from scripts.common.runner import measuring
 from scripts.compare.store import executable, library_missing
 
 try:
@@ -39,6 +38,7 @@ except ImportError:
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from multiprocessing.synchronize import Event, Semaphore
+    from pathlib import Path
 
 NAME: Final = "bench"
 SECONDS: Final = 10.0
@@ -222,10 +222,8 @@ def main(jobs: int, count: int, rounds: int) -> None:
     """Print the figures of both."""
     if rq is None:
         raise library_missing("rq", "rq")
-    exit_on_signals()
     results: dict[str, list[Result]] = {"ringkv": [], "rq": []}
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        directory = Path(name)
+    with measuring() as directory, ExitStack() as stack:
         (directory / "redis").mkdir()
         cluster = stack.enter_context(running(new_cluster(directory / "ringkv")))
         nodes = [node.process.pid for node in cluster.nodes if node.process is not None]

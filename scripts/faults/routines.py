@@ -11,21 +11,20 @@ import shutil
 import signal
 import ssl
 import sys
-import tempfile
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
 from scripts.common import network_namespaces, secure_cluster
-from scripts.common.cluster import READY_TIMEOUT_S, exit_on_signals
+from scripts.common.cluster import READY_TIMEOUT_S
 from scripts.common.earlier_release import LAST_RELEASE, source_of
 from scripts.common.figures import columns
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
+from scripts.common.runner import measuring
 from scripts.faults.load import Load
 from scripts.faults.scenarios import (
     AFTER_S,
@@ -39,6 +38,7 @@ from scripts.faults.site import RESERVE_BYTES, Site
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from kvstore.cli.local.local_cluster import LocalNode
     from scripts.faults.pauses import Observation
@@ -303,12 +303,11 @@ def table(rows: list[Row]) -> str:
 @page_option
 def main(slots: int, page: Path | None) -> None:
     """Run all routines of an operator on a cluster under load, and show the pauses."""
-    exit_on_signals()
     if not network_namespaces.available():
         raise click.ClickException("this needs root and iproute2, to make a network of its own")
-    with tempfile.TemporaryDirectory(prefix="ringkv-routines-") as made:
-        said = [*examine(Path(made)).lines(), ""]
-        rows, lost = run(Path(made), slots, lambda line: click.echo(line, err=True))
+    with measuring() as directory:
+        said = [*examine(directory).lines(), ""]
+        rows, lost = run(directory, slots, lambda line: click.echo(line, err=True))
     said += [f"{len(lost)} acknowledged writes were lost", table(rows)]
     click.echo("\n".join(said))
     if page is not None:
