@@ -185,6 +185,10 @@ bench-gossip: $(VENV)/installed ## the tables of docs/benchmarks/gossip.md: goss
 bench-placement: $(VENV)/installed ## the tables of docs/benchmarks/placement.md: balance and movement by cluster size
 	@$(BIN)/python -m scripts.models.placement
 
+.PHONY: bench-sizes
+bench-sizes: $(VENV)/installed-bench ## processor time with 3, 12 and 48 nodes, into docs/benchmarks/cluster-sizes.md
+	@$(BIN)/python -m scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.md $(ARGS)
+
 .PHONY: bench-slots
 bench-slots: $(VENV)/installed ## few slots or many: docs/placement.md
 	@$(BIN)/python -m scripts.speed.slots $(ARGS)
