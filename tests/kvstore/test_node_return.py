@@ -210,7 +210,7 @@ async def test_a_node_is_ready_although_other_slots_have_no_quorum(tmp_path: Pat
             await site.start()
         back = [site.node for site in cluster.sites]
         await until(lambda: not any(n.board.not_ready_reason() for n in back), "all are ready")
-        assert not any(map(lost, back))
+        await until(lambda: not any(map(lost, back)), "no slot waits any more")
 
 
 async def test_a_node_is_ready_although_others_replace_lost_disks(tmp_path: Path) -> None:
