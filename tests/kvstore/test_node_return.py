@@ -184,7 +184,6 @@ async def test_a_node_is_ready_although_other_slots_have_no_quorum(tmp_path: Pat
     """A load balancer must not remove all nodes because of slots that no node can serve."""
     async with running_cluster(tmp_path, "", "", "", "", "") as cluster:
         topology = cluster.sites[0].node.topology
-        assert topology is not None
         together = owners(topology)[0][:2]  # with few slots, any two nodes may share no slot
         gone, away = (site for site in cluster.sites if site.node.id in together)
         left = [site for site in cluster.sites if site not in (gone, away)]

@@ -77,7 +77,7 @@ class Site:
         return task.result()
 
     def running(self) -> list[Machine]:
-        return [m for m in self.machines if m.node is not None and m.node.topology is not None]
+        return [m for m in self.machines if m.node is not None]
 
     def is_whole(self) -> bool:
         nodes = [machine.node for machine in self.running()]
