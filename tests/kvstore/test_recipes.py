@@ -251,7 +251,8 @@ def test_the_dead_in_a_line_do_not_hold_up_the_others(db, dead, monkeypatch):
         threads = queue_up(db, name, range(2), taken)
     for thread in threads:
         thread.join()
-    assert taken == [0, 1]
+    assert sorted(taken) == [0, 1]
+    assert taken == [0, 1] or dead >= line.AWAKE  # then both wait equally long for the dead
     assert waiting(db, f"lock:{name}") == []
 
 
