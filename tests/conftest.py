@@ -7,7 +7,8 @@ import pytest
 from hypothesis import settings
 
 # By default hypothesis fails an example that takes 200 ms, which happens on a busy machine.
-settings.register_profile("quick", deadline=None, max_examples=30)
+# `make test` tries the same examples each time; `make test-all` searches for new ones.
+settings.register_profile("quick", deadline=None, max_examples=30, derandomize=True)
 settings.register_profile("thorough", deadline=None, max_examples=300)  # `make test-all`
 settings.load_profile("quick")
 
