@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster, running
+from scripts.common.earlier_release import running_from
 from scripts.speed.phases import Target, shuffled_keys, store_all
 
 if TYPE_CHECKING:
@@ -28,8 +29,9 @@ def loaded_cluster(
     Yields the target for the phases, the process ids of the nodes, and a status line.
     """
     cluster = new_cluster(directory, "--durability", durability)
-    for node in cluster.nodes if source is not None else ():
-        node.prefix = ["env", f"PYTHONPATH={source}", "PYTHONSAFEPATH=1"]
+    if source is not None:
+        for node in cluster.nodes:
+            node.prefix = running_from(source)
     with (
         console.status("starting nodes") as status,
         running(cluster),
