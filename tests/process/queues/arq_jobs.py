@@ -1,13 +1,20 @@
-"""Adds jobs for ever, works on them, and prints how many are done: python arq_jobs.py PORT"""
+"""Adds jobs for ever, works on them, and prints how many are done: python arq_jobs.py PORT
+
+If a connection is lost between WATCH and EXEC, redis-py raises `WatchError` and does not try again,
+whatever the server is. arq passes the error on, or takes it for a job that exists already. So this
+program adds such a job again under the same id, and starts its worker again.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from arq import Retry, Worker, create_pool
 from arq.connections import RedisSettings
+from arq.jobs import Job, JobStatus
 from redis import asyncio as redis
 from redis.asyncio.retry import Retry as Retries
 from redis.backoff import ConstantBackoff
@@ -33,15 +40,29 @@ def note(number):
         file.write("x")
 
 
+async def add(pool, number):
+    job = Job(str(number), pool)
+    while await job.status() is JobStatus.not_found:
+        with suppress(redis.WatchError):
+            await pool.enqueue_job("double", number, _job_id=job.job_id, _defer_by=number % 2 / 20)
+    return job
+
+
+async def work():
+    patience = {"poll_delay": 0.05, "job_timeout": 5}  # a job that was lost begins again after it
+    while True:
+        worker = Worker([double], redis_settings=SETTINGS, handle_signals=False, **patience)
+        with suppress(redis.WatchError):
+            await worker.async_run()
+
+
 async def main():
     pool = await create_pool(SETTINGS)
-    patience = {"poll_delay": 0.05, "job_timeout": 5}  # a job that was lost begins again after it
-    worker = Worker([double], redis_settings=SETTINGS, handle_signals=False, **patience)
-    working = asyncio.create_task(worker.async_run())
+    working = asyncio.create_task(work())
     done = 0
     while not working.done():
         numbers = range(done, done + 4)
-        jobs = [await pool.enqueue_job("double", n, _defer_by=0.05 * (n % 2)) for n in numbers]
+        jobs = [await add(pool, number) for number in numbers]
         results = [await job.result(poll_delay=0.05) for job in jobs]
         assert results == [2 * number for number in numbers]
         done += 4
