@@ -148,10 +148,15 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Read a page of a slot's keys with this prefix, in order, after the key ``after`` (rule 6).
 
     With ``heads`` the records of the page are cut off (`records.HEAD_BYTES_MAX`): they tell the
-    type and size of a value, but not its content. ``slots`` names more slots, with two bytes for
-    each. If the node leads all of them, and no key there has the prefix, an empty page says so at
-    once. Otherwise the page is about ``slot`` alone, as from nodes of earlier releases, which know
-    neither field.
+    type and size of a value, but not its content.
+
+    With ``slots``, two bytes for each, this is a *search*: a node that leads all of them says which
+    have no key with the prefix (`Page`). It stops looking after ``limit`` slots that have one.
+
+    With ``unconfirmed`` the primary answers without asking other members, which saves a round trip.
+    The page may then be old, or show writes that never commit.
+
+    Nodes of earlier releases ignore the fields that they do not know, and give a page of ``slot``.
     """
 
     slot: int
@@ -161,6 +166,7 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     values: bool
     heads: bool = False
     slots: bytes = b""
+    unconfirmed: bool = False
 
 
 Write = Put | Delete | Incr | Touch | Atomic
@@ -221,13 +227,17 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Keys of a slot in order, with records if asked for; ``more`` says that others follow.
 
     A page may be empty and still say ``more``. Then the caller repeats the request with the same
-    ``after`` (`replication.scan`). ``of_all`` says that the page is about all `Scan.slots`.
+    ``after`` (`replication.scan`).
+
+    The answer to a search has no keys. It says ``of_all`` if none of `Scan.slots` has a key with
+    the prefix, and otherwise names those that have none in ``empty``.
     """
 
     keys: list[bytes]
     records: list[bytes]
     more: bool
     of_all: bool = False
+    empty: bytes = b""
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):

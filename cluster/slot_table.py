@@ -301,12 +301,16 @@ class SlotTable:
             if type(op) is Get:
                 result = read_key(slot, op, ctx)
             elif type(op) is Scan:
-                if op.slots and self.reads.join_search(op.slots, op.prefix, call.ticket):
+                if op.slots and self.reads.join_search(op, call.ticket):
                     return
                 sequence = slot.sequence
                 result = read_page(slot, primary, op, ctx)
                 if slot.sequence > sequence:  # it has deleted expired records
                     self.reads.taken_bytes += EXPIRED_PAGE_BYTES
+                elif op.unconfirmed:
+                    self.reads.taken_bytes += sum(map(len, result.records))
+                    ctx.out.answers.append((call.ticket, result))
+                    return
             else:
                 result = write(slot, primary, call, ctx)
         except Damage as damage:  # R18: damaged records are never served

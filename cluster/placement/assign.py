@@ -17,7 +17,8 @@ The result depends on the nodes and on the previous owners. It takes six steps:
    limit (`LOAD_MAX`) give slots away.
 5. *Part.* Nodes with too many partners part from some.
 6. *Primaries.* The primary of a slot stays, up to its quota. Each remaining slot finds an owner
-   with room, if necessary along a chain of swaps.
+   with room, if necessary along a chain of swaps. If the primaries are to be in one zone, only the
+   owners there count.
 
 So a change moves only what it must: the share of a new node, or the slots of a node that leaves. A
 placement that ignored the previous owners moved up to 1.5 times as much
@@ -70,7 +71,11 @@ many nodes share the work of one that dies."""
 
 
 def place(
-    before: Sequence[Sequence[Seat]], nodes: Sequence[PlacedNode], slot_count: int, replicas: int
+    before: Sequence[Sequence[Seat]],
+    nodes: Sequence[PlacedNode],
+    slot_count: int,
+    replicas: int,
+    primary_zone: str = "",
 ) -> list[tuple[Seat, ...]]:
     """Return the owners of every slot, its preferred primary first; O(slots * replicas).
 
@@ -82,6 +87,7 @@ def place(
         nodes: The nodes that may own slots.
         slot_count: Number of slots.
         replicas: Copies of each slot.
+        primary_zone: If a slot has owners in this zone, one of them leads it.
     """
     nodes = sorted(nodes, key=lambda node: node.seat)
     before = before or [()] * slot_count
@@ -94,10 +100,15 @@ def place(
         owners.part(slot_count)
     elif all(seat in owners.zones for row in before for seat in row):
         owners.part(ceil(PARTINGS * slot_count))  # while a node is away, others stand in for it
-    led = primary_shares(nodes, slot_count, [*owners.shares.values()])
-    primaries = _Primaries(before, owners.rows, dict(zip(owners.shares, led, strict=True)))
+    near = {node.seat for node in nodes if primary_zone and node.zone == primary_zone}
+    able = [[seat for seat in row if seat in near] or row for row in owners.rows]
+    led_near = sum(row[0] in near for row in able)
+    shares = primary_shares([n for n in nodes if n.seat in near], led_near, owners.shares)
+    far = [node for node in nodes if node.seat not in near]
+    shares |= primary_shares(far, slot_count - led_near, owners.shares)
+    primaries = _Primaries(before, able, shares)
     primaries.appoint()
-    return primaries.in_order()
+    return primaries.in_order(owners.rows)
 
 
 class _Owners:
@@ -300,12 +311,21 @@ class _Owners:
         """Move slots away from nodes that are still above their limit.
 
         If weights and zones contradict each other, there may be no node below its limit that the
-        zones admit. Then the least full node takes the slot all the same.
+        zones admit. Then the least full node takes the slot all the same, and tries to give another
+        one away.
         """
         for seat in self.zones:
             for slot in list(self.slots[seat])[self.limits[seat] :]:
                 self._drop(slot, seat)
         self.fill()
+        for seat in self.zones:
+            for slot in list(self.slots[seat]):
+                if self.loads[seat] <= self.limits[seat]:
+                    break
+                others = self._others(slot, seat)
+                roomy = (s for s in self.zones if self.loads[s] < self.limits[s])
+                if takers := [s for s in roomy if self._admits(others, s)]:
+                    self._move(slot, seat, min(takers, key=self._fullness))
 
     def part(self, left: int) -> None:
         """Part nodes with too many partners from those with whom they share the fewest slots.
@@ -416,24 +436,25 @@ class _Primaries:
                     queue.append(heir)
         return []
 
-    def in_order(self) -> list[tuple[Seat, ...]]:
+    def in_order(self, rows: Sequence[Sequence[Seat]]) -> list[tuple[Seat, ...]]:
         """Return the owners of every slot, its primary first.
 
         The second owner takes over when the primary dies, so the second owners of a node's slots
-        are spread over the other nodes. A node that stands in for an absent one comes last, and is
-        the first to go when the absent one returns (`_Owners.reduce`). Where nothing has changed,
-        the order stays.
+        are spread over the other nodes, those in the primaries' zone first. A node that stands in
+        for an absent one comes last, and is the first to go when the absent one returns
+        (`_Owners.reduce`). Where nothing has changed, the order stays.
         """
         ordered: list[tuple[Seat, ...]] = []
         seconds: Counter[tuple[Seat, Seat]] = Counter()
-        for old, row, primary in zip(self.before, self.rows, self.leads, strict=True):
+        for old, row, near, primary in zip(self.before, rows, self.rows, self.leads, strict=True):
             assert primary is not None
             others = [seat for seat in row if seat != primary]
-            if others and old[: len(row)] != (primary, *others):
+            heirs = [seat for seat in others if seat in near] or others
+            if others and (old[: len(row)] != (primary, *others) or others[0] not in heirs):
                 awaited = any(seat not in self.counts for seat in old)
-                able = [seat for seat in others if seat in old] if awaited else others
+                able = [seat for seat in heirs if seat in old] if awaited else heirs
                 second = min(
-                    able or others, key=lambda s: seconds[primary, s] / max(self.quotas[s], 1)
+                    able or heirs, key=lambda s: seconds[primary, s] / max(self.quotas[s], 1)
                 )
                 others.sort(key=lambda seat: (seat != second, seat not in old))
             ordered.append((primary, *others))

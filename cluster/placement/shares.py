@@ -111,10 +111,12 @@ def replica_shares(nodes: Sequence[PlacedNode], slot_count: int, replicas: int) 
 
 
 def primary_shares(
-    nodes: Sequence[PlacedNode], slot_count: int, replica_shares: Sequence[float]
-) -> list[float]:
-    """Return how many slots each node should lead, at most what it holds; sum ``slot_count``."""
-    return fill([node.weight for node in nodes], replica_shares, slot_count)
+    nodes: Sequence[PlacedNode], slot_count: int, held: Mapping[Seat, float]
+) -> dict[Seat, float]:
+    """Return how many of so many slots each node should lead, at most its share of the copies."""
+    brims = [held[node.seat] for node in nodes]
+    shares = fill([node.weight for node in nodes], brims, slot_count)
+    return {node.seat: share for node, share in zip(nodes, shares, strict=True)}
 
 
 def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict[K, int]:

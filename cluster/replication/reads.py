@@ -44,7 +44,7 @@ from kvstore.cluster.replication.writes import delete_expired
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable
 
-    from kvstore.cluster.operations import Get
+    from kvstore.cluster.operations import Get, Scan
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.messages import SlotMessage
 
@@ -68,6 +68,9 @@ question."""
 TOGETHER_BYTES_MAX = 131_072
 """If the records of many keys are larger than this, the keys are read one by one, and others are
 served in between."""
+
+SEARCHED_SLOT_BYTES = 256
+"""To search a slot takes as long as to read so many bytes of results."""
 
 READ_FIRST = 8
 READ_AT_ONCE = 64
@@ -247,26 +250,28 @@ class Reads:
             self.next.append(read)
         return True
 
-    def join_search(self, numbers: bytes, prefix: bytes, ticket: Ticket) -> bool:
-        """Answer that no key in many slots has a prefix.
+    def join_search(self, search: Scan, ticket: Ticket) -> bool:
+        """Answer which of many slots have no key with a prefix.
 
         Returns:
-            False if there may be one, or if this node does not lead all of the slots; nothing was
-            done.
+            False if this node does not lead all of the slots; nothing was done.
         """
-        slots = array("H", numbers[: len(numbers) & ~1])
+        slots = array("H", search.slots[: len(search.slots) & ~1])
         if not slots or max(slots) >= self._slot_count:
             return False
-        found = gets.look_up_slots(self._slots, slots, [prefix] * len(slots))
+        found = gets.look_up_slots(self._slots, slots, [search.prefix] * len(slots))
         if found is None:
             return False
         held, configs, rows, _, rounds, seen = found
         if self._down and not all(is_quorum(self.ctx.reachable, each) for each in configs):
             return False
-        if self.ctx.store.may_have(sorted(rows)):
-            return False
-        nothing = Page([], [], more=False, of_all=True)
-        self.next.append(Read(ticket, nothing, held, configs, slots.tobytes(), rounds, seen))
+        unused = set(self.ctx.store.unused(sorted(rows), search.limit))
+        empty = array("H", compress(slots, map(unused.__contains__, rows)))
+        page = Page([], [], more=False, of_all=True)
+        if len(empty) < len(slots):
+            page = Page([], [], more=True, empty=empty.tobytes())
+        self.taken_bytes += SEARCHED_SLOT_BYTES * len(slots)
+        self.next.append(Read(ticket, page, held, configs, slots.tobytes(), rounds, seen))
         return True
 
     # -- the question --------------------------------------------------------------------------

@@ -78,10 +78,10 @@ class Store(Protocol):
         that the store itself uses (`cluster.large_values`).
         """
 
-    def may_have(self, beginnings: list[bytes]) -> bool:
-        """Return whether a ``prefix + key`` may begin with one of these, which are in order.
+    def unused(self, beginnings: list[bytes], used_max: int) -> list[bytes]:
+        """Return those of these, which are in order, with which no ``prefix + key`` begins.
 
-        True is also the answer if it would take long to find out.
+        It leaves out the rest after ``used_max`` others, or if it would take long to find out.
         """
 
     def apply(

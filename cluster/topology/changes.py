@@ -88,6 +88,12 @@ class Rezone(msgspec.Struct, frozen=True, tag="zone", forbid_unknown_fields=True
     zone: str
 
 
+class Lead(msgspec.Struct, frozen=True, tag="primary_zone", forbid_unknown_fields=True):
+    """Keep the primaries in one zone, which is near most callers; empty for all zones."""
+
+    zone: str
+
+
 class Replicate(msgspec.Struct, frozen=True, tag="replicas", forbid_unknown_fields=True):
     """Change the number of copies of every slot."""
 
@@ -119,7 +125,7 @@ class Back(msgspec.Struct, frozen=True, tag="back", forbid_unknown_fields=True):
     node: str
 
 
-Setting = Weigh | Rezone | Replicate | Pace | Patience
+Setting = Weigh | Rezone | Lead | Replicate | Pace | Patience
 """Changes that can be combined in one `Together`."""
 
 
@@ -137,6 +143,7 @@ TopologyChange = (
     | Readdress
     | Weigh
     | Rezone
+    | Lead
     | Replicate
     | Pace
     | Patience
@@ -164,8 +171,10 @@ def apply_change(topology: Topology, change: TopologyChange) -> Topology:
 
 def _placement_inputs(topology: Topology) -> tuple[object, ...]:
     """Return everything on which the owners of slots depend."""
-    return topology.replicas, *(
-        (node.id, node.seat, node.state, node.zone, node.weight) for node in topology.nodes
+    return (
+        topology.replicas,
+        topology.primary_zone,
+        *((node.id, node.seat, node.state, node.zone, node.weight) for node in topology.nodes),
     )
 
 
@@ -204,7 +213,7 @@ def _apply(topology: Topology, change: TopologyChange) -> Topology:
             return with_changed_node(topology, node.id, address=address, http_address=http_address)
         case Together(changes=changes):
             changed = topology
-            for setting in changes:
+            for setting in sorted(changes, key=lambda s: isinstance(s, Lead)):  # zones come first
                 changed = _set(changed, setting)
             return msgspec.structs.replace(changed, epoch=topology.epoch + 1)
         case Away(node=name):
@@ -212,7 +221,7 @@ def _apply(topology: Topology, change: TopologyChange) -> Topology:
         case Back(node=name):
             node = find_node(topology, name)
             return _activated(topology, node) if node.state == AWAY else topology
-        case Weigh() | Rezone() | Replicate() | Pace() | Patience():
+        case Weigh() | Rezone() | Lead() | Replicate() | Pace() | Patience():
             return _set(topology, change)
         case _:
             assert_never(change)
@@ -228,6 +237,8 @@ def _set(topology: Topology, setting: Setting) -> Topology:
             return with_changed_node(topology, find_node(topology, name).id, weight=weight)
         case Rezone(node=name, zone=zone):
             return with_changed_node(topology, find_node(topology, name).id, zone=zone)
+        case Lead(zone=zone):
+            return _lead(topology, zone)
         case Replicate(replicas=replicas):
             return _replicate(topology, replicas)
         case Pace(paused=paused, copy_bytes_per_s=rate):
@@ -324,6 +335,16 @@ def _check_enough(topology: Topology, node: Node) -> None:
             "of each key. Add a node first, or lower the number of replicas. With --force the node "
             f"leaves anyway, and each key has {left} copies until a node joins"
         )
+
+
+def _lead(topology: Topology, zone: str) -> Topology:
+    zones = sorted({node.zone for node in topology.nodes if node.zone})
+    if zone and zone not in zones:
+        others = (
+            f"there are {', '.join(zones[:20])}" if zones else "give the nodes their zones first"
+        )
+        raise TopologyError(f"no node is in zone {zone!r}: {others}")
+    return with_settings(topology, primary_zone=zone)
 
 
 def _replicate(topology: Topology, replicas: int) -> Topology:

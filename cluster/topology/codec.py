@@ -48,8 +48,12 @@ def found_topology(
 
 
 def encode_topology(topology: Topology) -> bytes:
-    """Encode a topology as MessagePack; equal topologies give equal bytes."""
-    return _ENCODER.encode(topology)
+    """Encode a topology as MessagePack; equal topologies give equal bytes.
+
+    Earlier releases refuse a document with `Topology.primary_zone`, so an empty one is left out.
+    """
+    fields = msgspec.structs.astuple(topology)
+    return _ENCODER.encode(fields if topology.primary_zone else fields[:-1])
 
 
 def decode_topology(data: bytes) -> Topology:

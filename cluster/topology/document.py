@@ -96,7 +96,8 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     ``paused`` stops the movement of slots, and ``copy_bytes_per_s`` limits the speed at which each
     node sends copies (0: no limit). A node that is dead for ``away_after_s`` seconds becomes away
-    (0: never). ``owners`` is the table of `topology.owners`.
+    (0: never). ``owners`` is the table of `topology.owners`. Nodes in ``primary_zone`` lead all
+    slots of which that zone has a copy (empty: all nodes lead their share).
     """
 
     cluster_id: str
@@ -109,6 +110,7 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     copy_bytes_per_s: int = COPIES_PER_SECOND_BYTES_DEFAULT
     away_after_s: int = AWAY_AFTER_SECONDS_DEFAULT
     owners: bytes = b""
+    primary_zone: str = ""
 
     @property
     def system_slot(self) -> int:
@@ -192,6 +194,8 @@ def check_topology(topology: Topology) -> None:
 def _check_head(topology: Topology) -> None:
     _check_text("the cluster's id", topology.cluster_id, NAME_BYTES_MAX)
     _check_text("the cluster's name", topology.cluster_name, NAME_BYTES_MAX)
+    if topology.primary_zone:
+        _check_text("the zone of the primaries", topology.primary_zone, NAME_BYTES_MAX)
     if not 1 <= topology.epoch < 2**63:
         raise TopologyError(f"epoch {topology.epoch} is not between 1 and 2**63 - 1")
     count = topology.slot_count

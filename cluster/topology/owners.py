@@ -33,7 +33,7 @@ def assign_owners(topology: Topology) -> Topology:
     known = {node.seat for node in topology.nodes if node.seat}
     active = [node for node in topology.nodes if node.is_active]
     before = [tuple(seat for seat in row if seat in known) for row in _rows(topology)]
-    owners = place(before, active, topology.slot_count, topology.replicas)
+    owners = place(before, active, topology.slot_count, topology.replicas, topology.primary_zone)
     absent = known.difference(node.seat for node in active)
     rows = owners
     if absent and before:

@@ -28,6 +28,7 @@ from kvstore.cli.output import (
 )
 from kvstore.cli.quorums import check_links, survey
 from kvstore.cluster.topology.changes import (
+    Lead,
     Leave,
     Pace,
     Patience,
@@ -213,6 +214,9 @@ def _losses(report: ClusterReport, census: Census) -> list[list[object]]:
 )
 @click.option("--zone", metavar="NODE=ZONE", multiple=True, help="Set a node's zone; repeatable.")
 @click.option(
+    "--primary-zone", metavar="ZONE", help="Keep the primaries in this zone; '': in all zones."
+)
+@click.option(
     "--replicas",
     "--copies",
     type=int,
@@ -272,6 +276,7 @@ def changes_of(
     zone: Sequence[str],
     replicas: int | None,
     away_after: float | None,
+    primary_zone: str | None = None,
 ) -> list[Setting]:
     """Turn the options into topology changes.
 
@@ -303,6 +308,8 @@ def changes_of(
         if not equals:
             raise BadRequest(f"--zone needs NODE=ZONE, not {given!r}")
         changes.append(Rezone(name, text))
+    if primary_zone is not None:
+        changes.append(Lead(primary_zone))
     if replicas is not None:
         changes.append(Replicate(replicas))
     if away_after is not None:

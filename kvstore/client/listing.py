@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.outcomes import entry_of, refuse, shown, text_keys
-from kvstore.client.scanning import PAGE_KEYS, Walk, is_unused
+from kvstore.client.scanning import PAGE_KEYS, Walk
 from kvstore.cluster.operations import Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import is_manifest, record_version, value_at
@@ -29,8 +29,6 @@ class Listed(NamedTuple):
 
 def list_all(core: ClientCore, deadline: float, prefix: str) -> Flow[list[Listed]]:
     """Return all keys that begin with a prefix, and are text. The time is for each step."""
-    if (yield from is_unused(core, deadline, prefix)):
-        return []
     patience = deadline - core.now()
     walk, found = Walk(core, prefix, values=True, heads=True), list[Listed]()
     while not walk.ended:

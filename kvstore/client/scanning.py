@@ -9,8 +9,9 @@ cursor stays valid while other keys come and go: a key that exists all the time 
 once.
 
 Each window tells how full the slots are, in keys and in bytes, and so how large the next one may
-be. If the first window is empty, probably all are. A node can say that of all its slots at once, so
-the second window asks each node for it too.
+be. Many prefixes have keys in few slots or in none. So with the first window the nodes also
+*search* their slots, which costs a fiftieth of a page for each, and the walk passes over those that
+are empty.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from contextlib import suppress
+from itertools import filterfalse, islice
 from sys import maxsize
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -33,14 +35,15 @@ from kvstore.client.outcomes import (
     text_keys,
     values_of,
 )
+from kvstore.client.routing import NOBODY
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX, SLOT_COUNT_MAX
-from kvstore.cluster.operations import Code, Failed, Operation, Page, Scan
+from kvstore.cluster.operations import Code, Failed, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, CorruptValue, PartialFailure, SlotsMissing, Unavailable
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
@@ -55,8 +58,17 @@ WINDOW_BYTES: Final = 4 * 1_048_576
 """The size of values that a window aims at. A page ends early when it is reached, because a page
 has to arrive within one timeout."""
 
-WINDOW_GROWTH_MAX: Final = 4
-"""A window is at most so many times larger than the one before: a few slots say little of all."""
+WINDOW_GROWTH_MAX: Final = 16
+"""A window has at most so many times more slots than had keys in the one before: a few slots say
+little of all. After slots without keys it grows by `WINDOW_GROWTH_MIN`."""
+
+WINDOW_GROWTH_MIN: Final = 4
+
+SEARCH_SLOTS_MAX: Final = 1_024
+"""The slots of one search, which take a node some milliseconds."""
+
+SEARCH_SHARE: Final = 8
+"""A search ends when it has found keys in one of so many of its slots: then most have some."""
 
 PAGE_KEYS: Final = WINDOW_KEYS // 2
 """The most keys of a page, as one window usually has so many."""
@@ -119,6 +131,8 @@ class Walk:
         self._place = decode_cursor(cursor, self._prefix) if cursor else _BEGINNING
         self._window = WINDOW_SLOTS_MIN
         self._end: int | None = None
+        self._empty: set[int] = set()
+        """Slots in which a search has found no key."""
         self._skips = skips
         self.missing: list[int] = []
 
@@ -220,25 +234,24 @@ class Walk:
             Unavailable: a slot did not answer. The keys of the slots before it were taken.
         """
         first, after = self._place
-        slots = list(range(first, min(stop, first + self._window)))
-        limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
-        what = limit, self._values, self._heads
-        ops: list[Operation] = [
-            Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots
-        ]
-        is_second = first == WINDOW_SLOTS_MIN and not keys and stop == self._end
-        searches = _searches(self._core, self._prefix) if is_second else []
-        asked = [*slots, *(search.slot for search in searches)]
-        outcomes = yield from self._core.execute([*ops, *searches], asked, deadline)
-        if searches and _found_nothing(outcomes[len(ops) :]):
+        ahead = filterfalse(self._empty.__contains__, range(first, stop))
+        slots = list(islice(ahead, self._window))
+        if not slots:
             self._place = ScanPlace(stop, b"")
             return
-        taken = size = 0
-        for slot, page in zip(slots, outcomes, strict=False):
+        limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
+        what = limit, self._values, self._heads
+        ops = [Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots]
+        searches = self._searches(stop) if self._place == _BEGINNING else []
+        asked = [*slots, *(search.slot for search in searches)]
+        outcomes = yield from self._core.execute([*ops, *searches], asked, deadline)
+        self._empty.update(_empty_slots(searches, outcomes[len(ops) :]))
+        taken = size = used = 0
+        for slot, op, page in zip(slots, ops, outcomes, strict=False):
             if type(page) is not Page:
                 if type(page) is Failed and page.code is Code.OVERLOADED and len(slots) > 1:
                     # The pages of all slots did not fit into one answer: ask for fewer.
-                    self._window = max(1, slot - first)
+                    self._window = max(1, slots.index(slot))
                     return
                 self._skip(slot, page)
                 continue
@@ -247,13 +260,29 @@ class Walk:
             records += page.records[:fits]
             taken += min(len(found), fits)
             size += sum(map(len, page.records))
+            used += bool(found)
             if page.more or len(found) > fits:
-                last = found[:fits][-1] if found[:fits] else self._place.after
-                self._place = ScanPlace(slot, last)
+                self._place = ScanPlace(slot, found[:fits][-1] if found[:fits] else op.after)
                 break
             self._place = ScanPlace(slot + 1, b"")
-        full = max(taken / WINDOW_KEYS, size / WINDOW_BYTES, 1 / WINDOW_GROWTH_MAX)
-        self._window = min(WINDOW_SLOTS_MAX, max(1, int((slot - first + 1) / full)))
+        walked = len({*slots[: slots.index(slot) + 1]} - self._empty)
+        self._window = _next_window(walked, used, max(taken / WINDOW_KEYS, size / WINDOW_BYTES))
+
+    def _searches(self, stop: int) -> list[Scan]:
+        """Return the questions which of the slots are empty, each about slots of one primary."""
+        led: defaultdict[str, list[int]] = defaultdict(list)
+        for slot, primary in enumerate(self._core.table.primaries[:stop]):
+            led[primary].append(slot)
+        parts = [
+            array("H", slots[at : at + SEARCH_SLOTS_MAX])
+            for primary, slots in led.items()
+            if primary != NOBODY and stop > self._window
+            for at in range(0, len(slots), SEARCH_SLOTS_MAX)
+        ]
+        return [
+            Scan(p[0], self._prefix, b"", 1 + len(p) // SEARCH_SHARE, False, slots=p.tobytes())
+            for p in parts
+        ]
 
     def _skip(self, slot: int, outcome: Outcome) -> None:
         """Pass over a slot that did not answer, or else raise its error."""
@@ -372,37 +401,28 @@ class Pairs:
 
 def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
     """Return whether any key begins with a prefix."""
-    if (yield from is_unused(core, deadline, prefix)):
-        return False
-    walk = Walk(core, prefix, values=False)
-    return bool((yield from walk.next_page(deadline, 1)).keys)
+    return bool((yield from Walk(core, prefix, values=False).next_page(deadline, 1)).keys)
 
 
-def is_unused(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
-    """Return whether all nodes say, for all the slots that they lead, that no key has a prefix.
+def _empty_slots(searches: Sequence[Scan], outcomes: Sequence[Outcome]) -> array[int]:
+    """Return the slots in which these searches have found no key."""
+    empty = array("H")
+    for search, page in zip(searches, outcomes, strict=True):
+        if type(page) is Page:
+            empty.frombytes(search.slots if page.of_all else page.empty)
+    return empty
 
-    If not, a walk has to find out. It takes about fifty times as long.
+
+def _next_window(walked: int, used: int, full: float) -> int:
+    """Return how many slots to ask for, after a window in which ``used`` of ``walked`` had keys.
+
+    ``full`` is how much of what a window aims at they had.
+
+    >>> _next_window(32, 0, 0.0), _next_window(32, 30, 0.01), _next_window(32, 32, 4.0)
+    (128, 480, 8)
     """
-    raw_prefix = checked_prefix(prefix)
-    yield from core.ready(deadline)
-    searches = _searches(core, raw_prefix)
-    slots = [search.slot for search in searches]
-    return _found_nothing((yield from core.execute([*searches], slots, deadline)))
-
-
-def _searches(core: ClientCore, prefix: bytes) -> list[Scan]:
-    """Return one question for each primary: whether any of its slots has a key with the prefix."""
-    led: defaultdict[str, list[int]] = defaultdict(list)
-    for slot in slots_below(prefix, core.table.slot_count):
-        led[core.table.primaries[slot]].append(slot)
-    return [
-        Scan(slots[0], prefix, b"", 1, False, slots=array("H", slots).tobytes())
-        for slots in led.values()
-    ]
-
-
-def _found_nothing(outcomes: Iterable[Outcome]) -> bool:
-    return all(type(outcome) is Page and outcome.of_all for outcome in outcomes)
+    most = max(WINDOW_SLOTS_MIN, WINDOW_GROWTH_MIN * walked, WINDOW_GROWTH_MAX * used)
+    return min(WINDOW_SLOTS_MAX, most, max(1, int(walked / full)) if full else most)
 
 
 def slots_below(prefix: bytes, slot_count: int) -> range:

@@ -115,7 +115,8 @@ class Lobby:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
         """
         me, entry, dialler = self.me, self.entry, self.parts.dialler
-        hello = Hello(PROTOCOL_VERSION, "node", "", entry.cluster_name, me.id, me.name)
+        who = entry.cluster_name, me.id, me.name
+        hello = Hello(PROTOCOL_VERSION, "node", "", *who, knows_primary_zone=True)
         topology, founding = await self.arrival.arrive(hello)
         former_address, listed = self.arrival.former_address, topology.node(me.id)
         if former_address and listed is not None:

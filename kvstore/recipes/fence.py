@@ -57,17 +57,20 @@ def take_with_fence(
     yield from core.ready(deadline)
     slot = slot_of(put.key, core.table.slot_count)
     beside = key_beside(put.key, core.table.slot_count)
-    reads: list[Operation] = [Get(put.key), Get(beside)]
-    slots = [slot, slot]
+    slots, line = [slot, slot], list[Operation]()
     if places:
         slots.append(slot_of(places, core.table.slot_count))
-        reads.append(Scan(slots[-1], places, b"", 1, False))
-    while True:
-        owner, last, *line = yield from core.execute(reads, slots, deadline)
-        if any(type(page) is Page and page.keys for page in line):
-            return None
+        line.append(Scan(slots[-1], places, b"", 1, False, unconfirmed=True))
+    for attempt in count():
+        is_guess = not attempt  # that saves a round trip, and the write checks what was read
+        reads = [Get(put.key, is_guess), Get(beside, is_guess), *line]
+        owner, last, *pages = yield from core.execute(reads, slots, deadline)
+        if any(type(page) is Page and page.keys for page in pages):
+            break
         if _record(owner, put.key) is not None:
-            return None
+            if is_guess:
+                continue
+            break
         fence, expect = now_us, ABSENT
         if (record := _record(last, beside)) is not None:
             entry = entry_of(record, beside)
@@ -78,6 +81,7 @@ def take_with_fence(
             return version_to_text(outcome.version), fence
         if type(outcome) is not Conflict:
             refuse(outcome, f"put of {put.key!r}")
+    return None
 
 
 def key_beside(key: bytes, slot_count: int) -> bytes:

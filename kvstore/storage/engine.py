@@ -195,10 +195,10 @@ class Engine(Protocol):
         With a ``size``, the result ends with the pair that reaches this many bytes.
         """
 
-    def may_have(self, table: Table, beginnings: list[bytes]) -> bool:
-        """Return whether a key may begin with one of these, which are in order.
+    def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:
+        """Return those of these, which are in order, with which no key begins.
 
-        True is also the answer if many deleted keys are in the way.
+        It leaves out the rest after ``used_max`` others, or if many deleted keys are in the way.
         """
 
     def cursor(self, table: Table, begin: bytes = b"", end: bytes | None = None) -> Cursor:

@@ -226,11 +226,15 @@ class MemoryEngine:
             found.append((key, value))
         return found
 
-    def may_have(self, table: Table, beginnings: list[bytes]) -> bool:
-        """Whether a key begins with one of these."""
-        rows = self._table(table)
-        first = (next(rows.irange(begin), b"") for begin in beginnings)
-        return any(key.startswith(begin) for key, begin in zip(first, beginnings, strict=True))
+    def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:
+        """Those of these with which no key begins, up to ``used_max`` others."""
+        rows, found = self._table(table), list[bytes]()
+        for looked, begin in enumerate(beginnings):
+            if looked - len(found) >= used_max:
+                break
+            if not next(rows.irange(begin), b"").startswith(begin):
+                found.append(begin)
+        return found
 
     def cursor(self, table: Table, begin: bytes = b"", end: bytes | None = None) -> Cursor:
         """A cursor over a copy of a range."""

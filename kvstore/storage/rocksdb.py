@@ -93,7 +93,7 @@ _COMPACTED_BYTES_MAX = 1 << 30
 """A larger store is not compacted as a whole."""
 
 SKIPPED_KEYS_MAX = 1_000
-"""Deleted keys that `may_have` passes before it gives up."""
+"""Deleted keys that `unused` passes before it gives up."""
 
 _BACKGROUND_NICE = 5
 """RocksDB's threads get a third of the processor time of the event loop if time is short. With less
@@ -414,11 +414,12 @@ class RocksEngine:
         self.check(iterator)
         return found
 
-    def may_have(self, table: Table, beginnings: list[bytes]) -> bool:
-        """Return whether a key may begin with one of these, in order (2 us each)."""
+    def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:
+        """Return those of these with which no key begins (2 us each); see `Engine.unused`."""
+        found: list[bytes] = []
         options = rocksdict.ReadOptions()
         options.set_max_skippable_internal_keys(SKIPPED_KEYS_MAX)
-        try:
+        with suppress(Exception):  # too many deleted keys, or damage, which a scan then reports
             iterator = self._tables[table].iter(options)
             seek, key_of = iterator.seek, iterator.key
             key: Any = b""
@@ -428,11 +429,11 @@ class RocksEngine:
                     key = key_of()
                     if key is None:
                         iterator.status()
-                if key is not None and key.startswith(begin):
-                    return True
-        except Exception:
-            return True
-        return False
+                if key is None or not key.startswith(begin):
+                    found.append(begin)
+                elif (used_max := used_max - 1) <= 0:
+                    break
+        return found
 
     def cursor(self, table: Table, begin: bytes = b"", end: bytes | None = None) -> Cursor:
         """Make a cursor over a range, as it is now."""

@@ -187,11 +187,11 @@ class TickStore:
         cut = len(prefix)
         return [(key[cut:], record) for key, record in rows]
 
-    def may_have(self, beginnings: list[bytes]) -> bool:
-        """Return whether the key of a record may begin with one of these, which are in order."""
+    def unused(self, beginnings: list[bytes], used_max: int) -> list[bytes]:
+        """Return those of these with which the key of no record begins; see `Store.unused`."""
         self.flush()
         try:
-            return self._engine.may_have(_RECORDS, beginnings)
+            return self._engine.unused(_RECORDS, beginnings, used_max)
         except EngineError as error:
             raise Damage(str(error)) from error
 

@@ -145,7 +145,8 @@ def measure(algorithm: Callable[[Topology], Owners], topology: Topology) -> Figu
     """Place the slots, make three changes of each kind, and compare."""
     before = algorithm(topology)
     held_shares = _shares(topology)
-    led_shares = primary_shares(topology.nodes, topology.slot_count, list(held_shares.values()))
+    by_seat = {node.seat: held_shares[node.id] for node in topology.nodes}
+    led_shares = primary_shares(topology.nodes, topology.slot_count, by_seat).values()
     held = dict.fromkeys(held_shares, 0)
     led = dict.fromkeys(held_shares, 0)
     for owners in before:

@@ -1,4 +1,4 @@
-"""One scan says that no key in many slots has a prefix (rule 6), or is about its own slot alone."""
+"""One scan says which of many slots have no key with a prefix (rule 6), or is about one slot."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ NOTHING = Page([], [], more=False, of_all=True)
 OF_ONE = Page([], [], more=False)
 
 
-def search(*slots: int, prefix: bytes = b"dir/") -> Scan:
-    return Scan(slots[0], prefix, b"", 1, False, slots=array("H", slots).tobytes())
+def search(*slots: int, prefix: bytes = b"dir/", limit: int = 9) -> Scan:
+    return Scan(slots[0], prefix, b"", limit, False, slots=array("H", slots).tobytes())
 
 
 @pytest.fixture
@@ -39,9 +39,20 @@ def test_a_key_in_any_slot_is_noticed(c: Cluster, slot: int) -> None:
     c.nodes[1].end_tick()
     asked = [c.ask(1, search(0, 1, 2)), c.ask(1, search(2, 0, 1, prefix=b"dis"))]
     c.settle()
-    assert isinstance(asked[0].answer, Page)
-    assert not asked[0].answer.of_all
+    assert asked[0].answer == Page([], [], True, empty=array("H", {0, 1, 2} - {slot}).tobytes())
     assert asked[1].answer == NOTHING
+
+
+def test_a_search_ends_at_its_limit_and_says_nothing_of_the_rest(c: Cluster) -> None:
+    c.submit(1, c.new(Put(b"dir/k", msgspec.Raw(b"\1")), slot=1))
+    c.nodes[1].end_tick()
+    asked = c.ask(1, search(0, 1, 2, limit=1))
+    c.settle()
+    assert asked.answer == Page([], [], True, empty=array("H", [0]).tobytes())
+
+
+def test_an_unconfirmed_page_is_answered_without_the_other_members(c: Cluster) -> None:
+    assert c.ask(1, Scan(0, b"", b"", 1, False, unconfirmed=True)).answer == OF_ONE
 
 
 def test_a_delete_in_flight_is_waited_for(c: Cluster) -> None:

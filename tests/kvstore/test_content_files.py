@@ -160,8 +160,8 @@ def test_nothing_stays_of_contents_that_do_not_fit(tmp_path: Path) -> None:
 def test_what_is_seldom_read_leaves_the_page_cache(tmp_path: Path) -> None:
     engine = rocks(tmp_path)
     (read,) = engine.files.write([CONTENT])
-    if not is_cached(tmp_path / "db" / FOLDER / read.hex()):
-        pytest.skip("this file system does not tell what is in memory")
+    if not hasattr(os, "RWF_NOWAIT") or not is_cached(tmp_path / "db" / FOLDER / read.hex()):
+        pytest.skip("this system does not tell what is in memory")
 
     def few_are_cached() -> bool:
         written = engine.files.write([CONTENT] * 10, range(10))

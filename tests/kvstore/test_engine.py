@@ -144,6 +144,13 @@ def test_a_cursor_finds_the_last_below_a_key(engine: Engine) -> None:
     assert cursor.read() == (b"b1", b"z")
 
 
+def test_unused_beginnings_are_named_up_to_a_number_of_used_ones(engine: Engine) -> None:
+    put(engine, Table.RECORDS, b1=b"1", b2=b"2", d=b"3")
+    beginnings = [b"a", b"b", b"c", b"d", b"e"]
+    assert engine.unused(Table.RECORDS, beginnings, 3) == [b"a", b"c", b"e"]
+    assert engine.unused(Table.RECORDS, beginnings, 2) == [b"a", b"c"]
+
+
 def test_a_cursor_seeks_over_gaps(engine: Engine) -> None:
     put(engine, Table.RECORDS, a1=b"1", a2=b"2", c1=b"3", d1=b"4")
     cursor = engine.cursor(Table.RECORDS)

@@ -320,7 +320,7 @@ HOST_NAMES = (
     port=st.integers(1, 65_535),
 )
 def test_the_advertised_address_of_any_host_is_valid(host: str, port: int) -> None:
-    if host in ("0.0.0.0", "::"):
+    if host in ("0.0.0.0", "::", "::ffff:0.0.0.0", "::ffff:0:0"):  # all interfaces
         return
     settings = load({"host": host, "port": port, "http_port": port % 65_535 + 1, "insecure": True})
     advertised = settings.advertised_address

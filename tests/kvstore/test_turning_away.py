@@ -35,7 +35,7 @@ def test_head_of_reads_the_first_fields_of_a_request(
     assert len(head.ops) == len(operations)
 
 
-DEEP = b"\x99\x46\1\1\1\xc2\1\0" + b"\x91" * 3_000 + b"\xc0\xc0"
+DEEP = b"\x99\x46\1\1\1\xc2\1\0" + b"\x91" * 1_000_000 + b"\xc0\xc0"
 """A request with operations that no decoder follows."""
 
 

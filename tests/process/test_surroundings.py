@@ -75,7 +75,7 @@ def test_closed_streams_are_like_dev_null(tmp_path):
 def test_a_job_in_the_background_goes_on(tmp_path):
     """The system stops a job that reads the terminal or changes it from there."""
     ours, theirs = pty.openpty()
-    script = 'set -m; eval "$UP" & echo $! > up.pid; wait'
+    script = 'set -m; eval "exec $UP" & echo $! > up.pid; wait'
     with (
         shell(
             script,

@@ -12,7 +12,8 @@ from scripts.common.cluster import running
 from scripts.common.earlier_release import LAST_RELEASE, OLDEST_RELEASE, running_from
 from tests.process.cluster_processes import command_here, make_cluster
 from tests.process.pages import Terminal, commands
-from tests.waiting import WAIT_S
+from tests.process.test_failover import leads
+from tests.waiting import WAIT_S, wait_for
 
 UNDER_WAY = "an upgrade is under way"
 
@@ -71,6 +72,35 @@ def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
             is_last = node is cluster.nodes[-1]
             assert (UNDER_WAY in terminal.paste(status)) != is_last
             go_on()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_primaries_move_into_a_zone_when_all_nodes_are_upgraded_and_the_way_back_stays(tmp_path):
+    old = prefix_for(LAST_RELEASE, tmp_path)
+    cluster = cluster_with([], tmp_path)
+    n1, _, n3 = cluster.nodes
+    n3.prefix = old
+
+    def rebalance(*options):
+        return command_here("rebalance", *options, "--timeout", "60", url=cluster.url)
+
+    with running(cluster), kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+        db.put("k", 1)
+        wish = "--primary-zone", "near", "--zone", "n1=near"
+        refused = rebalance(*wish)
+        assert refused.returncode
+        assert "'n3' runs an earlier one" in refused.stderr or "primary_zone" in refused.stderr
+        restart(cluster, n3, [])
+        wait_for(lambda: rebalance(*wish).returncode == 0, "all nodes have greeted each other")
+        wait_for(lambda: leads(n1).get("n1", 0) >= 16, "n1 leads all slots")
+        restart(cluster, n1, [])
+        wait_for(lambda: leads(n1).get("n1", 0) >= 16, "n1 leads them again")
+        assert rebalance("--primary-zone", "").returncode == 0
+        wait_for(lambda: 5 <= leads(n1).get("n1", 0) <= 7, "n1 leads its share")
+        restart(cluster, n3, old)
+        n1.stop()
+        assert db.incr("k") == 2
 
 
 @pytest.mark.long

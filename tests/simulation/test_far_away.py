@@ -10,12 +10,13 @@ from kvstore.cluster import slot_table
 from kvstore.cluster.replication.reads import Reads
 from kvstore.node.routing.admission import REQUESTS_DEFAULT
 from tests.simulation.calm_cluster import CalmCluster
+from tests.simulation.network import Network
 
 ROUND_TRIP_S = 0.15
 
 
-def far_cluster() -> CalmCluster:
-    cluster = CalmCluster(8, delay_seconds=ROUND_TRIP_S / 2)
+def far_cluster(slot_count: int = 8) -> CalmCluster:
+    cluster = CalmCluster(slot_count, delay_seconds=ROUND_TRIP_S / 2)
     cluster.pass_time(10)
     return cluster
 
@@ -46,20 +47,67 @@ def test_a_get_waits_for_its_confirmation_instead_of_beginning_again(monkeypatch
     assert not withdrawn
 
 
-def test_an_empty_scan_does_not_walk_through_all_slots(monkeypatch) -> None:
+def test_a_scan_does_not_walk_through_empty_slots(monkeypatch) -> None:
     cluster = CalmCluster(512)
     db, walked, read_page = cluster.caller.client, [], slot_table.read_page
     cluster.call(db.put("rare", 1))
     monkeypatch.setattr(slot_table, "read_page", lambda *all_: walked.append(1) or read_page(*all_))
     assert cluster.call(db.scan_page("none")).keys == []
-    assert len(walked) == 5 * WINDOW_SLOTS_MIN, "two windows"
+    assert len(walked) == WINDOW_SLOTS_MIN
     assert cluster.call(db.scan_page("rare")).keys == ["rare"]
+    assert len(walked) == 2 * WINDOW_SLOTS_MIN + 1
 
 
-def test_a_free_lock_is_taken_with_one_read_and_one_write(monkeypatch) -> None:
+def round_trips(cluster, work) -> int:
+    """The least of some attempts: in the simulated network a message may wait for another one."""
+    times_s = []
+    for _ in range(5):
+        begun = cluster.universe.now
+        cluster.call(work())
+        times_s.append(cluster.universe.now - begun)
+    return round(min(times_s) / ROUND_TRIP_S)
+
+
+def test_calls_take_the_round_trips_that_the_manual_names(monkeypatch) -> None:
+    monkeypatch.setattr(Network, "delay", lambda network, *_: network.delay_seconds)  # no jitter
+    cluster = far_cluster(512)
+    db = cluster.caller.client
+    keys = {f"{prefix}{n}": 1 for prefix, count in (("a", 20), ("b", 100)) for n in range(count)}
+    cluster.call(db.put_many(keys))
+    jobs = recipes.queue(db, "jobs")
+
+    async def take_and_finish() -> None:
+        async with await jobs.take() as job:
+            assert job.value == "first"
+
+    async def scan(prefix, count) -> None:
+        assert len([pair async for pair in db.scan(prefix)]) == count
+
+    names = map(str, range(5))
+    calls = [
+        (2, lambda: db.get("a1")),
+        (2, lambda: db.put("a1", 1)),
+        (1, lambda: db.get("a1", consistency="eventual")),
+        (3, lambda: db.update("a1", lambda number: number + 1)),
+        (3, lambda: recipes.lock(db, next(names), ttl=3_600).acquire()),
+        (4, lambda: recipes.queue(db, "jobs").put("first")),
+        (2, lambda: jobs.put("later")),
+        (5, take_and_finish),
+        (2, lambda: scan("none", 0)),
+        (4, lambda: scan("a", 20)),
+        (6, lambda: scan("b", 100)),
+    ]
+    assert [round_trips(cluster, work) for _, work in calls] == [count for count, _ in calls]
+
+
+def test_jobs_of_two_producers_keep_their_order() -> None:
     cluster = CalmCluster(8)
-    db, calls = cluster.caller.client, []
-    execute = db._core.execute
-    monkeypatch.setattr(db._core, "execute", lambda *a, **k: calls.append(1) or execute(*a, **k))
-    cluster.call(recipes.lock(db, "free", ttl=3_600).acquire())
-    assert len(calls) == 2
+    one, other = (recipes.queue(cluster.caller.client, "jobs") for _ in range(2))
+    producers = [one, one, one, other, one, one, other, other, other, one]
+
+    async def put_and_take() -> list[int]:
+        for number, producer in enumerate(producers):
+            await producer.put(number)
+        return [(await one.take(0)).value for _ in producers]
+
+    assert cluster.call(put_and_take()) == list(range(len(producers)))

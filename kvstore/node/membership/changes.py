@@ -12,7 +12,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import Code, Failed
-from kvstore.cluster.topology.changes import Join, Remove, apply_change, find_node
+from kvstore.cluster.topology.changes import Join, Lead, Remove, Together, apply_change, find_node
 from kvstore.cluster.topology.codec import encode_topology
 from kvstore.cluster.topology.document import TopologyError
 from kvstore.errors import KVError, OutcomeUnknown, Unavailable
@@ -20,7 +20,7 @@ from kvstore.log import get_logger
 from kvstore.wire.protocol import TopologyChanged
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.topology.changes import TopologyChange
@@ -153,6 +153,22 @@ def check_stopped(
     if change.node.name == old.name and change.node.id != old.id and is_elsewhere:
         raise Unavailable(
             f"node {old.name!r} is running: stop it, or join under another name and let it leave"
+        )
+
+
+def check_understood(topology: Topology, able: Container[NodeId], change: TopologyChange) -> None:
+    """Refuse a zone for the primaries unless all nodes are ``able`` to read such a topology.
+
+    Raises:
+        TopologyError: one of them may be of an earlier release.
+    """
+    settings = change.changes if isinstance(change, Together) else (change,)
+    if topology.primary_zone or not any(isinstance(s, Lead) and s.zone for s in settings):
+        return
+    if unable := [node.name for node in topology.nodes if node.id not in able]:
+        raise TopologyError(
+            f"a zone for the primaries needs this release on all nodes, and {min(unable)!r} runs "
+            "an earlier one or has not connected: upgrade or start it first"
         )
 
 

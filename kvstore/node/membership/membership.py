@@ -20,7 +20,12 @@ from kvstore.cluster.topology.document import LEAVING, TopologyError
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY, owners
 from kvstore.errors import Unavailable
 from kvstore.log import get_logger
-from kvstore.node.membership.changes import TopologyChanges, check_stopped, failure_of
+from kvstore.node.membership.changes import (
+    TopologyChanges,
+    check_stopped,
+    check_understood,
+    failure_of,
+)
 from kvstore.node.membership.lost_nodes import answer_loss
 from kvstore.node.membership.moved_nodes import find_moved_nodes
 from kvstore.node.membership.topology_record import TopologyRecord
@@ -100,6 +105,8 @@ class Membership:
         """The newest topology that this node knows."""
         self.arrival = arrival
         self.old_copies = old_copies
+        self.hellos: dict[NodeId, Hello] = {}
+        """How each peer has greeted this node last."""
         self._engine = parts.engine
         self._commit = parts.commit
         self._table = table
@@ -140,7 +147,10 @@ class Membership:
     def hello(self, role: str) -> Hello:
         """Make the first frame of a connection to another node."""
         cluster = self.topology.cluster_id, self.topology.cluster_name
-        return Hello(PROTOCOL_VERSION, role, *cluster, self._me, self.name, takes_answers=True)
+        me = self._me, self.name
+        return Hello(
+            PROTOCOL_VERSION, role, *cluster, *me, takes_answers=True, knows_primary_zone=True
+        )
 
     def welcome(self, guest: NodeId) -> Welcome:
         """Make the answer to a `Hello`.
@@ -236,8 +246,10 @@ class Membership:
         return answer_loss(query, self._me, self, self._table, self._wake)
 
     async def change_checked(self, change: TopologyChange, timeout_ms: int) -> Topology:
-        """Make a change that an operator asks for; see `check_stopped` and `change`."""
+        """Make a change that an operator asks for; see `change` and the two checks."""
         check_stopped(self.topology, self._neighbours.is_down, change)
+        known = {node for node, hello in self.hellos.items() if hello.knows_primary_zone}
+        check_understood(self.topology, {self._me, *known}, change)
         return await self.change(change, timeout_ms)
 
     async def change(self, change: TopologyChange, timeout_ms: int) -> Topology:

@@ -269,6 +269,9 @@ def _reason(before: Topology, after: Topology) -> str:
         elif old.zone != node.zone:
             reasons.append(f"{node.name} is in zone {node.zone!r} instead of {old.zone!r}")
     reasons += [f"{node.name} is removed" for node in former.values()]
+    if before.primary_zone != after.primary_zone:
+        zone = after.primary_zone
+        reasons.append(f"primaries are in {f'zone {zone!r}' if zone else 'all zones'}")
     if before.replicas != after.replicas:
         reasons.append(f"copies of each key: {after.replicas} instead of {before.replicas}")
     return "; ".join(reasons) or "nothing moves: the owners of all slots stay as they are"
@@ -293,4 +296,5 @@ def _status(topology: Topology) -> TopologyStatus:
             )
             for node in topology.nodes
         ],
+        topology.primary_zone,
     )

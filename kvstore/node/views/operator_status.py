@@ -12,6 +12,7 @@ import msgspec
 
 from kvstore.cluster.limits import NODE_WEIGHT_DEFAULT
 from kvstore.cluster.topology.changes import (
+    Lead,
     Leave,
     Pace,
     Patience,
@@ -26,7 +27,9 @@ from kvstore.cluster.topology.changes import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-OperatorChange = Leave | Stay | Remove | Weigh | Rezone | Replicate | Pace | Patience | Together
+OperatorChange = (
+    Leave | Stay | Remove | Weigh | Rezone | Lead | Replicate | Pace | Patience | Together
+)
 """Changes that an operator may request. Nodes join, and change their addresses, by themselves."""
 
 
@@ -67,6 +70,7 @@ class TopologyStatus(msgspec.Struct, frozen=True):
     away_after_s: int
     voters: list[str]
     nodes: list[TopologyNode]
+    primary_zone: str = ""
 
 
 class MoveStatus(msgspec.Struct, frozen=True):

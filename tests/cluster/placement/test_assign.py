@@ -10,7 +10,7 @@ from itertools import pairwise
 from math import ceil
 from random import Random
 from time import process_time
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -23,6 +23,7 @@ from kvstore.cluster.topology.changes import (
     Away,
     Back,
     Join,
+    Lead,
     Leave,
     Remove,
     Replicate,
@@ -41,10 +42,6 @@ from kvstore.cluster.topology.document import (
     with_changed_node,
 )
 from kvstore.cluster.topology.owners import assign_owners, owners_of
-
-if TYPE_CHECKING:
-    pass
-
 
 Owners = list[tuple[int, ...]]
 
@@ -71,7 +68,8 @@ class Loads(NamedTuple):
 def loads(topology: Topology) -> Loads:
     nodes = [node for node in topology.nodes if node.is_active]
     held_shares = replica_shares(nodes, topology.slot_count, min(topology.replicas, len(nodes)))
-    led_shares = primary_shares(nodes, topology.slot_count, held_shares)
+    by_seat = {node.seat: share for node, share in zip(nodes, held_shares, strict=True)}
+    led_shares = primary_shares(nodes, topology.slot_count, by_seat).values()
     ids = [node.id for node in nodes]
     owners = owners_of(topology)
     held = Counter(owner for slot in owners for owner in slot)
@@ -110,6 +108,8 @@ def check(topology: Topology) -> None:
         for zone, count in copies.items():
             for other, size in zones.items():
                 assert count <= copies[other] + 1 or copies[other] == size, (zone, other)
+        is_near = [zone_of[owner] == topology.primary_zone for owner in slot]
+        assert not topology.primary_zone or is_near[:2] == sorted(is_near, reverse=True)[:2]
     held, _, shares, _ = loads(topology)
     assert sum(shares.values()) == pytest.approx(sum(held.values()))
     weights = [node.weight for node in topology.nodes if node.is_active]
@@ -134,6 +134,34 @@ def test_any_cluster_is_founded_with_its_slots_spread(topology: Topology) -> Non
     check(topology)
 
 
+def test_a_node_gives_away_other_slots_if_its_last_ones_must_stay_in_its_zone() -> None:
+    weights = 0.5, 1, 1, 1, 2, 2, 1, 3, 1, 1, 1, 2, 1
+    nodes = list(map(node, range(1, 14), "acbaaaabacbaa", weights))
+    check(found_topology("c1", "test", nodes, slot_count=16, replicas=7))
+
+
+@pytest.mark.parametrize(("count", "zones"), [(3, 3), (6, 2), (12, 3), (10, 5)])
+def test_primaries_move_into_a_zone_and_back_and_no_copy_moves(count: int, zones: int) -> None:
+    before = cluster(count, zones=zones)
+    after = apply_change(before, Lead("z1"))
+    check(after)
+    assert count_moves(before, after) == 0
+    assert assign_owners(after) == after
+    led = loads(after).led
+    near = [led[node.id] for node in after.nodes if node.zone == "z1"]
+    assert max(near) <= LOAD_MAX * min(near)
+    again = apply_change(after, Lead(""))
+    assert count_moves(after, again) == 0
+    assert max(loads(again).led.values()) == ceil(4_096 / count)
+
+
+def test_primaries_return_to_their_zone_with_its_only_node() -> None:
+    away = apply_change(apply_change(cluster(4, zones=4), Lead("z1")), Away("n1"))
+    assert max(loads(away).led.values()) == ceil(4_096 / 3)
+    back = loads(apply_change(away, Back("n1")))
+    assert back.led[1] == back.held[1]
+
+
 @pytest.mark.parametrize("zones", [1, 2, 3, 5])
 @pytest.mark.parametrize("count", [1, 4, 10, 100])
 def test_a_second_assignment_changes_nothing(count: int, zones: int) -> None:
@@ -155,6 +183,7 @@ def a_change(topology: Topology, random: Random) -> TopologyChange:
             Back(name),
             Weigh(name, weight),
             Rezone(name, zone),
+            Lead(random.choice((zone, ""))),
             Replicate(random.randrange(1, 6)),
         )
     )

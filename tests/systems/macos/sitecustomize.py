@@ -9,3 +9,4 @@ for module, names in (
 ):
     for name in names.split():
         delattr(module, name)
+os.process_cpu_count = os.cpu_count  # as Python has it where there is no affinity

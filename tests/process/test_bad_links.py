@@ -1,0 +1,45 @@
+"""Nodes and a caller work over a real link with 150 ms, lost packets and little bandwidth."""
+
+from __future__ import annotations
+
+import os
+from random import Random
+
+import pytest
+
+import kvstore
+from scripts.common.cluster import running
+from scripts.common.network_namespaces import Namespaces, available
+from tests.process.bad_link import bad_link
+from tests.process.cluster_processes import SMALL, kill, make_cluster, states_seen_by
+from tests.waiting import WAIT_S, wait_for
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(
+        not (available() and os.access("/dev/net/tun", os.W_OK)), reason="needs namespaces and TAP"
+    ),
+]
+
+
+def test_all_calls_succeed_and_each_takes_effect_once(tmp_path):
+    cluster = make_cluster(tmp_path, extra=[*SMALL, "--insecure"])
+    _, far, third = cluster.nodes
+    values = {f"k{number}": number for number in range(100)} | {"big": Random(1).randbytes(300_000)}
+    with (
+        Namespaces(3, "rkw", "198.18.92") as namespaces,
+        bad_link("rkw", 2, delay_s=0.075, loss=0.01, bits_per_s=2_000_000) as ways,
+    ):
+        namespaces.place(cluster)
+        with running(cluster), kvstore.connect(f"kv://{far.address}", timeout=WAIT_S) as db:
+            kill(third)  # now each call needs the link
+            db.put_many(values)
+            for number in range(5):
+                assert db.incr(f"n{number}") == 1
+                values[f"n{number}"] = db.update(f"n{number}", lambda count: count + 1)
+                assert values[f"n{number}"] == 2
+            assert dict(db.scan()) == values
+            seen = {"n1": "alive", "n2": "alive", "n3": "dead"}
+            wait_for(lambda: states_seen_by(cluster, 0) == seen, "only n3 counts as dead")
+        assert sum(way.lost for way in ways)
