@@ -66,6 +66,17 @@ def _through_fsspec(url: str, path: Path) -> float:
     return seconds(partial(files.put_file, str(path), path.name))
 
 
+def _checkpoint(url: str, path: Path) -> float:
+    import torch
+
+    from kvstore.torch import Checkpoints
+
+    os.environ["KVSTORE_URL"] = url
+    weights = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
+    state = {f"layer{at}": layer.clone() for at, layer in enumerate(weights.split(16 * MIB))}
+    return seconds(partial(Checkpoints("kv://checkpoints").save, state, 1))
+
+
 def measure_uploads(directory: Path, mib: int, rounds: int) -> Iterator[str]:
     """Yield the lines of the table."""
     ways: dict[str, tuple[Callable[[str, Path], float], bool]] = {
@@ -75,6 +86,8 @@ def measure_uploads(directory: Path, mib: int, rounds: int) -> Iterator[str]:
     }
     if find_spec("fsspec"):
         ways["fsspec"] = _through_fsspec, False
+        if find_spec("torch"):
+            ways["Checkpoints.save"] = _checkpoint, False
     copies_s: list[float] = []
     uploads_s: defaultdict[str, list[float]] = defaultdict(list)
     small_s: defaultdict[str, list[float]] = defaultdict(list)

@@ -316,3 +316,18 @@ async def test_a_link_that_breaks_right_after_its_handshake_is_opened_again(monk
     assert site.downs
     await site.peers.close()
     await mute.close()
+
+
+async def test_a_busy_peer_may_answer_later_than_a_connection_may_open(monkeypatch):
+    class BusyPeer(SilentPeer):
+        async def _serve(self, reader, writer):
+            await asyncio.sleep(1.1 * peers.CONNECT_TIMEOUT_S)
+            await super()._serve(reader, writer)
+
+    monkeypatch.setattr(peers, "WELCOME_TIMEOUT_S", WAIT_S)
+    busy = BusyPeer()
+    await busy.listen()
+    site = Site(busy)
+    await until(lambda: site.up.is_set() and len(busy._tasks) == 2, "both links are answered")
+    await site.peers.close()
+    await busy.close()

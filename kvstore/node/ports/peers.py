@@ -55,7 +55,11 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 CONNECT_TIMEOUT_S: Final = 2.0
-"""For a TCP connection and its handshake."""
+"""For a TCP connection, with TLS."""
+
+WELCOME_TIMEOUT_S: Final = 10.0
+"""For the peer's answer on a connection that has opened. A new connection would only give a busy
+peer more to do: 48 nodes that started on two processors kept each other busy with that."""
 
 UNACKNOWLEDGED_MS_MAX: Final = 1_500
 """A connection breaks if the other machine acknowledges nothing for this long.
@@ -213,13 +217,14 @@ class PeerLink:
                 lambda: Connection(self._on_frames, self._on_open, self._on_close, listening=False),
                 self.address,
             )
-            try:
+        try:
+            async with asyncio.timeout(WELCOME_TIMEOUT_S):
                 await welcomed
-            except BaseException:
-                connection.abort("no handshake")
-                raise
-            if not connection.is_open:  # it broke before this task went on
-                raise ConnectionError("the connection broke right after its handshake")
+        except BaseException:
+            connection.abort("no handshake")
+            raise
+        if not connection.is_open:  # it broke before this task went on
+            raise ConnectionError("the connection broke right after its handshake")
         return connection
 
     def _on_open(self, connection: Connection) -> None:
