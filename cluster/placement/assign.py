@@ -100,15 +100,22 @@ def place(
         owners.part(slot_count)
     elif all(seat in owners.zones for row in before for seat in row):
         owners.part(ceil(PARTINGS * slot_count))  # while a node is away, others stand in for it
-    near = {node.seat for node in nodes if primary_zone and node.zone == primary_zone}
-    able = [[seat for seat in row if seat in near] or row for row in owners.rows]
-    led_near = sum(row[0] in near for row in able)
-    shares = primary_shares([n for n in nodes if n.seat in near], led_near, owners.shares)
-    far = [node for node in nodes if node.seat not in near]
-    shares |= primary_shares(far, slot_count - led_near, owners.shares)
-    primaries = _Primaries(before, able, shares)
+    primaries = _Primaries(before, *_candidates(owners, nodes, primary_zone))
     primaries.appoint()
     return primaries.in_order(owners.rows)
+
+
+def _candidates(
+    owners: _Owners, nodes: Sequence[PlacedNode], zone: str
+) -> tuple[list[list[Seat]], dict[Seat, float]]:
+    """Return the owners that may lead each slot, and how many slots each node should lead."""
+    if not zone:
+        return owners.rows, primary_shares(nodes, len(owners.rows), owners.shares)
+    rows = [[seat for seat in row if owners.zones[seat] == zone] or row for row in owners.rows]
+    inside = sum(owners.zones[row[0]] == zone for row in rows)
+    near = primary_shares([n for n in nodes if n.zone == zone], inside, owners.loads)
+    far = primary_shares([n for n in nodes if n.zone != zone], len(rows) - inside, owners.loads)
+    return rows, near | far
 
 
 class _Owners:

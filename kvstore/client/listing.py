@@ -31,6 +31,7 @@ def list_all(core: ClientCore, deadline: float, prefix: str) -> Flow[list[Listed
     """Return all keys that begin with a prefix, and are text. The time is for each step."""
     patience = deadline - core.now()
     walk, found = Walk(core, prefix, values=True, heads=True), list[Listed]()
+    yield from walk.search(deadline)
     while not walk.ended:
         keys, records = yield from walk.next_records(core.now() + patience, PAGE_KEYS)
         names = zip(text_keys(keys), records, strict=True)

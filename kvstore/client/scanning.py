@@ -43,7 +43,7 @@ from kvstore.errors import BadRequest, CorruptValue, PartialFailure, SlotsMissin
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping
 
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
@@ -131,6 +131,7 @@ class Walk:
         self._place = decode_cursor(cursor, self._prefix) if cursor else _BEGINNING
         self._window = WINDOW_SLOTS_MIN
         self._end: int | None = None
+        self._has_searched = bool(cursor)
         self._empty: set[int] = set()
         """Slots in which a search has found no key."""
         self._skips = skips
@@ -163,6 +164,12 @@ class Walk:
     def cursor(self) -> str | None:
         """The cursor for the rest of the walk; None at the end."""
         return None if self.ended else encode_cursor(self._place, self._prefix)
+
+    def search(self, deadline: float) -> Flow[None]:
+        """Search before the first window, which is cheaper if there are probably no keys."""
+        yield from self._begin(deadline)
+        assert self._end is not None
+        yield from self._ask(deadline, self._end, [])
 
     def next_page(self, deadline: float, limit: int, *, partial: bool = False) -> Flow[ScanPage]:
         """Return up to `limit` more keys. Only the last page is empty, unless slots are skipped.
@@ -242,12 +249,9 @@ class Walk:
         limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
         what = limit, self._values, self._heads
         ops = [Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots]
-        searches = self._searches(stop) if self._place == _BEGINNING else []
-        asked = [*slots, *(search.slot for search in searches)]
-        outcomes = yield from self._core.execute([*ops, *searches], asked, deadline)
-        self._empty.update(_empty_slots(searches, outcomes[len(ops) :]))
+        outcomes = yield from self._ask(deadline, stop, ops)
         taken = size = used = 0
-        for slot, op, page in zip(slots, ops, outcomes, strict=False):
+        for slot, op, page in zip(slots, ops, outcomes, strict=True):
             if type(page) is not Page:
                 if type(page) is Failed and page.code is Code.OVERLOADED and len(slots) > 1:
                     # The pages of all slots did not fit into one answer: ask for fewer.
@@ -268,15 +272,26 @@ class Walk:
         walked = len({*slots[: slots.index(slot) + 1]} - self._empty)
         self._window = _next_window(walked, used, max(taken / WINDOW_KEYS, size / WINDOW_BYTES))
 
+    def _ask(self, deadline: float, stop: int, ops: list[Scan]) -> Flow[list[Outcome]]:
+        """Return the outcomes of pages. The walk's first request also searches up to ``stop``."""
+        searches = [] if self._has_searched else self._searches(stop)
+        self._has_searched, both = True, [*ops, *searches]
+        outcomes = yield from self._core.execute([*both], [op.slot for op in both], deadline)
+        for search, page in zip(searches, outcomes[len(ops) :], strict=True):
+            if type(page) is Page:
+                self._empty.update(array("H", search.slots if page.of_all else page.empty))
+        return outcomes[: len(ops)]
+
     def _searches(self, stop: int) -> list[Scan]:
         """Return the questions which of the slots are empty, each about slots of one primary."""
         led: defaultdict[str, list[int]] = defaultdict(list)
-        for slot, primary in enumerate(self._core.table.primaries[:stop]):
-            led[primary].append(slot)
+        first, primaries = self._place.slot, self._core.table.primaries
+        for slot in range(first, stop) if stop - first > self._window else ():
+            led[primaries[slot]].append(slot)
         parts = [
             array("H", slots[at : at + SEARCH_SLOTS_MAX])
             for primary, slots in led.items()
-            if primary != NOBODY and stop > self._window
+            if primary != NOBODY
             for at in range(0, len(slots), SEARCH_SLOTS_MAX)
         ]
         return [
@@ -401,16 +416,9 @@ class Pairs:
 
 def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
     """Return whether any key begins with a prefix."""
-    return bool((yield from Walk(core, prefix, values=False).next_page(deadline, 1)).keys)
-
-
-def _empty_slots(searches: Sequence[Scan], outcomes: Sequence[Outcome]) -> array[int]:
-    """Return the slots in which these searches have found no key."""
-    empty = array("H")
-    for search, page in zip(searches, outcomes, strict=True):
-        if type(page) is Page:
-            empty.frombytes(search.slots if page.of_all else page.empty)
-    return empty
+    walk = Walk(core, prefix, values=False)
+    yield from walk.search(deadline)
+    return bool((yield from walk.next_page(deadline, 1)).keys)
 
 
 def _next_window(walked: int, used: int, full: float) -> int:

@@ -100,7 +100,7 @@ async def test_the_work_of_a_page_is_bounded_and_an_empty_page_goes_on() -> None
         first = (await http.ask("GET", "/v1/kv?prefix=k")).json
         assert first["keys"] == []
         assert first["next"]
-        assert sum(len(request.ops) for request in http.node.requests) <= 4_096
+        assert sum(not op.slots for asked in http.node.requests for op in asked.ops) <= 4_096
         pages = await read_all_pages(http, "prefix=k")
         assert pages[-1] == [last]
         assert len(pages) <= 4

@@ -134,6 +134,11 @@ def test_any_cluster_is_founded_with_its_slots_spread(topology: Topology) -> Non
     check(topology)
 
 
+@given(topologies())
+def test_any_cluster_can_keep_its_primaries_in_a_zone(topology: Topology) -> None:
+    check(apply_change(topology, Lead(topology.nodes[0].zone)))
+
+
 def test_a_node_gives_away_other_slots_if_its_last_ones_must_stay_in_its_zone() -> None:
     weights = 0.5, 1, 1, 1, 2, 2, 1, 3, 1, 1, 1, 2, 1
     nodes = list(map(node, range(1, 14), "acbaaaabacbaa", weights))
