@@ -69,7 +69,7 @@ def _through_fsspec(url: str, path: Path) -> float:
 def _checkpoint(url: str, path: Path) -> float:
     import torch
 
-    from kvstore.torch import Checkpoints
+    from kvstore.torch.checkpoints import Checkpoints
 
     os.environ["KVSTORE_URL"] = url
     weights = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
