@@ -108,7 +108,9 @@ class Feed:
 
     def leave(self, watcher: Watcher) -> None:
         """Send this watcher nothing more."""
-        self.watchers = tuple(other for other in self.watchers if other is not watcher)
+        if watcher in self.watchers:  # no loop in Python: there may be a thousand in each slot
+            at = self.watchers.index(watcher)
+            self.watchers = self.watchers[:at] + self.watchers[at + 1 :]
         gone = [joining for joining in self.joining if joining.watcher is watcher]
         self.memory.taken_bytes -= sum(joining.size_bytes for joining in gone)
         self.joining = [joining for joining in self.joining if joining.watcher is not watcher]

@@ -20,10 +20,10 @@ from weakref import WeakSet
 
 from kvstore.client.address import check_seconds
 from kvstore.client.exchange import Exchange
-from kvstore.client.scanning import checked_prefix
+from kvstore.client.scanning import checked_prefix, slots_below
 from kvstore.client.transport.forks import in_child
 from kvstore.client.watch.session import WatchSession
-from kvstore.client.watch.watch import AsyncWatch, Watch, check_resume
+from kvstore.client.watch.watch import BEGINNING_MAX, AsyncWatch, Watch, check_resume
 from kvstore.errors import ClientClosed
 
 if TYPE_CHECKING:
@@ -146,6 +146,7 @@ class AsyncDriver:
         self._watches: WeakSet[AsyncWatch] = WeakSet()
         self._beginning: set[asyncio.Task[None]] = set()
         """The watches that begin now."""
+        self._turns = asyncio.Semaphore(BEGINNING_MAX)
         self._ask: Any = getattr(transport, "ask", None)
         in_child(core.renew_identity)
         in_child(self.leave_to_parent)
@@ -219,9 +220,12 @@ class AsyncDriver:
         self, prefix: Key, resume: str | None, timeout: float | None, *, skips: bool = False
     ) -> AsyncWatch:
         """Return a watch that begins now; without a running loop, when it is first used."""
-        session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
+        raw_prefix = checked_prefix(prefix)
+        session = WatchSession(self.core, raw_prefix, check_resume(resume), skips=skips)
         self.deadline(timeout)
-        watch = AsyncWatch(session, self.transport, self.deadline, timeout)
+        is_wide = len(slots_below(raw_prefix, self.core.table.slot_count)) > 1
+        turns = self._turns if is_wide else None
+        watch = AsyncWatch(session, self.transport, self.deadline, timeout, turns)
         self._watches.add(watch)
         with suppress(RuntimeError):  # no loop is running
             beginning = watch.begin_soon()

@@ -29,6 +29,8 @@ from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.transport.socket_links import SocketLinks
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.watch.session import WatchSession
+from kvstore.client.watch.watch import BEGINNING_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.wire.protocol import RouteQuery, Routes
@@ -404,6 +406,26 @@ async def test_an_asyncio_watch_misses_nothing_that_its_maker_does_next(aio_db: 
         async with asyncio.timeout(SECONDS):
             assert {(await anext(watch)).key, (await anext(watch)).key} == {"a:1", "a:2"}
         watch.close()
+
+
+async def test_many_asyncio_watches_begin_in_turns(aio_db: AsyncClient, monkeypatch):
+    beginning, most, begin = set(), 0, WatchSession.begin
+
+    def counted(session, deadline):
+        nonlocal most
+        beginning.add(session)
+        most = max(most, len(beginning))
+        yield from begin(session, deadline)
+        beginning.remove(session)
+
+    monkeypatch.setattr(WatchSession, "begin", counted)
+    monkeypatch.setattr("kvstore.client.watch.watch._TURN_SECONDS", WAIT_S)
+    watches = [aio_db.watch("a:") for _ in range(3 * BEGINNING_MAX)]
+    await aio_db.put("a:1", 1)
+    assert most == BEGINNING_MAX
+    for watch in watches:
+        async with asyncio.timeout(SECONDS), watch:
+            assert (await anext(watch)).key == "a:1"
 
 
 async def test_an_asyncio_watch_that_cannot_begin_says_so_when_it_is_used() -> None:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 import os
 import time
-from asyncio import Task, get_running_loop, shield, sleep
+from asyncio import Semaphore, Task, get_running_loop, shield, sleep
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
@@ -26,7 +27,7 @@ from kvstore.errors import BadRequest, ClientClosed, KVError
 from kvstore.values import check_key, version_to_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import AsyncIterator, Callable
     from datetime import datetime
 
     from kvstore.client.exchange import AsyncLinks, AsyncTransport, Links, Transport
@@ -37,6 +38,13 @@ EventType = Literal["put", "delete", "superseded", "reset"]
 
 _FOREVER_SECONDS = 3_600.0
 """How long one wait for an event lasts while nothing happens. The number has no meaning."""
+
+BEGINNING_MAX = 8
+"""Watches of all slots that an asyncio client begins at a time. Each takes its event loop some
+10 ms, so hundreds together would all run out of time."""
+
+_TURN_SECONDS = 0.25
+"""A watch that takes longer to begin waits for a node, and lets the next one begin meanwhile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +247,8 @@ class AsyncWatch:
     It begins at once, and the next call of the task that made it waits for that. So it misses
     nothing that happens afterwards. If no loop is running, it begins when it is first used. Waiting
     for an event may be cancelled and loses nothing. One task may read at a time.
+
+    With ``turns`` it first waits for one of them, and its timeout counts from then.
     """
 
     def __init__(
@@ -247,11 +257,13 @@ class AsyncWatch:
         transport: AsyncTransport,
         deadline: Callable[[float | None], float],
         timeout: float | None,
+        turns: Semaphore | None = None,
     ) -> None:
         self._session = session
         self._transport = transport
         self._deadline = deadline
         self._timeout = timeout
+        self._turns = turns
         self._beginning: Task[None] | None = None
         self._closed = False
         self._links: AsyncLinks | None = None
@@ -307,7 +319,8 @@ class AsyncWatch:
 
     async def _begin(self) -> None:
         try:
-            await self._drive(self._session.begin(self._deadline(self._timeout)))
+            async with nullcontext() if self._turns is None else _turn(self._turns):
+                await self._drive(self._session.begin(self._deadline(self._timeout)))
         except KVError:
             self.close()
             raise
@@ -354,6 +367,20 @@ class AsyncWatch:
         finally:
             flow.close()
         return None
+
+
+@asynccontextmanager
+async def _turn(turns: Semaphore) -> AsyncIterator[None]:
+    """Have a turn until the end of the block, but not for longer than `_TURN_SECONDS`."""
+    await turns.acquire()
+    over = get_running_loop().create_future()
+    over.add_done_callback(lambda _: turns.release())
+    timer = get_running_loop().call_later(_TURN_SECONDS, over.cancel)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        over.cancel()
 
 
 def _note_end(task: Task[None]) -> None:
