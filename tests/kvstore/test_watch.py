@@ -36,7 +36,7 @@ from kvstore.errors import BadRequest, Unavailable
 from kvstore.wire.protocol import RouteQuery, Routes
 from tests.kvstore.fake_cluster import FakeCluster
 from tests.kvstore.node_harness import HOST, running
-from tests.waiting import wait_for
+from tests.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
