@@ -42,6 +42,8 @@ SLOTS_PER_PAGE_MAX: Final = 4_096
 
 PREVIEW_BYTES: Final = 160
 
+_NO: Final = ("0", "false")
+_YES: Final = ("1", "true")
 _CONTROL: Final = re.compile(r"[\x00-\x1f]")
 _KINDS: Final = {
     dict: "object",
@@ -59,8 +61,9 @@ async def list_keys(call: Call) -> Answer:
     """Answer with keys, or with entries, and the cursor of the next page.
 
     With ``values=1`` an entry has its value. With ``values=about`` it has only the value's type,
-    size and first characters; while a node is down, slots that do not answer are passed over, and
-    counted. Otherwise they are only late: the page ends before them, and the next one asks again.
+    size and first characters. With that or with ``skip_stopped=1``, slots that do not answer while
+    a node is down are passed over, and counted. Otherwise they are only late: the page ends before
+    them, and the next one asks again.
     """
     form = negotiate(call.request.headers)
     query, client = call.query, call.door.client
@@ -69,11 +72,12 @@ async def list_keys(call: Call) -> Answer:
         raise ProblemError("bad-parameter", f"'prefix' has over {KEY_BYTES_MAX:,} bytes.")
     limit = query.integer("limit", LIMIT_DEFAULT, least=1, most=LIMIT_MAX)
     asked = query.choice("values", "0", ("0", "1", "false", "true", "about"))
-    values, describe = asked not in ("0", "false"), _about if asked == "about" else described
+    values, describe = asked not in _NO, _about if asked == "about" else described
+    may_skip = query.choice("skip_stopped", "0", _NO + _YES) in _YES or asked == "about"
     deadline = client.core.now() + call.timeout_seconds
     try:
         cursor_text = query.text("cursor") or None
-        skips = asked == "about" and bool(call.door.node.board.down())
+        skips = may_skip and bool(call.door.node.board.down())
         walk = Walk(client.core, prefix, values=values, cursor=cursor_text, skips=skips)
         found = walk.next_records(deadline, limit, slots_max=SLOTS_PER_PAGE_MAX)
         keys, records = await client.run(found)
@@ -94,7 +98,13 @@ async def list_keys(call: Call) -> Answer:
 
 
 ROUTES: Final = (
-    Route("GET", "/v1/kv", "list", list_keys, ("cursor", "limit", "prefix", "timeout", "values")),
+    Route(
+        "GET",
+        "/v1/kv",
+        "list",
+        list_keys,
+        ("cursor", "limit", "prefix", "skip_stopped", "timeout", "values"),
+    ),
 )
 
 
@@ -170,10 +180,10 @@ def _encoded(
     skipped: int,
 ) -> bytes:
     """Encode a page."""
-    if records is None:
-        return dump(form, {"keys": text_keys(keys), "next": cursor})
-    entries = [_entry(key, record, describe) for key, record in zip(keys, records, strict=True)]
     passed_over = {"slots_skipped": skipped} if skipped else {}
+    if records is None:
+        return dump(form, {"keys": text_keys(keys), "next": cursor, **passed_over})
+    entries = [_entry(key, record, describe) for key, record in zip(keys, records, strict=True)]
     return dump(form, {"entries": entries, "next": cursor, **passed_over})
 
 

@@ -24,7 +24,7 @@ SMALL = {
 }
 
 
-@pytest.mark.parametrize("name", ["format-2", "format-3", "format-4"])
+@pytest.mark.parametrize("name", ["format-2", "format-3", "format-4", "primary-zone"])
 def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, **AS_DATA)

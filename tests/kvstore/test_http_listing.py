@@ -243,7 +243,8 @@ async def test_size_and_preview_are_those_of_the_body(http, content_type, body, 
     assert (entry["type"], entry["size"], entry.get("preview")) == (kind, len(body), preview)
 
 
-async def test_keys_are_listed_although_a_slot_has_no_quorum(http: Harness) -> None:
+@pytest.mark.parametrize("wish", ["values=about", "skip_stopped=1"])
+async def test_keys_are_listed_although_a_slot_has_no_quorum(http: Harness, wish) -> None:
     for number in range(20):
         await http.ask("PUT", f"/v1/kv/{number}", b"1", Content_Type="application/json")
     lost = slot_of(b"7", 64)
@@ -253,9 +254,9 @@ async def test_keys_are_listed_although_a_slot_has_no_quorum(http: Harness) -> N
     )
     names, skipped, cursor = set[str](), 0, ""
     while cursor is not None:
-        query = f"values=about&timeout=0.5&cursor={cursor}"
+        query = f"{wish}&timeout=0.5&cursor={cursor}"
         page = (await http.ask("GET", f"/v1/kv?{query}")).json
-        names |= {entry["key"] for entry in page["entries"]}
+        names |= {*page.get("keys", []), *(entry["key"] for entry in page.get("entries", []))}
         skipped, cursor = skipped + page.get("slots_skipped", 0), page["next"]
     assert skipped == 1
     assert names == {str(n) for n in range(20) if slot_of(b"%d" % n, 64) != lost}
