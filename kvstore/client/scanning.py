@@ -10,8 +10,7 @@ once.
 
 Each window tells how full the slots are, in keys and in bytes, and so how large the next one may
 be. Many prefixes have keys in few slots or in none. So with the first window the nodes also
-*search* their slots, which costs a fiftieth of a page for each, and the walk passes over those that
-are empty.
+*search* their slots, which is much cheaper than pages, and the walk passes over the empty ones.
 """
 
 from __future__ import annotations
