@@ -7,10 +7,8 @@ A flow checks its arguments before it yields anything, so a bad call never uses 
 from __future__ import annotations
 
 import math
-import signal
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
@@ -78,8 +76,7 @@ UPDATE_SECONDS_MIN: Final = 0.002
 """With less time left an update gives up, as another attempt could not end in time."""
 
 LINEARIZABLE: Final = "linearizable"
-EVENTUAL: Final = "eventual"
-CONSISTENCIES: Final = (LINEARIZABLE, EVENTUAL)
+CONSISTENCIES: Final = (LINEARIZABLE, "eventual")
 
 _VERSION_OF_NONE: Final = bytes(VERSION_BYTES)
 """No record has this version, as ballots and sequences begin at 1."""
@@ -366,36 +363,9 @@ def _try_update(
     """Make one attempt; returns the new value, or None if another writer was faster.
 
     With ``turn_ms`` the attempt begins when it is this caller's turn (`cluster.operations.Get`).
-    Without, it reads from any copy, which saves a round trip: with an old value the write fails.
-    But an error about an old value must not reach the caller, so then it reads once more.
     """
-    outcome = yield from _read(core, deadline, key, LINEARIZABLE if turn_ms else EVENTUAL, turn_ms)
-    record = _record_of(outcome, key)
-    try:
-        entry = None if record is None else entry_of(record, key)
-        value = yield from _changed(core, deadline, key, entry, change)
-    except Exception as error:
-        if turn_ms or _is_of_signal(error) or (yield from find(core, deadline, key)) == record:
-            raise
-        return None
-    try:
-        yield from _replace(core, deadline, key, value, entry, ttl)
-    except VersionConflict:
-        return None
-    return value
-
-
-def _is_of_signal(error: Exception) -> bool:
-    """Whether a signal handler has raised this, as the time limits of task queues do."""
-    handlers = map(signal.getsignal, signal.valid_signals())
-    codes = {getattr(handler, "__code__", None) for handler in handlers}
-    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
-
-
-def _changed(
-    core: ClientCore, deadline: float, key: Key, entry: Entry | None, change: Callable[[Any], Any]
-) -> Flow[Any]:
-    """Return what the function of an update makes of an entry's value."""
+    record = _record_of((yield from _read(core, deadline, key, LINEARIZABLE, turn_ms)), key)
+    entry = None if record is None else entry_of(record, key)
     old = None if entry is None else entry.value
     if isinstance(old, LargeValue):
         old = yield from get(core, deadline, key, None, LINEARIZABLE)
@@ -405,6 +375,10 @@ def _changed(
             f"update of {shown(key)}: the function returned None, nothing was written; let it "
             "return the new value, also if it changes the old one in place"
         )
+    try:
+        yield from _replace(core, deadline, key, value, entry, ttl)
+    except VersionConflict:
+        return None
     return value
 
 
@@ -469,7 +443,7 @@ def is_eventual(consistency: str) -> bool:
     """
     if consistency not in CONSISTENCIES:
         raise BadRequest(f"consistency is one of {CONSISTENCIES}, not {consistency!r:.60}")
-    return consistency == EVENTUAL
+    return consistency == "eventual"
 
 
 def _read(

@@ -18,8 +18,10 @@ from kvstore.cluster.operations import (
     ABSENT,
     Absent,
     Atomic,
+    Code,
     Conflict,
     Done,
+    Failed,
     Found,
     Get,
     Operation,
@@ -57,20 +59,15 @@ def take_with_fence(
     yield from core.ready(deadline)
     slot = slot_of(put.key, core.table.slot_count)
     beside = key_beside(put.key, core.table.slot_count)
-    slots, line = [slot, slot], list[Operation]()
+    reads: list[Operation] = [Get(put.key), Get(beside)]
+    slots = [slot, slot]
     if places:
         slots.append(slot_of(places, core.table.slot_count))
-        line.append(Scan(slots[-1], places, b"", 1, False, unconfirmed=True))
-    for attempt in count():
-        is_guess = not attempt  # that saves a round trip, and the write checks what was read
-        reads = [Get(put.key, is_guess), Get(beside, is_guess), *line]
-        owner, last, *pages = yield from core.execute(reads, slots, deadline)
-        if any(type(page) is Page and page.keys for page in pages):
-            break
-        if _record(owner, put.key) is not None:
-            if is_guess:
-                continue
-            break
+        reads.append(Scan(slots[-1], places, b"", 1, False))
+    while True:
+        owner, last, *line = yield from core.execute(reads, slots, deadline)
+        if any(_has_waiters(page, places) for page in line) or _record(owner, put.key) is not None:
+            return None
         fence, expect = now_us, ABSENT
         if (record := _record(last, beside)) is not None:
             entry = entry_of(record, beside)
@@ -81,7 +78,6 @@ def take_with_fence(
             return version_to_text(outcome.version), fence
         if type(outcome) is not Conflict:
             refuse(outcome, f"put of {put.key!r}")
-    return None
 
 
 def key_beside(key: bytes, slot_count: int) -> bytes:
@@ -97,6 +93,14 @@ def key_beside(key: bytes, slot_count: int) -> bytes:
     slot = slot_of(key, slot_count)
     tags = (b"%d" % number for number in count())
     return next(b"fence:{%b}%b" % (tag, key) for tag in tags if slot_of(tag, slot_count) == slot)
+
+
+def _has_waiters(outcome: Outcome, places: bytes) -> bool:
+    if type(outcome) is Page:
+        return bool(outcome.keys)
+    if type(outcome) is Failed and outcome.code is Code.FORBIDDEN:
+        return False
+    refuse(outcome, f"scan of {places!r}", reads=True)
 
 
 def _record(outcome: Outcome, key: bytes) -> bytes | None:

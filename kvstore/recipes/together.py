@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvstore.client.lowlevel import entry_of, refuse
+from kvstore.client.lowlevel import refuse
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX
-from kvstore.cluster.operations import Atomic, Conflict, Done, Found, Get, Incr, Number, Page, Scan
+from kvstore.cluster.operations import Atomic, Conflict, Done, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.errors import CorruptValue
 from kvstore.values import check_key, version_to_text
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.client import ClientCore, Entry
-    from kvstore.client.lowlevel import Flow, Outcome
+    from kvstore.client import ClientCore
+    from kvstore.client.lowlevel import Flow
     from kvstore.cluster.operations import Delete, Operation, Put
 
 
@@ -33,44 +29,11 @@ def write_together(
         OutcomeUnknown: the writes may have happened.
     """
     outcome = yield from core.execute_one(Atomic([*writes]), writes[0].key, deadline)
-    return _version_of(outcome, writes)
-
-
-def write_and_read(
-    core: ClientCore, deadline: float, writes: list[Put], key: str
-) -> Flow[tuple[str | None, Entry | None]]:
-    """Do the same, and read another key of the slot after the write, in the same request.
-
-    The entry is None if it is not known. A write that is sent again comes after its reads, so the
-    first key is read too: it shows whether the write had happened.
-    """
-    yield from core.ready(deadline)
-    ops: list[Operation] = [Atomic([*writes]), Get(writes[0].key), Get(check_key(key))]
-    slot = slot_of(writes[0].key, core.table.slot_count)
-    outcome, written, read = yield from core.execute(ops, [slot] * len(ops), deadline)
-    version = _version_of(outcome, writes)
-    if type(written) is Found and type(read) is Found:
-        with suppress(CorruptValue):  # a read of its own will say so
-            if entry_of(written.record, writes[0].key).version == version:
-                return version, entry_of(read.record, key)
-    return version, None
-
-
-def _version_of(outcome: Outcome, writes: Sequence[Put | Delete]) -> str | None:
     if type(outcome) is Done:
         return version_to_text(outcome.version)
     if type(outcome) is Conflict:
         return None
     refuse(outcome, f"writes beginning with {writes[0].key!r}")
-
-
-def count_up(core: ClientCore, deadline: float, key: str) -> Flow[tuple[int, str]]:
-    """Add 1 to a counter, and return its number and its version."""
-    raw_key = check_key(key)
-    outcome = yield from core.execute_one(Incr(raw_key, 1), raw_key, deadline)
-    if type(outcome) is Number:
-        return outcome.value, version_to_text(outcome.version)
-    refuse(outcome, f"incr of {key!r}")
 
 
 class Keys(NamedTuple):
@@ -81,13 +44,8 @@ class Keys(NamedTuple):
     limit: int
 
 
-def list_together(
-    core: ClientCore, deadline: float, wanted: list[Keys], *, is_guess: bool = False
-) -> Flow[list[list[bytes]]]:
-    """Return several lists of keys. All prefixes have the same whole ``{tag}``.
-
-    A guess saves a round trip, and may be wrong (`Scan.unconfirmed`).
-    """
+def list_together(core: ClientCore, deadline: float, wanted: list[Keys]) -> Flow[list[list[bytes]]]:
+    """Return several lists of keys. All prefixes have the same whole ``{tag}``."""
     yield from core.ready(deadline)
     slot = slot_of(check_key(wanted[0].prefix), core.table.slot_count)
     found: list[list[bytes]] = [[] for _ in wanted]
@@ -98,7 +56,7 @@ def list_together(
             prefix, after, limit = wanted[at]
             last = found[at][-1] if found[at] else after.encode()
             size = min(limit - len(found[at]), SCAN_PAGE_KEYS_MAX)
-            ops.append(Scan(slot, check_key(prefix), last, size, False, unconfirmed=is_guess))
+            ops.append(Scan(slot, check_key(prefix), last, size, False))
         pages = yield from core.execute(ops, [slot] * len(ops), deadline)
         for at, page in zip(unfinished.copy(), pages, strict=True):
             if type(page) is not Page:

@@ -3,7 +3,6 @@ replies."""
 
 from __future__ import annotations
 
-import signal
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -38,7 +37,6 @@ from kvstore.cluster.operations import (
     Deleted,
     Done,
     Failed,
-    Found,
     Get,
     Number,
     Put,
@@ -46,7 +44,6 @@ from kvstore.cluster.operations import (
     Stale,
 )
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.records import encode_record
 from kvstore.errors import (
     BadRequest,
     DeadlineExceeded,
@@ -298,33 +295,6 @@ def test_an_update_tries_again_until_its_time_is_over(bench: Bench) -> None:
     update = flows.update(bench.core, bench.time + 0.001, "k", lambda _: 1)
     with pytest.raises(DeadlineExceeded, match="other writers were faster"):
         bench.run(update, *lost)
-
-
-def test_an_error_of_an_update_counts_only_if_the_value_was_not_old(bench: Bench) -> None:
-    def update(*script):
-        return bench.run(flows.update(bench.core, bench.time + 5, "k", lambda n: n + 1), *script)
-
-    seven = Found(encode_record(NEWER, b"\7"))
-    assert update(Absent(), seven, seven, Done(NEWER)) == 8
-    reads = [op for request in bench.requests() for op in request.ops if isinstance(op, Get)]
-    assert [read.eventual for read in reads] == [True, False, False]
-    with pytest.raises(TypeError):
-        update(Absent(), Absent())
-
-
-def test_a_time_limit_within_the_function_of_an_update_reaches_the_caller(bench: Bench) -> None:
-    def time_is_over(*_):
-        raise TimeoutError
-
-    update = flows.update(
-        bench.core, bench.time + 5, "k", lambda _: signal.raise_signal(signal.SIGUSR1)
-    )
-    before = signal.signal(signal.SIGUSR1, time_is_over)
-    try:
-        with pytest.raises(TimeoutError):
-            bench.run(update, Absent())
-    finally:
-        signal.signal(signal.SIGUSR1, before)
 
 
 def test_a_stale_first_attempt_starts_anew_with_a_new_id(bench: Bench) -> None:

@@ -13,9 +13,8 @@ from hypothesis import strategies as st
 
 import kvstore
 from kvstore import recipes
-from kvstore.cluster.operations import Atomic, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable
-from kvstore.recipes.together import write_and_read
+from kvstore.recipes.sync import Job
 from tests.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -84,31 +83,13 @@ def test_a_job_that_cannot_be_read_is_free_for_the_next_worker(db, monkeypatch):
         raise Unavailable("no answer")
 
     queue = recipes.queue(db, "unread")
-    large = bytes(2_000_000)  # a small value comes with the answer that the job is taken
-    queue.put(large)
+    queue.put("job")
     with monkeypatch.context() as patch:
         patch.setattr(db, "get", fails)
         with pytest.raises(Unavailable):
             queue.take(timeout=0)
     with queue.take(timeout=0) as job:
-        assert job.value == large
-
-
-def test_a_job_that_is_done_between_its_read_and_its_mark_is_not_taken(db, monkeypatch):
-    queue = recipes.queue(db, "overtaken")
-    queue.put("job")
-    execute = db._core.execute
-
-    def write_last(ops, slots, deadline, **options):
-        if len(ops) == 1 or not isinstance(ops[0], Atomic):
-            return (yield from execute(ops, slots, deadline, **options))
-        reads = yield from execute(ops[1:], slots[1:], deadline)
-        yield from execute([Delete(ops[-1].key)], slots[:1], deadline)
-        return [*(yield from execute(ops[:1], slots[:1], deadline)), *reads]
-
-    monkeypatch.setattr(db._core, "execute", write_last)
-    with pytest.raises(recipes.NotAcquired):
-        queue.take(timeout=0)
+        assert job.value == "job"
 
 
 def test_of_two_workers_with_the_same_job_one_finishes_it(db):
@@ -187,15 +168,15 @@ def test_a_worker_goes_on_if_it_may_or_may_not_have_taken_a_job(db, monkeypatch)
     queue = recipes.queue(db, "unsettled", ttl=0.5)
     for value in ("first", "second"):
         queue.put(value)
-    faults = [OutcomeUnknown("the connection was lost", "")]
+    write, faults = Job._write, [OutcomeUnknown("the connection was lost", "")]
 
-    def loses_the_answer(*arguments):
-        answer = yield from write_and_read(*arguments)
+    def loses_the_answer(self, *writes):
+        version = write(self, *writes)
         if faults:
             raise faults.pop()
-        return answer
+        return version
 
-    monkeypatch.setattr("kvstore.recipes.sync.job.write_and_read", loses_the_answer)
+    monkeypatch.setattr(Job, "_write", loses_the_answer)
     assert [take(queue) for _ in range(2)] == ["second", "first"]
 
 

@@ -21,14 +21,13 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.client import LargeValue
 from kvstore.client.lowlevel import put_operation, run_flow
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.recipes.errors import JobLost
 from kvstore.recipes.sync.hold import Hold
 from kvstore.recipes.sync.line import this_process
-from kvstore.recipes.together import write_and_read, write_together
+from kvstore.recipes.together import write_together
 from kvstore.values import check_key, version_from_text
 
 if TYPE_CHECKING:
@@ -48,7 +47,6 @@ _TRIES_TTL_S: Final = 30 * 86_400.0
 """The number of tries is forgotten after a month, in case the job was done by an older worker."""
 
 _GONE: Final = object()
-_UNKNOWN: Final = object()
 _DIED: Final = "its worker died, or was cut off for too long"
 
 
@@ -133,8 +131,7 @@ class Job:
             if self.attempt > self._queue.attempts:
                 self._set_aside(_DIED)
                 return False
-            if self.value is _UNKNOWN or type(self.value) is LargeValue:
-                self.value = self._client.get(self._key("job"), _GONE)
+            self.value = self._client.get(self._key("job"), _GONE)
             if self.value is _GONE:  # done since it was listed
                 self._hold.end()
                 self._write(*self._traces())
@@ -145,18 +142,15 @@ class Job:
         return True
 
     def _mark(self, tries: int) -> str | None:
-        """Mark the job as taken, and read it; None if another worker has it, or has had it."""
+        """Mark the job as taken; returns None if another worker has it, or had it meanwhile."""
         self.attempt = tries + 1
-        marks = [
-            self._put("taken", this_process(), ttl=self._queue.ttl, if_absent=True),
-            self._put("taken-tries", self.attempt, ttl=_TRIES_TTL_S, if_absent=not tries),
-        ]
         try:
-            version, job = run_flow(self._client, write_and_read, marks, self._key("job"))
+            return self._write(
+                self._put("taken", this_process(), ttl=self._queue.ttl, if_absent=True),
+                self._put("taken-tries", self.attempt, ttl=_TRIES_TTL_S, if_absent=not tries),
+            )
         except OutcomeUnknown:  # perhaps nobody has it now: then it is free again after its ttl
             return None
-        self.value = _UNKNOWN if job is None else job.value
-        return version
 
     def _give_back(self) -> None:
         self._queue.begin_in_front()

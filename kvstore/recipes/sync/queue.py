@@ -11,20 +11,19 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.lowlevel import is_large, put_operation, run_flow
+from kvstore.client.lowlevel import run_flow
 from kvstore.errors import BadRequest
 from kvstore.recipes.clock import awake_or_not
 from kvstore.recipes.errors import NotAcquired
 from kvstore.recipes.sync.hold import check_ttl
 from kvstore.recipes.sync.job import DIGITS, Job
 from kvstore.recipes.sync.line import Line
-from kvstore.recipes.together import Keys, count_up, list_together, write_together
+from kvstore.recipes.together import Keys, list_together
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from kvstore.client import Client
-    from kvstore.cluster.operations import Delete, Put
 
 _ALL: Final = 1_000_000
 """More keys than a queue can have."""
@@ -90,9 +89,6 @@ class Queue:
         self.attempts = attempts
         self.pause = pause
         self._silence = _FOR_EVER_S
-        self._last = 0, ""
-        """The number of the job that this object has added last, and the counter's version then.
-        There is no version while others add jobs too."""
         self._crowd = 1
         """From how many of the first free jobs this worker chooses one."""
         self._after = ""
@@ -121,29 +117,10 @@ class Queue:
         Raises:
             OutcomeUnknown: the job may be in the queue. If you put it again, it may be done twice.
         """
-        if self._put_next(value, delay):
-            return
-        number, version = run_flow(self.client, count_up, f"{self.prefix}last")
+        number = self.client.incr(f"{self.prefix}last")
         if delay:
             self.client.put(f"{self.prefix}taken:{number:0{DIGITS}}", "delayed", ttl=delay)
         self.client.put(f"{self.prefix}job:{number:0{DIGITS}}", value)
-        self._last = number, version if self._last[0] in (0, number - 1) else ""
-
-    def _put_next(self, value: Any, delay: float) -> bool:
-        """Add a job with one write instead of two; False if others have added jobs meanwhile."""
-        last, version = self._last
-        self._last, number = (last, ""), last + 1
-        if not version or delay or is_large(value):
-            return False
-        writes: list[Put | Delete] = [
-            put_operation(
-                f"{self.prefix}job:{number:0{DIGITS}}", value, None, None, "", if_absent=False
-            ),
-            put_operation(f"{self.prefix}last", number, None, version, "", if_absent=False),
-        ]
-        if written := run_flow(self.client, write_together, writes):
-            self._last = number, written
-        return bool(written)
 
     def take(self, timeout: float | None = None) -> Job:
         """Take the first job that no worker has.
@@ -199,13 +176,11 @@ class Queue:
         In front of the queue are the traces of deleted keys, and to pass one takes a node as long
         as a key that exists. So a worker goes on where it found free jobs last. It begins in front
         if it finds none, and otherwise often enough to find jobs whose pause is over.
-
-        The first search is a guess, because taking a job checks that it is free.
         """
         if awake_or_not() >= self._front_at:
             self.begin_in_front()
-        free = self._free_after(self._after, is_guess=True)
-        if not free:
+        free = self._free_after(self._after)
+        if self._after and not free:
             self.begin_in_front()
             free = self._free_after("")
         if free:
@@ -216,16 +191,13 @@ class Queue:
         """Let the next search begin in front: a job may have become free there."""
         self._after = ""
 
-    def _free_after(self, after: str, *, is_guess: bool = False) -> list[tuple[str, bool]]:
+    def _free_after(self, after: str) -> list[tuple[str, bool]]:
         begun = awake_or_not()
         wanted = 2 * self._crowd
         while True:
             limit = self._busy + wanted
             jobs, taken, tried = self._list(
-                ("job", after, limit),
-                ("taken", after, _ALL),
-                ("taken-tries", after, _ALL),
-                is_guess=is_guess,
+                ("job", after, limit), ("taken", after, _ALL), ("taken-tries", after, _ALL)
             )
             self._busy, busy, again = len(taken), set(taken), set(tried)
             free = [(number, number in again) for number in jobs if number not in busy]
@@ -237,11 +209,11 @@ class Queue:
             self._silence = _LOOK_AGAIN_S if taken else _FOR_EVER_S
         return free
 
-    def _list(self, *wanted: tuple[str, str, int], is_guess: bool = False) -> list[list[str]]:
+    def _list(self, *wanted: tuple[str, str, int]) -> list[list[str]]:
         """Return the numbers of the keys of some kinds, each after a number and up to a limit."""
         keys = [
             Keys(f"{self.prefix}{kind}:", after and f"{self.prefix}{kind}:{after}", limit)
             for kind, after, limit in wanted
         ]
-        found = run_flow(self.client, list_together, keys, is_guess=is_guess)
+        found = run_flow(self.client, list_together, keys)
         return [[key[-DIGITS:].decode() for key in numbers] for numbers in found]
