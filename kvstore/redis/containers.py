@@ -11,9 +11,10 @@ import secrets
 import struct
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
+from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.redis import tree
-from kvstore.redis.errors import WrongKind
-from kvstore.redis.records import Collection, Head
+from kvstore.redis.errors import RedisError, WrongKind
+from kvstore.redis.records import Collection, Head, encode
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -74,6 +75,8 @@ class Container:
         if not number:
             number = self._tick()
         self._tick()
+        if node.long_bytes > tree.PAGE_BYTES:
+            _check_length(self._clock, node)
         self.tx.pages[self._id, number] = self._clock, node
         return [number, self._clock, tree.count(node)]
 
@@ -254,6 +257,15 @@ class SortedSet(Container):
         at, there = tree.find(self, self.roots[0], member)
         at += there is not None
         return self.entries(at, at + number)
+
+
+def _check_length(revision: int, node: Node) -> None:
+    """Refuse a page that is too long for a record. The store would refuse its whole group."""
+    if (excess := len(encode((revision, node))) - VALUE_BYTES_MAX) > 0:
+        raise RedisError(
+            f"ERR an entry of a collection is {excess:,} bytes too long, the limit is just under "
+            "1 MiB; nothing was written"
+        )
 
 
 def pack_score(score: float) -> bytes:

@@ -50,8 +50,8 @@ Ref = list[Any]
 class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node of a tree. It is never changed, only replaced.
 
-    A leaf (level 0) has entries: keys with their values. Any other node has children: the first key
-    below each, and its `Ref`.
+    A leaf (level 0) has entries: keys with their values. Any other node has children: the separator
+    of each, and its `Ref`.
     """
 
     level: int
@@ -65,10 +65,8 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The length of an entry that has this page for itself, else 0: the page is short."""
-        if len(self.keys) != 1 or self.level:
-            return 0
-        return len(self.keys[0]) + len(self.values[0])
+        """Like `size_bytes`, but 0 for a leaf with several entries, which is always short."""
+        return self.size_bytes if self.level or len(self.keys) == 1 else 0
 
 
 class Collection(msgspec.Struct, frozen=True, array_like=True, gc=False):

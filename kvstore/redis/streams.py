@@ -70,8 +70,7 @@ class Stream(Hash):
 
     def change(self, which: int, changes: Mapping[bytes, bytes | None]) -> None:
         """Store and remove entries of a tree."""
-        if changes:
-            self.roots[which] = tree.update(self, self.roots[which], changes)
+        self.roots[which] = tree.update(self, self.roots[which], changes)
         self.save()
 
     @property

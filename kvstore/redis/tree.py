@@ -12,14 +12,21 @@ that must be read of a level is read in one request.
 
 A page is reused for later entries, and dropped when it is empty. Pages are not merged: a collection
 whose keys come and go fills its gaps again.
+
+An inner node has a *separator* for each child: the first key below it. Only a key that is longer
+than a page is shortened for this. Earlier releases, which may change the same tree, rely on whole
+keys, and cannot store such long ones. A split leaves two children or more in each inner node,
+however long their separators are, so the depth grows with the logarithm of the number of entries.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Final, Protocol
 
+from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.redis.errors import RedisError
 from kvstore.redis.records import Node
 
 if TYPE_CHECKING:
@@ -29,6 +36,14 @@ if TYPE_CHECKING:
 
 PAGE_BYTES: Final = 4_096
 """The size at which a page is split. A longer entry has a page of its own."""
+
+SEPARATOR_BYTES_MAX: Final = 64 * PAGE_BYTES
+"""The keys of a tree must differ within so many bytes: a page has up to three long separators."""
+
+ROOT_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
+"""A longer root moves into a page: a head has up to three roots."""
+
+assert 4 * SEPARATOR_BYTES_MAX <= VALUE_BYTES_MAX
 
 _ENTRY_BYTES: Final = 4
 _REF_BYTES: Final = 24
@@ -72,7 +87,7 @@ def find(pages: Pages, node: Node, key: bytes) -> tuple[int, bytes | None]:
 def values_of(pages: Pages, root: Node, keys: Iterable[bytes]) -> dict[bytes, bytes]:
     """Return the values of those keys that are there. All pages of a level are read together."""
     nodes = [(root, sorted(keys))]
-    while nodes[0][0].level:
+    for _ in range(root.level):
         parts = [
             (node.values[index], part)
             for node, all_ in nodes
@@ -116,24 +131,70 @@ def numbers(pages: Pages, root: Node) -> list[int]:
 
 def splice(pages: Pages, root: Node, at: int, gone: int, new: Sequence[Entry]) -> Node:
     """Replace `gone` entries from position `at` on by new ones; returns the new root."""
+    if not gone and not new:
+        return root
     return _root_of(pages, _splice(pages, root, at, gone, new))
 
 
 def update(pages: Pages, root: Node, changes: Mapping[bytes, bytes | None]) -> Node:
     """Store entries by their keys, and remove those whose value is None; returns the new root."""
+    if not changes:
+        return root
     return _root_of(pages, _update(pages, root, sorted(changes), changes))
 
 
 def _root_of(pages: Pages, parts: list[Node]) -> Node:
     while len(parts) > 1:
-        refs = [pages.write(0, part) for part in parts]
-        parts = _fitting(Node(parts[0].level + 1, [part.keys[0] for part in parts], refs), 0, 0)
+        parts = _fitting(_parent_of(pages, parts), 0, 0)
     root = parts[0] if parts else EMPTY
     while root.level and len(root.values) == 1:
         ref = root.values[0]
         (root,) = pages.read([ref])
         pages.drop(ref[0])
-    return root
+    return _parent_of(pages, [root]) if root.long_bytes > ROOT_BYTES_MAX else root
+
+
+def _parent_of(pages: Pages, children: list[Node]) -> Node:
+    """Store nodes as new pages, and return a node above them."""
+    return Node(children[0].level + 1, *_store(pages, children, b"", 0))
+
+
+def _store(
+    pages: Pages, parts: list[Node], separator: bytes, number: int
+) -> tuple[list[bytes], list[Ref]]:
+    """Store nodes in the place of the child with this separator and page number.
+
+    Returns:
+        Their separators and their references.
+    """
+    if not parts:
+        pages.drop(number)
+        return [], []
+    refs = [pages.write(0 if at else number, part) for at, part in enumerate(parts)]
+    if parts[0].level:
+        return [part.keys[0] for part in parts], refs
+    first = parts[0].keys[0]
+    if not first[:PAGE_BYTES] < separator <= first:  # a longer one may be needed, so it stays
+        separator = first[:PAGE_BYTES]
+    others = [_separator(left.keys[-1], right.keys[0]) for left, right in pairwise(parts)]
+    return [separator, *others], refs
+
+
+def _separator(before: bytes, key: bytes) -> bytes:
+    """Return a prefix of a key that sorts behind the key before it.
+
+    Raises:
+        RedisError: it would be too long.
+    """
+    length = PAGE_BYTES
+    while length < len(key) and key[:length] <= before:
+        length *= 2
+    if length > SEPARATOR_BYTES_MAX:
+        raise RedisError(
+            f"ERR two members or fields begin with the same {SEPARATOR_BYTES_MAX:,} bytes; nothing "
+            "was written, put what tells them apart first"
+        )
+    return key[:length]
 
 
 def _update(
@@ -152,13 +213,8 @@ def _update(
     children = pages.read([node.values[index] for index, _ in parts])
     for (index, part), child in reversed([*zip(parts, children, strict=True)]):
         new = _update(pages, child, part, changes)
-        number = node.values[index][0]
-        if not new:
-            pages.drop(number)
-        firsts[index : index + 1] = [one.keys[0] for one in new]
-        values[index : index + 1] = [
-            pages.write(0 if at else number, one) for at, one in enumerate(new)
-        ]
+        stored = _store(pages, new, node.keys[index], node.values[index][0])
+        firsts[index : index + 1], values[index : index + 1] = stored
     grows_at_end = parts[0][0] == len(node.keys) - 1
     return _fitting(Node(node.level, firsts, values), len(firsts) if grows_at_end else 1, 0)
 
@@ -196,11 +252,10 @@ def _splice(pages: Pages, node: Node, at: int, gone: int, new: Sequence[Entry]) 
             _drop(pages, ref, node.level)
             continue
         (child,) = pages.read([ref])
-        number = ref[0]
-        for part in _splice(pages, child, max(0, at - begin), cut, added):
-            keys.append(part.keys[0])
-            refs.append(pages.write(number, part))
-            number = 0
+        parts = _splice(pages, child, max(0, at - begin), cut, added)
+        separators, stored = _store(pages, parts, node.keys[index], ref[0])
+        keys += separators
+        refs += stored
     keys = [*node.keys[:first], *keys, *node.keys[last + 1 :]]
     values = [*node.values[:first], *refs, *node.values[last + 1 :]]
     return _fitting(Node(node.level, keys, values), first, len(refs))
@@ -232,24 +287,38 @@ def _fitting(node: Node, at: int, new: int) -> list[Node]:
         lengths = zip(map(len, node.keys), map(len, node.values), strict=True)
         sizes = [key + value + _ENTRY_BYTES for key, value in lengths]
     total = sum(sizes)
-    if total <= PAGE_BYTES or len(sizes) == 1:
+    if total <= PAGE_BYTES:
         return [node]
+    fewest = _fewest_children(max(map(len, node.keys))) if node.level else 1
     if at + new == len(sizes):
-        cuts = _cuts(sizes, PAGE_BYTES)
+        cuts = _cuts(sizes, PAGE_BYTES, fewest)
     elif at == 0:
-        cuts = [len(sizes) - cut for cut in reversed(_cuts(reversed(sizes), PAGE_BYTES))]
+        cuts = [len(sizes) - cut for cut in reversed(_cuts(sizes[::-1], PAGE_BYTES, fewest))]
     else:
-        cuts = _cuts(sizes, min(total, PAGE_BYTES * 4 // 3) // 2)
+        cuts = _cuts(sizes, min(total, PAGE_BYTES * 4 // 3) // 2, fewest)
     bounds = zip([0, *cuts], [*cuts, len(sizes)], strict=True)
     return [Node(node.level, node.keys[a:b], node.values[a:b]) for a, b in bounds]
 
 
-def _cuts(sizes: Iterable[int], most: int) -> list[int]:
-    """Return where to cut, so that no part is larger than `most` unless it is a single entry."""
-    cuts, filled = [], 0
+def _fewest_children(separator_bytes: int) -> int:
+    """Return how many children a split leaves in an inner node, by its longest separator.
+
+    Where two separators overflow a page anyway, more of them keep the tree flat. A node has up to
+    twice as many, less one, and must fit into a record.
+    """
+    if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
+        return 2
+    return min(16, 2 * SEPARATOR_BYTES_MAX // separator_bytes)
+
+
+def _cuts(sizes: list[int], most: int, fewest: int) -> list[int]:
+    """Return where to cut: parts have at least `fewest` entries, and if possible `most` bytes."""
+    cuts, begin, filled = [], 0, 0
     for index, size in enumerate(sizes):
-        if filled and filled + size > most:
+        is_last_chance = index == len(sizes) - fewest
+        needed = sum(sizes[index:]) if is_last_chance else size
+        if filled + needed > most and begin + fewest <= index <= len(sizes) - fewest:
             cuts.append(index)
-            filled = 0
+            begin, filled = index, 0
         filled += size
     return cuts
