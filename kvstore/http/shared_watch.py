@@ -6,12 +6,16 @@ them at its own pace. A stream that falls too far behind is set aside: it gets a
 after its last message. So does a stream that comes back with an older id, and all that come back
 with the same id share that watch, as after the end of the node that they had read.
 
+No stream joins a watch behind a reset. From there on a token does not say all that a stream has:
+the present keys follow in many messages, and later changes that they contain are left out.
+
 A stream that joins a watch may begin with changes that were made up to `LATE_SECONDS` before it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -75,6 +79,8 @@ class SharedWatch:
         """The token before message 0; known once the watch has begun."""
         self._token = self.start
         """The token before the first message that is kept."""
+        self._first_reset = math.inf
+        """The number of the first message with a reset."""
         self._reached = 0
         """The message that the quickest reader is at. Those before it need not be kept."""
         self._moved = asyncio.Event()
@@ -88,7 +94,12 @@ class SharedWatch:
         Then it is replaced."""
         self._task = loop.create_task(self._run())
 
-    def place_of(self, token: str | None) -> int | None:
+    def place_to_join(self, token: str | None) -> int | None:
+        """Return the number of the first message for a new reader; None if it cannot join."""
+        place = self._place_of(token)
+        return place if place is not None and place <= self._first_reset else None
+
+    def _place_of(self, token: str | None) -> int | None:
         """Return the number of the first message after a token, or after now; None if unknown."""
         if token is None:
             is_present = self._resume is None  # others may still be on their way to it
@@ -152,8 +163,8 @@ class SharedWatch:
 
     async def _publish(self, opened: AsyncWatch) -> None:
         """Keep messages with all changes, until the watch is closed."""
-        slot_count, token = self._door.node.topology.slot_count, opened.token
-        while (batch := await _gather(opened, slot_count, len(token))) is not None:
+        token = opened.token
+        while (batch := await self._gather(opened, len(token))) is not None:
             if batch:
                 token = opened.token
                 content = b"id: %b\ndata: [%b]\n\n" % (token.encode(), b",".join(batch))
@@ -167,6 +178,32 @@ class SharedWatch:
                 passed = self._kept.popleft()
                 self._kept_bytes -= len(passed.content)
                 self._token, self.first = passed.token, self.first + 1
+
+    async def _gather(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
+        """Collect the changes for one message: none after a quiet while, None at the end."""
+        batch: list[bytes] = []
+        size, enough = 0, MESSAGE_BYTES_MAX
+        if token_bytes <= _SMALL_TOKEN_CHARACTERS:
+            enough = 0
+        elif token_bytes < MESSAGE_BYTES_MAX:
+            enough = token_bytes
+        now = asyncio.get_running_loop().time
+        until = now() + LOOK_SECONDS
+        while size <= enough and (left := until - now()) > 0:
+            try:
+                event = await opened.poll(left)
+            except CorruptValue as error:
+                batch.append(_corrupt(error))
+                continue
+            if event is None:
+                return None if opened.closed and not batch else batch
+            if not batch:
+                until = now() + LATE_SECONDS
+            if event.type == "reset":
+                self._first_reset = min(self._first_reset, self.first + len(self._kept))
+            batch.append(_encoded(event, self._door.node.topology.slot_count))
+            size += len(batch[-1])
+        return batch
 
     def _tell(self) -> None:
         """Wake all readers."""
@@ -190,7 +227,7 @@ class Reader:
 
     def _join(self, token: str | None) -> None:
         for shared in self._door.watches:
-            if shared.prefix == self._prefix and (place := shared.place_of(token)) is not None:
+            if shared.prefix == self._prefix and (place := shared.place_to_join(token)) is not None:
                 self._shared, self._number = shared, place
                 break
         else:
@@ -235,31 +272,6 @@ class Reader:
     def close(self) -> None:
         """Leave the watch."""
         self._shared.leave()
-
-
-async def _gather(opened: AsyncWatch, slot_count: int, token_bytes: int) -> list[bytes] | None:
-    """Collect the changes for one message: none if nothing happens for a while, None at the end."""
-    batch: list[bytes] = []
-    size, enough = 0, MESSAGE_BYTES_MAX
-    if token_bytes <= _SMALL_TOKEN_CHARACTERS:
-        enough = 0
-    elif token_bytes < MESSAGE_BYTES_MAX:
-        enough = token_bytes
-    now = asyncio.get_running_loop().time
-    until = now() + LOOK_SECONDS
-    while size <= enough and (left := until - now()) > 0:
-        try:
-            event = await opened.poll(left)
-        except CorruptValue as error:
-            batch.append(_corrupt(error))
-            continue
-        if event is None:
-            return None if opened.closed and not batch else batch
-        if not batch:
-            until = now() + LATE_SECONDS
-        batch.append(_encoded(event, slot_count))
-        size += len(batch[-1])
-    return batch
 
 
 def _corrupt(error: CorruptValue) -> bytes:

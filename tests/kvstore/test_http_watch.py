@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from kvstore.client.watch.session import WatchSession
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Delete, Put
 from kvstore.cluster.placement.slots import slot_of
@@ -140,6 +141,72 @@ async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
             (reset, put), _ = await events.changes(2)
             assert reset == {"type": "reset", "slots": [slot_of(b"k", SLOT_COUNT)]}
             assert (put["type"], put["key"], put["slot"]) == ("put", "k", reset["slots"][0])
+
+
+@pytest.mark.parametrize("kept_bytes", [1_000, 1_000_000])
+@pytest.mark.parametrize("prefix", [b"{t}", b""])
+async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -> None:
+    """Whichever id of the reset a stream comes with, it gets the reset and all keys."""
+    monkeypatch.setattr(shared_watch, "KEPT_BYTES_MAX", kept_bytes)
+    monkeypatch.setattr(shared_watch, "_SMALL_TOKEN_CHARACTERS", 1_000_000)
+    keys = [f"{{t}}{number:02}" for number in range(30)]
+
+    async def read(reader, count):
+        """Return the keys of the next messages, "reset" for a reset, and the last id."""
+        found = []
+        async with asyncio.timeout(WAIT_S):
+            while len(found) < count:
+                if message := await reader.next():
+                    _, token, _, data = message.decode().split(maxsplit=3)
+                    found += [one.get("key", one["type"]) for one in json.loads(data)]
+        return found, token
+
+    async with running() as harness, harness.client() as good, AsyncExitStack() as stack:
+        door = App(harness.node, harness.metrics, HttpSettings()).door
+
+        def join(token):
+            stack.callback((reader := Reader(door, prefix, token)).close)
+            return reader
+
+        async with stream(harness, prefix.decode()) as events:
+            old = (await events.message()).id
+        for _ in range(4):
+            await good.ask([Put(key.encode(), VALUE) for key in keys * 3])
+        quick, slow = join(old), join(old)
+        assert (await read(slow, 2))[0] == ["reset", keys[0]]
+        _, inside = await read(quick, 20)
+        for token in old, inside:
+            assert (await read(join(token), 31))[0] == ["reset", *keys]
+        assert (await read(quick, 11))[0] == keys[19:]
+        rest = (await read(slow, 29))[0]
+        if "reset" in rest:  # it has fallen behind
+            rest += (await read(slow, 31 - len(rest) + rest.index("reset")))[0]
+            assert rest[rest.index("reset") :] == ["reset", *keys]
+        else:
+            assert rest == keys[1:]
+
+
+async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) -> None:
+    """The node loses its watchers of a slot, as in a failover, and they come back too late."""
+    monkeypatch.setattr(WatchSession, "_on_changed", lambda *_: None)
+    async with running() as harness, harness.client() as good, stream(harness, "{t}") as first:
+        await first.message()
+        for _ in range(4):
+            await good.ask([Put(b"{t}old", VALUE) for _ in range(100)])
+        lost = WatchSession._take
+
+        def take_once(session, arrivals):
+            monkeypatch.undo()
+            session._wait(session._first, 0, 0, at_once=True)
+            lost(session, arrivals)
+
+        monkeypatch.setattr(WatchSession, "_take", take_once)
+        assert (await first.message()).data[0]["type"] == "reset"
+        async with stream(harness, "{t}") as second:
+            await second.message()
+            assert harness.node.watching.count == 2
+            await good.ask([Put(b"{t}new", VALUE)])
+            assert (await second.changes(1))[0][0]["key"] == "{t}new"
 
 
 async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -250,7 +250,6 @@ def test_a_too_old_position_brings_the_state_without_repeated_events() -> None:
     c.hears(NODES[1], SlotTold(1, WatchState.TOO_OLD, 400, 0))
     c.pages[1] = Page([b"k1", b"k2"], [record(390), record(402)], more=False)
     assert c.next(1) == Reset(frozenset({1}))
-    token = c.session.token()
     assert [c.next(1), c.next(1)] == [State(b"k1", record(390)), State(b"k2", record(402))]
     c.pump()
     assert c.asked == [(NODES[1], [1], [400])]
@@ -267,10 +266,19 @@ def test_a_too_old_position_brings_the_state_without_repeated_events() -> None:
         c.session.queue.settle()
         assert (key, c.session.queue.delivered[1]) == heard
     assert c.next(0.5) is None
-    again = Cluster(resume=token)
-    with pytest.raises(Unavailable):
-        again.run(again.session.begin(again.now + 1))
-    assert again.behind()[1] == 5
+
+
+def test_a_token_inside_a_reset_asks_for_all_keys_again() -> None:
+    """A new primary may still know the changes after 5, but the caller has forgotten its keys."""
+    c = Cluster().begin()
+    c.hears(NODES[1], SlotTold(1, WatchState.TOO_OLD, 400, 0))
+    c.pages[1] = Page([b"k1", b"k2"], [record(3), record(402)], more=False)
+    for kind, sequence in (Reset, 0), (State, 0), (State, 400):
+        assert type(c.next(1)) is kind
+        again = Cluster(resume=c.session.token())
+        with pytest.raises(Unavailable):
+            again.run(again.session.begin(again.now + 1))
+        assert again.behind() == {0: 5, 1: sequence, 2: 5, 3: 5}
 
 
 def test_the_state_of_a_too_old_slot_waits_until_all_slots_answer() -> None:

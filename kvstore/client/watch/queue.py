@@ -4,6 +4,10 @@ An operation may have changed several keys. They are delivered one by one, and a
 between two of them. The queue also holds how far each slot was received (`SlotProgress`), in the
 same order. So a token never runs ahead of the events that the caller has.
 
+After a `Reset` the caller has forgotten the keys of its slots. So they are at sequence 0 until
+their whole state was delivered, and a watch that resumes there gets all keys again. The sequence
+from before would not do: after a failover the key log may reach back to it, and no reset comes.
+
 An interrupt may come between any two steps here, and afterwards only the token is left. So an item
 stays in the queue until the caller certainly has it, which is when it asks for the next one. Moving
 on may be interrupted anywhere and simply begins again.
@@ -143,7 +147,9 @@ class WatchQueue:
         if self._items and self._items[0] is item:
             if not isinstance(item, Operation):
                 if isinstance(item, Reset):
-                    self._parts = {s: n for s, n in self._parts.items() if s not in item.slots}
+                    for slot in item.slots:
+                        self._parts.pop(slot, None)
+                        self.delivered[slot - self.first] = 0
                 self._items.popleft()
             elif at + 1 < len(item.changes):
                 self._parts[item.slot] = at + 1
