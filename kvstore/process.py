@@ -33,7 +33,7 @@ from kvstore.storage.datadir import DataDir
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
 from kvstore.storage.opening import open_store
-from kvstore.system import call_when_stopped, fast_event_loop, raise_open_files
+from kvstore.system import WATCHED_SOCKETS_MAX, call_when_stopped, fast_event_loop, raise_open_files
 from kvstore.traffic import Metrics
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ def connections_max() -> int:
             clients=room,
             fix="ulimit -n 65536 before the start, or LimitNOFILE= in systemd",
         )
-    return room
+    return min(room, WATCHED_SOCKETS_MAX * 2 // 5)  # a fifth is for links and refusals
 
 
 async def _serve(settings: NodeSettings, directory: DataDir) -> int:

@@ -1,8 +1,8 @@
 """What Linux offers, and macOS or Windows lack.
 
-The store is made for Linux. On macOS all of it works. On Windows the clients, the command line,
-`kvstore.open` and `kvstore up` work. Everything that another system does in another way, or not at
-all, stands here, so the rest of the code never asks where it runs.
+The store is made for Linux; docs/limits.md says what differs elsewhere. Everything that another
+system does in another way, or not at all, stands here, so the rest of the code never asks where it
+runs.
 
 A function asks whether the system has what it needs. The name of the system beside that is for the
 type checker, which reads the source for all three systems.
@@ -13,22 +13,28 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import select
 import signal
 import socket
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from kvstore.errors import SetupError
 
 if TYPE_CHECKING:
     import subprocess
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+
+    import psutil
 
 PLAIN_BUILD: Final = " built without optimisations"
+
+_IS_WINDOWS: Final = hasattr(os, "O_BINARY")
+"""Unlike `sys.platform`, the tests on Linux can make this true."""
 
 OPEN_FLAGS: Final = getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_BINARY", 0)
 """For `os.open`: the file is not inherited, and Windows does not change its line ends."""
@@ -53,8 +59,26 @@ THAW: Final = int(getattr(signal, "SIGCONT", 18))
 ALARM: Final = int(getattr(signal, "SIGALRM", 14))
 """It ends a process whose time is over."""
 
-MOVES_OPEN_FILES: Final = sys.platform != "win32"
+HAS_ALARMS: Final = hasattr(signal, "setitimer")
+"""Whether the system can end a process when its time is over."""
+
+OWN_GROUP: Final[dict[str, Any]] = (
+    {"creationflags": 0x200} if sys.platform == "win32" else {"start_new_session": True}
+)
+"""For `subprocess.Popen`: the process leads a group, and does not get the terminal's Ctrl-C. The
+number is ``CREATE_NEW_PROCESS_GROUP``."""
+
+MOVES_OPEN_FILES: Final = not _IS_WINDOWS
 """Whether a file can be renamed and deleted while it is open."""
+
+WATCHED_SOCKETS_MAX: Final = 512 if _IS_WINDOWS else OPEN_FILES_MAX
+"""How many sockets a loop of `new_event_loop` can watch. With more, `select` of Windows raises."""
+
+_NO_NAME_ON_WINDOWS: Final = re.compile(
+    r'[\x00-\x1f\\:*?"<>|]|[. ]$|^(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[1-9¹²³]) *(\.|$)',
+    re.IGNORECASE,
+)
+"""The rules of `ntpath.isreserved`, which is new in Python 3.13."""
 
 _MAC_RETRY_SECONDS: Final = 0x80
 """``TCP_RXT_CONNDROPTIME`` of macOS, which Python does not name."""
@@ -117,6 +141,7 @@ def sync_file(descriptor: int) -> None:
     """Return once a file is on its disk.
 
     On macOS `os.fsync` returns when the drive has the data in its memory, which a power cut clears.
+    On Windows the file must be open for writing.
     """
     os.fsync(descriptor)
     flush_drive(descriptor)
@@ -244,22 +269,36 @@ def raise_open_files() -> int:
     return present
 
 
+def set_option(sock: socket.socket, level: int, name: int, value: int) -> None:
+    """Set an option that a connection can do without, if the system has it.
+
+    macOS refuses all options once the other side has reset the connection. The next read says so.
+    """
+    try:
+        sock.setsockopt(level, name, value)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ECONNRESET, errno.ENOPROTOOPT):
+            raise
+
+
 def break_when_unacknowledged(sock: socket.socket, after_ms: int) -> None:
     """Break a connection whose other side does not confirm what was sent."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, after_ms)
+        set_option(sock, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, after_ms)
     elif sys.platform == "darwin":
-        sock.setsockopt(socket.IPPROTO_TCP, _MAC_RETRY_SECONDS, -(-after_ms // 1_000))
+        set_option(sock, socket.IPPROTO_TCP, _MAC_RETRY_SECONDS, -(-after_ms // 1_000))
 
 
 def probe_when_silent(sock: socket.socket, every_s: int, probes_max: int) -> None:
     """Ask the other side of a silent connection for a sign of life, and break it without one."""
-    idle = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
-    if idle is not None:
-        sock.setsockopt(socket.IPPROTO_TCP, idle, every_s)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, every_s)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, probes_max)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, value in (
+        ("TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE", every_s),
+        ("TCP_KEEPINTVL", every_s),
+        ("TCP_KEEPCNT", probes_max),
+    ):
+        if hasattr(socket, name):  # Windows has them since 2017
+            set_option(sock, socket.IPPROTO_TCP, getattr(socket, name), value)
+    set_option(sock, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
 def unsent_bytes(sock: socket.socket) -> int:
@@ -304,6 +343,14 @@ def fast_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
+def gateway_event_loop() -> asyncio.AbstractEventLoop:
+    """Make an event loop for many connections and for child processes.
+
+    On Windows that is the usual one, which cannot watch a socket.
+    """
+    return asyncio.new_event_loop() if sys.platform == "win32" else fast_event_loop()
+
+
 def call_when_stopped(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) -> None:
     """Call a function on the event loop when this process is asked to end."""
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -311,6 +358,23 @@ def call_when_stopped(loop: asyncio.AbstractEventLoop, function: Callable[[], No
             loop.add_signal_handler(number, function)
         except RuntimeError:  # Windows has none
             signal.signal(number, lambda *_: loop.call_soon_threadsafe(function))
+
+
+@contextmanager
+def stop_signals_caught(function: Callable[[], None]) -> Iterator[None]:
+    """Like `call_when_stopped`, within a block. After it, these signals end the process again."""
+    loop = asyncio.get_running_loop()
+    call_when_stopped(loop, function)
+    try:
+        yield
+    finally:
+        for number, usual in (
+            (signal.SIGTERM, signal.SIG_DFL),
+            (signal.SIGINT, signal.default_int_handler),
+        ):
+            with suppress(RuntimeError):  # Windows has none
+                loop.remove_signal_handler(number)
+            signal.signal(number, usual)
 
 
 def cache_folder() -> Path:
@@ -343,28 +407,65 @@ def disk_usage(path: Path) -> tuple[int, int]:
 
 
 def send_signal(process: subprocess.Popen[bytes], number: int) -> None:
-    """Send a signal to a process that runs. Windows has no signals, but knows what these three do.
+    """Send a signal to a process that runs.
 
-    There all others end the process at once.
+    Windows has no signals. It can freeze and thaw a process; all others end it at once, with their
+    number as its status.
     """
-    if sys.platform == "win32" and number in (FREEZE, THAW):
-        import psutil
-
-        frozen = psutil.Process(process.pid)
-        frozen.suspend() if number == FREEZE else frozen.resume()
-    else:
+    if not _IS_WINDOWS:
         process.send_signal(number)
+    elif number in (FREEZE, THAW):  # python.exe of a virtual environment only starts the real one
+        _for_process_tree(process.pid, lambda p: p.suspend() if number == FREEZE else p.resume())
+    else:
+        with suppress(PermissionError, ProcessLookupError):  # it has just ended
+            os.kill(process.pid, number)
 
 
 def signal_group(leader: int, number: int) -> None:
-    """Send a signal to a process that leads a group, and to all others in it; 0 is this group.
+    """Send a signal to all processes of a group, if any are left; 0 is this group.
 
-    Windows has no such groups: there the process ends.
+    Windows has no signals: there the leader and all processes that it has started end at once.
     """
     if hasattr(os, "killpg"):
-        os.killpg(leader, number)
+        # macOS says "not permitted" if all have ended, but were not waited for yet.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(leader, number)
     else:
-        os.kill(leader or os.getpid(), number)
+        _for_process_tree(leader or os.getpid(), lambda process: process.kill())
+
+
+def _for_process_tree(root: int, function: Callable[[psutil.Process], None]) -> None:
+    """Call a function for all descendants of a process, and then for the process."""
+    import psutil  # takes long to load
+
+    with suppress(psutil.NoSuchProcess):
+        first = psutil.Process(root)
+        for process in (*first.children(recursive=True), first):
+            with suppress(psutil.NoSuchProcess):
+                function(process)
+
+
+def can_be_path(name: str) -> bool:
+    r"""Whether the parts of a name between its slashes can be names of files on this system.
+
+    On Windows ``..\x`` and ``C:x`` lead out of their folder, ``a.`` is ``a``, and ``nul`` is a
+    device.
+    """
+    return not _IS_WINDOWS or not any(map(_NO_NAME_ON_WINDOWS.search, name.split("/")))
+
+
+def link_or_copy(file: Path, link: Path) -> None:
+    """Give a file a second name for reading it, if possible without using more space.
+
+    On Windows only administrators make symbolic links, and no hard link leads to another disk.
+    """
+    for make in (link.symlink_to, link.hardlink_to):
+        with suppress(OSError):
+            return make(file.absolute())
+    import shutil  # takes long to load
+
+    shutil.copyfile(file, link)
+    return None
 
 
 def ignores_case(folder: Path) -> bool:

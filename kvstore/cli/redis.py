@@ -11,7 +11,7 @@ import click
 from kvstore.cli.output import cluster_options
 from kvstore.errors import SetupError
 from kvstore.setting_values import is_loopback
-from kvstore.system import call_when_stopped, fast_event_loop
+from kvstore.system import call_when_stopped, gateway_event_loop
 
 if TYPE_CHECKING:
     from kvstore.client.address import Target
@@ -69,7 +69,7 @@ def redis(
             "where only trusted machines can connect"
         )
     target = parse_url(url, timeout=timeout)
-    with asyncio.Runner(loop_factory=fast_event_loop) as runner:
+    with asyncio.Runner(loop_factory=gateway_event_loop) as runner:
         runner.run(_serve(target, host, port, spread, certs))
     return 0
 

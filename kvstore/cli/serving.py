@@ -189,11 +189,8 @@ def gateway(
 
 def _run(work: Coroutine[Any, Any, None]) -> None:
     from kvstore.log import configure_logging
+    from kvstore.system import gateway_event_loop
 
     configure_logging()
-    try:
-        import uvloop
-
-        uvloop.run(work)
-    except ImportError:
-        asyncio.run(work)
+    with asyncio.Runner(loop_factory=gateway_event_loop) as runner:
+        runner.run(work)

@@ -54,7 +54,7 @@ class CachedCopy(NamedTuple):
         try:
             with FileLock(folder.lock, blocking=False):
                 folder.remove()
-                folder.lock.unlink()
+                folder.remove_lock()
         except Timeout:
             return False
         lock_of_earlier_releases = self.folder.with_name(f"{self.folder.name}.lock")

@@ -19,6 +19,7 @@ import hashlib
 import os
 import shutil
 import sys
+import unicodedata
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -27,7 +28,14 @@ import msgspec
 
 from kvstore.errors import BadRequest
 from kvstore.models.files import check_names
-from kvstore.system import disk_usage, give_to, ignores_case
+from kvstore.system import (
+    HAS_OWNERS,
+    MOVES_OPEN_FILES,
+    can_be_path,
+    disk_usage,
+    give_to,
+    ignores_case,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -81,6 +89,11 @@ class Folder:
     def _beside(self, suffix: str) -> Path:
         return self._list.with_name(f"{self._list.name}.{suffix}")
 
+    def remove_lock(self) -> None:
+        """Remove the file of the lock that this process holds, where the system allows it."""
+        if MOVES_OPEN_FILES:
+            self.lock.unlink(missing_ok=True)
+
     def read_list(self) -> Filled | None:
         """Return what downloads have put here; None if that is not known."""
         return read_list(self._list) or (None if _files_in(self._path) else Filled())
@@ -112,7 +125,8 @@ class Folder:
         if ignores_case(self._new):
             names: dict[str, str] = {}
             for info in infos:
-                if (other := names.setdefault(info.name.casefold(), info.name)) != info.name:
+                folded = unicodedata.normalize("NFD", info.name.casefold())  # as macOS compares
+                if (other := names.setdefault(folded, info.name)) != info.name:
                     self._remove_new()
                     raise BadRequest(f"{other!r} and {info.name!r} would be one file on this disk")
         missing = [info for info in infos if not Copy(info, self._path).has_size()]
@@ -217,9 +231,17 @@ class Copy:
     """The copy of a published file on this machine.
 
     What arrives is appended, so an interrupted copy can go on.
+
+    Raises:
+        BadRequest: this system has no files of such a name.
     """
 
     def __init__(self, info: FileInfo, folder: Path) -> None:
+        if not can_be_path(info.name):
+            raise BadRequest(
+                f"{info.name!r:.200} cannot be the name of a file on Windows: publish the revision "
+                "with another name for it"
+            )
         self._info = info
         self._path = folder / info.name
 
@@ -233,7 +255,9 @@ class Copy:
 
     def is_complete(self) -> bool:
         """Return whether the file is as it was published."""
-        if not self._is_file() or (self._info.executable and not self._path.stat().st_mode & 0o100):
+        if not self._is_file():
+            return False
+        if self._info.executable and HAS_OWNERS and not self._path.stat().st_mode & 0o100:
             return False
         with self._path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest() == self._info.sha256
@@ -265,7 +289,7 @@ class Copy:
         if self._info.executable:
             mode = self._path.stat().st_mode
             self._path.chmod(mode | (mode & 0o444) >> 2)
-        with self._path.open("rb") as file:
+        with self._path.open("ab") as file:  # Windows syncs only what is open for writing
             os.fsync(file.fileno())
         return self.is_complete()
 

@@ -10,11 +10,14 @@ from math import inf
 def awake_or_not() -> float:
     """Return seconds that also pass while the machine is suspended.
 
-    `time.monotonic` stands still then on Linux, so a laptop or a virtual machine would wake up
-    with a lease that others have by now.
+    `time.monotonic` stands still then on Linux and macOS, so a laptop or a virtual machine would
+    wake up with a lease that others have by now. On Windows it goes on.
     """
-    if sys.platform == "linux" and hasattr(time, "CLOCK_BOOTTIME"):
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform != "win32":
+        # macOS has only the second clock, which is its `mach_continuous_time`.
+        for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW"):
+            if hasattr(time, name):
+                return time.clock_gettime(getattr(time, name))
     return time.monotonic()
 
 

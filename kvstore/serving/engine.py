@@ -17,7 +17,7 @@ import aiohttp
 from kvstore.errors import BadRequest
 from kvstore.log import get_logger
 from kvstore.serving.checks import read_checks
-from kvstore.system import KILL, signal_group
+from kvstore.system import KILL, OWN_GROUP, signal_group
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -95,7 +95,7 @@ class Engine:
         """
         guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
         self._process = await asyncio.create_subprocess_exec(
-            *guard, *self._command, stdin=asyncio.subprocess.PIPE, start_new_session=True
+            *guard, *self._command, stdin=asyncio.subprocess.PIPE, **OWN_GROUP
         )
         self.process_ended = asyncio.create_task(self._process.wait())
         trial = asyncio.create_task(self._try_out(http))
@@ -138,8 +138,7 @@ class Engine:
                         await self._say_hello(http)
                 except (TimeoutError, EngineFailed) as error:
                     log.error("engine hangs", revision=self.revision, why=str(error) or "no answer")
-                    with suppress(ProcessLookupError):
-                        signal_group(self._process.pid, KILL)
+                    signal_group(self._process.pid, KILL)
 
     async def stop(self, grace_s: float) -> None:
         """End it, with so many seconds for the requests that it is answering."""
@@ -147,8 +146,7 @@ class Engine:
             async with asyncio.timeout(grace_s):
                 await self._is_idle.wait()
         for number in (signal.SIGTERM, KILL):
-            with suppress(ProcessLookupError):
-                signal_group(self._process.pid, number)
+            signal_group(self._process.pid, number)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_END_S):
                     await self._process.wait()

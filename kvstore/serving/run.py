@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import socket
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
@@ -27,6 +26,7 @@ from kvstore.serving.replicas import Replicas
 from kvstore.serving.sites import Sites
 from kvstore.serving.usage import Usage
 from kvstore.setting_values import is_loopback, split_address
+from kvstore.system import stop_signals_caught
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -150,12 +150,9 @@ def _name(url: str) -> str:
 async def _until_signal(*tasks: asyncio.Task[None]) -> None:
     """Wait for SIGTERM or Ctrl-C. If a task fails first, raise its error."""
     stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
     waiting = asyncio.create_task(stop.wait())
-    done, _ = await asyncio.wait({waiting, *tasks}, return_when=asyncio.FIRST_COMPLETED)
+    with stop_signals_caught(stop.set):  # the second one ends the process at once
+        done, _ = await asyncio.wait({waiting, *tasks}, return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
-    for number in (signal.SIGTERM, signal.SIGINT):  # the second one ends the process at once
-        asyncio.get_running_loop().remove_signal_handler(number)
     for task in done:
         task.result()

@@ -20,6 +20,7 @@ from kvstore.storage.keyspace import check_format, claim_store
 from kvstore.storage.log_tail import torn_logs
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.rocksdb import OpenMode, RocksEngine
+from kvstore.system import link_or_copy
 
 if TYPE_CHECKING:
     import asyncio
@@ -107,7 +108,7 @@ def read_store(path: Path, *, even_lost: bool = False) -> Iterator[Engine]:
     with stopped(path, even_lost=even_lost) as database, TemporaryDirectory() as links:
         for file in database.iterdir():
             if file.name != "rocksdict-config.json":
-                Path(links, file.name).symlink_to(file.absolute())
+                link_or_copy(file, Path(links, file.name))
         for name, length in torn_logs(database).items():
             Path(links, name).unlink()
             Path(links, name).write_bytes((database / name).read_bytes()[:length])

@@ -12,7 +12,7 @@ from kvstore.cli.files.transfer import TransferBar, download, upload
 from kvstore.cli.output import ExitStatus, cluster_options, connect
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
-from kvstore.system import ignores_case
+from kvstore.system import can_be_path, ignores_case
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -107,6 +107,8 @@ def _keys(
     """
     if not recursive:
         name = PurePosixPath(source).name
+        if target.is_dir() and not can_be_path(name):
+            raise BadRequest(f"the key {source!r} has no name that can be a file in {target}")
         yield source, target / name if target.is_dir() else target
         return
     prefix = source if source.endswith("/") or not source else f"{source}/"
@@ -115,7 +117,7 @@ def _keys(
         page = client.scan_page(prefix, limit=1_000, cursor=cursor, values=False)
         for key in page.keys:
             name = key.removeprefix(prefix) if isinstance(key, str) else ""
-            if not name or name.startswith("/") or {"", ".", ".."} & set(name.split("/")):
+            if {"", ".", ".."} & set(name.split("/")) or not can_be_path(name):
                 raise BadRequest(f"the key {key!r} has no name that can be a file in {target}")
             yield str(key), target / name
         cursor = page.cursor

@@ -35,6 +35,7 @@ from kvstore.client.transport.silence import (
 )
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.errors import is_of_credentials, system_reason
+from kvstore.system import set_option
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import (
     Refused,
@@ -122,7 +123,7 @@ class _Connection(asyncio.Protocol):
         self._transport = transport = cast("asyncio.Transport", transport)
         peer = transport.get_extra_info("socket")
         if peer is not None:
-            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            set_option(peer, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         transport.write(self._greeting.first_bytes())
         self._greeted_at = self._now()
 

@@ -22,6 +22,7 @@ from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
 from kvstore.models.folders import Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
 from kvstore.models.nearby import Nearby
+from kvstore.system import can_be_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -138,7 +139,7 @@ class AsyncDownloads:
                     await self._copy(info, layout[info.name], nearby, folder, done)
                 kept = others - unwanted
                 await asyncio.to_thread(folder.finish, infos, unwanted, kept, self._cluster)
-            await asyncio.to_thread(folder.lock.unlink, missing_ok=True)
+            await asyncio.to_thread(folder.remove_lock)
 
     async def _others(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
         """Return names of other files that downloads have put into a folder."""
@@ -148,7 +149,7 @@ class AsyncDownloads:
         else:  # an earlier release may have filled it
             names = await self._records.file_names(index.revisions)
             names |= {f"{name}.partial" for name in names}
-        return names - {info.name for info in infos}
+        return set(filter(can_be_path, names)) - {info.name for info in infos}
 
     def _nearby_files(self, name: str, revision: Revision, target: Path) -> Iterator[Path]:
         """Find the files on this machine that are most likely to have parts of a revision."""

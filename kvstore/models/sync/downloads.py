@@ -22,6 +22,7 @@ from kvstore.models.nearby import Nearby
 from kvstore.models.sync.reader import damaged
 from kvstore.models.sync.records import Records
 from kvstore.models.sync.window import TIMEOUT_S, Window
+from kvstore.system import can_be_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -136,7 +137,7 @@ class Downloads:
                     self._copy(info, layout[info.name], nearby, folder, done)
                 kept = others - unwanted
                 folder.finish(infos, unwanted, kept, self._cluster)
-            folder.lock.unlink(missing_ok=True)
+            folder.remove_lock()
 
     def _others(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
         """Return names of other files that downloads have put into a folder."""
@@ -146,7 +147,7 @@ class Downloads:
         else:  # an earlier release may have filled it
             names = self._records.file_names(index.revisions)
             names |= {f"{name}.partial" for name in names}
-        return names - {info.name for info in infos}
+        return set(filter(can_be_path, names)) - {info.name for info in infos}
 
     def _nearby_files(self, name: str, revision: Revision, target: Path) -> Iterator[Path]:
         """Find the files on this machine that are most likely to have parts of a revision."""

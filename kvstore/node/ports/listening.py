@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
+from kvstore.system import reuse_address
+
 
 def open_sockets(host: str, port: int) -> list[socket.socket]:
     """Bind a port on every address of a host, without listening yet.
@@ -20,7 +22,7 @@ def open_sockets(host: str, port: int) -> list[socket.socket]:
         for family, kind, protocol, _, address in dict.fromkeys(found):
             sock = socket.socket(family, kind, protocol)
             opened.append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            reuse_address(sock)
             if family == socket.AF_INET6:
                 both = host == "::"
                 with suppress(OSError):

@@ -9,10 +9,7 @@ the lobby until the node knows its cluster, and from then on the server.
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 from errno import EADDRINUSE
-from socket import SO_ACCEPTCONN, SOL_SOCKET
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.errors import SetupError, system_reason
@@ -50,6 +47,9 @@ CLOSE_S: Final = 0.01
 to arrive."""
 CONNECTIONS_MAX: Final = 10_000
 """Limit for clients. Nodes may use an eighth more, so a broken link can always be opened again."""
+
+BACKLOG: Final = 1_024
+"""Connections that wait in the kernel until they are accepted."""
 
 REFUSAL_LOG_INTERVAL_S: Final = 10.0
 """Between two log lines about refusals of one kind: a refused client may retry for days."""
@@ -137,7 +137,7 @@ class Port:
                     self._make,
                     None if everywhere else address,
                     port,
-                    backlog=1024,
+                    backlog=BACKLOG,
                     start_serving=False,
                 )
             else:
@@ -329,11 +329,7 @@ class Port:
 
 async def _listen(server: asyncio.Server) -> None:
     """Start a server; raises an OSError also under uvloop, which only logs that it failed."""
-    listeners = [socket.socket(fileno=os.dup(s.fileno())) for s in server.sockets]
-    try:
-        await server.start_serving()
-        if not all(s.getsockopt(SOL_SOCKET, SO_ACCEPTCONN) for s in listeners):
-            raise OSError(EADDRINUSE, os.strerror(EADDRINUSE))
-    finally:
-        for listener in listeners:
-            listener.close()
+    for bound in server.sockets:
+        with bound.dup() as same:  # the event loop's own object has no `listen`
+            same.listen(BACKLOG)
+    await server.start_serving()

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.errors import RedisError
 from kvstore.redis.lua.jobs import Outcome
-from kvstore.system import ALARM
+from kvstore.system import ALARM, HAS_ALARMS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -128,7 +128,15 @@ class Processes:
         self._turn_ends = 0.0
 
     def take(self) -> Process | None:
-        """Take an idle process, if there is one, and time for it."""
+        """Take an idle process, if there is one, and time for it.
+
+        Raises:
+            RedisError: this system could not stop a script that never ends.
+        """
+        if not HAS_ALARMS:
+            raise RedisError(
+                "ERR Lua scripts do not run on Windows: run `kvstore redis` on Linux or macOS"
+            )
         return self._idle.pop() if self._idle and self.seconds_left > 0 else None
 
     def give_back(self, process: Process) -> None:
