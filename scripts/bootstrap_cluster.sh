@@ -3,15 +3,14 @@
 # The program is scripts/bootstrap; this file only finds a Python for it.
 set -euo pipefail
 
-root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd)
-python=$root/.venv/bin/python
-[[ -x $python ]] || python=$(command -v python3) || {
-    echo 'bootstrap_cluster: this script needs Python 3.11 or newer' >&2
-    exit 2
-}
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
-    echo "bootstrap_cluster: Python 3.11 or newer is needed, this is $("$python" --version)" >&2
-    exit 2
-}
+root=$(CDPATH='' cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd)
+# The python3 of macOS is too old, but a newer one may be installed beside it.
+for python in "$root/.venv/bin/python" python3 python3.14 python3.13 python3.12 python3.11 ''; do
+    if [ -z "$python" ]; then
+        echo 'bootstrap_cluster: this script needs Python 3.11 or newer on your own machine' >&2
+        exit 2
+    fi
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && break
+done
 export BOOTSTRAP_COMMAND=$0
 PYTHONPATH=$root${PYTHONPATH:+:$PYTHONPATH} exec "$python" -m scripts.bootstrap "$@"

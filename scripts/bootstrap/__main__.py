@@ -9,6 +9,7 @@ from pathlib import Path
 from scripts.bootstrap.bootstrap import Bootstrap, complain, own_kvstore
 from scripts.bootstrap.machines import MachineError
 from scripts.bootstrap.options import HELP, UsageError, parse
+from scripts.bootstrap.remembered import recall
 
 
 def main(arguments: list[str]) -> int:
@@ -18,14 +19,18 @@ def main(arguments: list[str]) -> int:
         if options is None:
             print(HELP, end="")
             return 0
+        recall(options)
         options.kvstore = options.kvstore or own_kvstore(Path(__file__).parents[2])
         Bootstrap(options, [os.environ.get("BOOTSTRAP_COMMAND", sys.argv[0]), *arguments]).run()
     except UsageError as error:
         complain(f"{error} (--help shows the options)")
         return 2
-    except (MachineError, OSError) as error:
+    except MachineError as error:
         if str(error):
-            complain(str(error))
+            complain(f"{error.host}: {error}" if error.host else str(error))
+        return 1
+    except OSError as error:
+        complain(str(error))
         return 1
     return 0
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import sys
 import time
@@ -11,11 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.administrator import Administrator
 from scripts.bootstrap.health import READY, Health
-from scripts.bootstrap.hosts import Hosts, given_hosts, node_at, saved_hosts, settle_hosts
+from scripts.bootstrap.hosts import Hosts, given_hosts, saved_hosts, settle_hosts
 from scripts.bootstrap.machines import MachineError, Machines
 from scripts.bootstrap.monitoring import write_configuration, write_token
-from scripts.bootstrap.options import Node, Options, UsageError, shown
+from scripts.bootstrap.options import Node, Options, UsageError, node_at, shown
 from scripts.bootstrap.processes import Processes
+from scripts.bootstrap.remembered import remember
 from scripts.bootstrap.services import BACKUP_FOLDER, Services
 
 if TYPE_CHECKING:
@@ -42,14 +44,17 @@ class Bootstrap:
     def __init__(self, options: Options, command: list[str]) -> None:
         self._options = options
         self._command = command
-        if options.hosts_file:
-            options.hosts += given_hosts(options.hosts_file)
         saved = saved_hosts(options.dir)
+        if options.hosts_file:
+            others = [*saved, *options.hosts]
+            options.hosts += given_hosts(options.hosts_file, others, options.ssh_user)
+        self._saved = {node.address for node in Hosts(saved).nodes}
         self._hosts = settle_hosts(saved, options.hosts, options.join, {})
         self._nodes = self._hosts.nodes
         options.dir = options.dir.absolute()
         if not options.dry_run:
             options.dir.mkdir(parents=True, exist_ok=True)
+        self._service_mark = options.dir / "service"
         self._certs = self._settle_security()
         self._administrator = Administrator(options, self._certs)
         self._health = Health(self._certs)
@@ -82,24 +87,22 @@ class Bootstrap:
     def _settle_security(self) -> Path | None:
         """Decide on TLS and tokens: as the options say, as in the last run, or by the hosts."""
         certs = self._options.dir / "certs"
-        secure = self._options.secure
-        if secure is None:
-            secure = certs.is_dir() or not all(node.is_loopback for node in self._nodes)
-        return certs if secure else None
+        if self._options.secure:
+            return certs
+        is_needed = certs.is_dir() or not all(node.is_loopback for node in self._nodes)
+        return certs if is_needed and not self._options.insecure else None
 
     def _settle_services(self, machines: Machines) -> Services | None:
         """Return the services if the nodes are some, by the options or since an earlier run."""
-        mark = self._options.dir / "service"
-        if not self._options.service and not mark.exists():
+        if not self._options.service and not self._service_mark.exists():
             return None
         hosts = [node.host for node in self._nodes]
         if len(set(hosts)) < len(hosts) or any(node.is_loopback for node in self._nodes):
+            earlier = f". The cluster in {self._options.dir} has services: for another, give --dir"
             raise UsageError(
                 "--service puts one node on each machine: give the names or addresses at which the "
-                "machines reach each other"
+                f"machines reach each other{'' if self._options.service else earlier}"
             )
-        if not self._options.dry_run:
-            mark.touch()
         return Services(self._options, machines)
 
     def run(self) -> None:
@@ -117,16 +120,19 @@ class Bootstrap:
         if self._options.leave:
             self._leave(self._node(self._options.leave))
             return
-        self._make_room()
-        self._administrator.make_certificates(self._nodes)
+        self._check_new_machines()
         if self._services is not None:
             print("Looking after the machines. A new one takes a minute.", flush=True)
             self._services.build()
+        self._make_room()
+        self._administrator.make_certificates(self._nodes)
+        if self._services is not None:
             self._take_over(self._services)
         self._start_all()
         if not self._options.dry_run:
             self._wait_until_ready()
             self._check_one_cluster()
+            self._remember()
         if self._services is not None:
             self._add_backup(self._services)
             self._add_monitoring()
@@ -141,6 +147,32 @@ class Bootstrap:
         raise UsageError(f"there is no node {name}; the nodes are {names}")
 
     # Starting and stopping
+
+    def _check_new_machines(self) -> None:
+        """Check the machines that get their first node or service, before anything is changed.
+
+        Otherwise a wrong name would stay in the list of hosts, and in a certificate.
+        """
+        if self._services is not None and not self._service_mark.exists():
+            new = self._nodes
+        else:
+            new = [node for node in self._nodes if node.address not in self._saved]
+            alive = self._health.ask(new, "live")
+            new = [node for node, answer in zip(new, alive, strict=True) if answer != READY]
+        with ThreadPoolExecutor(8) as pool:
+            checks = {node: pool.submit(self._runner.check, node) for node in new}
+        failed = {node: error for node, check in checks.items() if (error := check.exception())}
+        for node, error in failed.items():
+            complain(f"{node.name} cannot be started on {node.host}: {error}")
+        if failed:
+            raise MachineError("no node was started. Run the same command again afterwards")
+
+    def _remember(self) -> None:
+        """Let later runs use this run's options. Call this only once a machine depends on them."""
+        if not self._options.dry_run:
+            remember(self._options)
+            if self._services is not None:
+                self._service_mark.touch()
 
     def _make_room(self) -> None:
         """Prepare the machine of a node that joins again, or that takes a lost node's place."""
@@ -167,7 +199,10 @@ class Bootstrap:
             print(f"{node.name} on {node.address} is not a member of the cluster any more")
             # A service may be that of another node by now. It ends by itself.
             if self._services is None and not self._options.dry_run:
-                self._runner.stop(node)
+                try:
+                    self._runner.stop(node)
+                except MachineError as error:  # its machine may be gone for good
+                    complain(f"{node.name} on {node.address} may still be running: {error}")
         for node in self._hosts.refused:
             complain(
                 f"{node.name} on {node.address} has left the cluster and is not started. "
@@ -194,6 +229,8 @@ class Bootstrap:
                 failed = True
                 continue
             *steps, state = outcome.splitlines()
+            if state == "started":
+                self._remember()
             if self._options.dry_run and (steps or state != "running"):
                 state = WOULD_BE.get(state, state)
             print(f"{node.name} {state} on {node.address}", *steps, sep="\n  ")
@@ -235,6 +272,7 @@ class Bootstrap:
             for node, folder in todo:
                 self._processes.stop(node)
                 services.take_data(node, folder)
+                self._remember()
             return
         with self._administrator.token(self._url) if todo else nullcontext():
             for node, folder in todo:
@@ -242,6 +280,7 @@ class Bootstrap:
                 self._wait_until_it_can_stop(node)
                 self._processes.stop(node)
                 services.take_data(node, folder)
+                self._remember()
                 outcome = self._start(node)
                 if isinstance(outcome, MachineError):
                     raise MachineError(f"{node.name} cannot be started on {node.host}: {outcome}")
@@ -424,12 +463,14 @@ class Bootstrap:
             print("Try:")
         else:
             self._show_token(self._certs)
-            print(f"  export KVSTORE_CERTS={self._certs}")
-            curl += f' --cacert {self._certs}/ca.crt -H "Authorization: Bearer $KVSTORE_TOKEN"'
-        print(f"  export KVSTORE_URL={self._url}")
+            print(f"  export KVSTORE_CERTS={shlex.quote(str(self._certs))}")
+            authority = shlex.quote(str(self._certs / "ca.crt"))
+            curl += f' --cacert {authority} -H "Authorization: Bearer $KVSTORE_TOKEN"'
+        print(f"  export KVSTORE_URL={shlex.quote(self._url)}")
         print(f"  {kvstore} status")
         print(f"  {kvstore} put greeting hello && {kvstore} get greeting")
-        print(f"  {curl} {self._health.scheme}://{first.http_address}/v1/kv/greeting")
+        greeting = f"{self._health.scheme}://{first.http_address}/v1/kv/greeting"
+        print(f"  {curl} {shlex.quote(greeting)}")
         if self._services is None:
             print(f"  {shown([self._command[0], '--stop', *self._command[1:]])}")
 
@@ -451,4 +492,9 @@ class Bootstrap:
 def own_kvstore(root: Path) -> list[str]:
     """Return the `kvstore` of this checkout, or the one in PATH."""
     own = root / ".venv" / "bin" / "kvstore"
-    return [str(own) if own.exists() else shutil.which("kvstore") or "kvstore"]
+    if not own.exists():
+        return [shutil.which("kvstore") or "kvstore"]
+    if shlex.quote(str(own)) == str(own):
+        return [str(own)]
+    # In such a path pip's launcher is a shell script, which expands a $ in the path.
+    return [str(own.with_name("python")), "-m", "kvstore"]

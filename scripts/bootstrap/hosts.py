@@ -7,18 +7,17 @@ other machine gets its name, because the certificate would not fit.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from scripts.bootstrap.options import Node, UsageError
+from scripts.bootstrap.host_files import read_hosts
+from scripts.bootstrap.options import Node, UsageError, node_at
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from pathlib import Path
 
 _DEFAULT_HOSTS: Final = ("127.0.0.1:7401:8401", "127.0.0.1:7402:8402", "127.0.0.1:7403:8403")
-_HOST: Final = re.compile(r"(\[[0-9a-fA-F:.]+\]|[^]:@ \[]+)(?::([0-9]{1,5})(?::([0-9]{1,5}))?)?")
 
 
 @dataclass
@@ -51,6 +50,7 @@ def settle_hosts(
     Without members no node runs: then the hosts that are given are all that there are.
     """
     hosts = Hosts(list(saved))
+    given = _without_repeats(given)
     wanted = {node_at(host).address for host in given}
     if members:
         _follow_cluster(hosts, members)
@@ -80,6 +80,14 @@ def settle_hosts(
     return hosts
 
 
+def _without_repeats(hosts: Sequence[str]) -> list[str]:
+    """Keep the first of each address: lists for MPI name a machine once for each process."""
+    first: dict[str | int, str] = {}
+    for place, host in enumerate(hosts):
+        first.setdefault(place if host == "-" else node_at(host).address, host)
+    return list(first.values())
+
+
 def _follow_cluster(hosts: Hosts, members: Mapping[int, str]) -> None:
     hosts.lines += ["-"] * (max(members) - len(hosts.lines))
     for number, line in enumerate(hosts.lines, 1):
@@ -97,29 +105,16 @@ def _numbers(lines: Sequence[str]) -> dict[str, int]:
     return {node_at(line.removeprefix("-")).address: number for line, number in numbered}
 
 
-def node_at(host: str, number: int = 0) -> Node:
-    """Read HOST[:PORT[:HTTP_PORT]]."""
-    found = _HOST.fullmatch(host)
-    if found is None:
-        raise UsageError(f"'{host}' is not HOST, HOST:PORT or HOST:PORT:HTTP_PORT")
-    port = int(found[2] or 7401)
-    return Node(number, found[1].strip("[]"), port, int(found[3] or port + 1000))
-
-
 def saved_hosts(folder: Path) -> list[str]:
     """Return the list of the last run; empty before the first."""
     file = folder / "hosts"
-    return _read(file) if file.exists() else []
-
-
-def given_hosts(file: str) -> list[str]:
-    """Return the hosts of the operator's file."""
-    try:
-        return _read(Path(file))
-    except OSError as error:
-        raise UsageError(f"cannot read the hosts file '{file}': {error.strerror}") from error
-
-
-def _read(file: Path) -> list[str]:
-    lines = file.read_text(encoding="utf-8-sig").splitlines()
+    lines = file.read_text(encoding="utf-8-sig").splitlines() if file.exists() else []
     return [host for line in lines for host in line.partition("#")[0].split()]
+
+
+def given_hosts(file: str, others: Sequence[str] = (), ssh_user: str = "") -> list[str]:
+    """Return the hosts of the operator's file. It may be empty only if there are `others`."""
+    hosts = read_hosts(file, _numbers(others), ssh_user)
+    if not hosts and not others:
+        raise UsageError(f"the hosts file '{file}' names no machine: write one on each line")
+    return hosts

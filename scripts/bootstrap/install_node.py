@@ -13,6 +13,8 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -74,7 +76,7 @@ class Steps:
             action()
 
     def _run(self, *command: str) -> None:
-        self._step(" ".join(command), lambda: _output(*command))
+        self._step(shlex.join(command), lambda: _output(*command))
 
     def _make_user(self) -> None:
         try:
@@ -122,10 +124,9 @@ class Steps:
 
     def _write_backup(self, changes: dict[str, str]) -> None:
         file = SETTINGS / "backup.env"
-        lines = file.read_text().splitlines() if file.exists() else []
-        before = dict(line.split("=", 1) for line in lines)
+        before = read_environment(file.read_text() if file.exists() else "")
         environment = before | changes
-        text = "".join(f"{name}={value}\n" for name, value in environment.items())
+        text = environment_file(environment)
         self._write(file, text.encode())
         folder = environment["FOLDER"]
         if "://" not in folder and not Path(folder).exists():
@@ -175,6 +176,29 @@ def with_settings(text: str, changes: dict[str, Any]) -> str:
     return changed
 
 
+def environment_file(variables: dict[str, str]) -> str:
+    """Return the text from which systemd's ``EnvironmentFile`` reads exactly these values."""
+    lines = []
+    for name, value in variables.items():
+        escaped = re.sub(r'["\\$`]', r"\\\g<0>", value)
+        is_plain = escaped == value and not re.search(r"[\s']", value)
+        lines.append(f"{name}={value}\n" if is_plain else f'{name}="{escaped}"\n')
+    return "".join(lines)
+
+
+def read_environment(text: str) -> dict[str, str]:
+    """Return the variables of a text that `environment_file` wrote."""
+    variables = {}
+    for name, value in re.findall(r"(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(.*)", text):
+        if value.startswith("'"):  # written by the operator
+            variables[name] = value.strip()[1:-1]
+        elif value.startswith('"'):
+            variables[name] = re.sub(r'\\(["\\$`])', r"\1", value.strip()[1:-1])
+        else:
+            variables[name] = re.sub(r"\\(.)", r"\1", value.strip())
+    return variables
+
+
 def _link(home: Path) -> None:
     """Let /opt/ringkv lead to another release. The one before stays, for the way back."""
     before = PROGRAMS.resolve()
@@ -205,7 +229,7 @@ def _is_active(unit: str) -> bool:
 def _output(*command: str) -> str:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
-        sys.exit(f"{' '.join(command)}: {done.stderr.strip()}")
+        sys.exit(f"{shlex.join(command)}: {done.stderr.strip()}")
     return done.stdout
 
 

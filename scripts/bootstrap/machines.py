@@ -2,16 +2,62 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
-from typing import TYPE_CHECKING
+import textwrap
+from typing import TYPE_CHECKING, Final
+
+from scripts.bootstrap.options import shown
 
 if TYPE_CHECKING:
     from scripts.bootstrap.options import Node, Options
 
+_BEGIN: Final = "ringkv-output-begins"
+"""Printed before a command runs. What comes earlier is from the login, such as a greeting."""
+
+_LOGIN_ADVICE: Final = {
+    "HOST IDENTIFICATION HAS CHANGED": (
+        "its host key has changed, so another machine may be answering. If you know why, for "
+        "example because it was installed anew, remove the old key with `ssh-keygen -R {host}`, "
+        "run `{login}`, and compare the fingerprint with the machine's"
+    ),
+    "REVOKED HOST KEY": "its host key is revoked. Give the machine a new one",
+    "Host key verification failed": (
+        "its host key is not known yet. Run `{login}` once, compare the fingerprint with the "
+        "machine's, and accept it"
+    ),
+    r"Permission denied \(|Too many authentication failures": (
+        "it refuses the login. `{login}` must work without a password: name the user with "
+        "--ssh-user, load your key with `ssh-add`, or install it there with `ssh-copy-id`"
+    ),
+    "Could not resolve hostname": "its name is not known. Check the spelling, or give its address",
+    "Connection refused": (
+        "no ssh server listens there. Start it, or name its port in ~/.ssh/config"
+    ),
+    "timed out|No route to host|unreachable": (
+        "it does not answer. Check its address, that it is on, and that no firewall blocks ssh"
+    ),
+    "": "ssh cannot run a command there. Try `{login} true`",
+}
+"""What to do if ssh fails before the command runs, by a pattern of its message."""
+
+_COMMAND_ADVICE: Final = {
+    r"(?m)^sudo: |sudo: (command )?not found|not in the sudoers file": (
+        "the user cannot become root. With --ssh-user, name root or a user who may use sudo "
+        "without a password"
+    ),
+    r"bash: (command )?not found": "it has no bash. Install bash there",
+    r"(?m)^mkdir: ": "a folder cannot be made there. Name a writable one with --remote-dir",
+}
+
 
 class MachineError(Exception):
-    """A program failed on a machine; the message is what it wrote."""
+    """Something has failed; the message says what, and `host` on which machine, if on one."""
+
+    def __init__(self, message: str, host: str = "") -> None:
+        super().__init__(message)
+        self.host = host
 
 
 class Machines:
@@ -30,25 +76,42 @@ class Machines:
         not: others on the machine can see them.
         """
         bash = ["bash", "-s", "--", *arguments]
+        given = program.encode(errors="surrogateescape")
         if not self.is_remote(node):
-            return _run(bash, program.encode(), str(self._options.dir))
+            output, failure = _run(bash, given, str(self._options.dir))
+            if failure:
+                raise MachineError(failure, node.host)
+            return output.strip()
         folder = shlex.quote(self._options.remote_dir)
-        return self.ssh(
-            node,
-            f"mkdir -p -- {folder} && cd -- {folder} && exec {shlex.join(bash)}",
-            program.encode(),
-        )
+        enter = f"mkdir -p -- {folder} && cd -- {folder} >/dev/null"
+        return self.ssh(node, f"{enter} && exec {shlex.join(bash)}", given)
 
     def ssh(self, node: Node, command: str, given: bytes = b"") -> str:
         """Run a shell command on the machine, with `given` as its stdin."""
-        user = self._options.ssh_user
+        user, ssh = self._options.ssh_user, self._options.ssh
         target = f"{user}@{node.host}" if user else node.host
-        return _run([*self._options.ssh, target, command], given)
+        try:
+            output, failure = _run([*ssh, target, f"echo {_BEGIN}; {command}"], given)
+        except FileNotFoundError:
+            missing = f"there is no {ssh[0]} on your own machine. Install it, or give --ssh"
+            raise MachineError(missing, node.host) from None
+        greeting, has_begun, output = output.partition(_BEGIN)
+        if has_begun and not failure:
+            return output.strip()
+        failure = failure or greeting.strip()
+        for pattern, advice in (_COMMAND_ADVICE if has_begun else _LOGIN_ADVICE).items():
+            if re.search(pattern, failure):
+                login = shown([*ssh, target]).replace(" -o BatchMode=yes", "")
+                text = advice.format(host=shlex.quote(node.host), login=login)
+                raise MachineError(f"{text}.\n{textwrap.indent(failure, '    ')}", node.host)
+        raise MachineError(failure, node.host)
 
 
-def _run(command: list[str], given: bytes, folder: str | None = None) -> str:
+def _run(command: list[str], given: bytes, folder: str | None = None) -> tuple[str, str]:
+    """Return what a command prints, and its message if it fails."""
     done = subprocess.run(command, input=given, capture_output=True, cwd=folder, check=False)
-    if done.returncode:
-        wrote = (done.stderr or done.stdout).decode(errors="replace").strip()
-        raise MachineError(wrote or f"{command[0]} ended with status {done.returncode}")
-    return done.stdout.decode(errors="replace").strip()
+    output = done.stdout.decode(errors="replace")
+    if not done.returncode:
+        return output, ""
+    wrote = done.stderr.decode(errors="replace").strip() or output.rpartition(_BEGIN)[2].strip()
+    return output, wrote or f"{command[0]} ended with status {done.returncode}"

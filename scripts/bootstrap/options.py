@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
+import socket
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,8 @@ Start the nodes of a cluster, and wait until all of them serve. Nodes that are a
 left alone, and new hosts join them. Without hosts, this uses the members of the cluster that the
 last run in --dir has started, or three nodes on loopback: 127.0.0.1:7401:8401 127.0.0.1:7402:8402
 127.0.0.1:7403:8403. PORT is 7401 by default, HTTP_PORT is PORT + 1000. Options after -- are passed
-to every `kvstore serve`.
+to every `kvstore serve`. Later runs remember --service, --cluster, --kvstore, --ssh*, --remote-*,
+and, unless they name hosts, --insecure. In a COMMAND, quote words as in a shell.
 
   --service             install ringkv on each machine as a systemd service, which also starts
                         after a reboot, with a backup every night. The machines need Python 3.11
@@ -24,7 +27,8 @@ to every `kvstore serve`.
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
   --backup FOLDER       with --service: where n1 saves the backups [/var/backups/ringkv]
-  --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #
+  --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
+                        It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
   --dir DIR             certificates and the list of hosts, and the data, logs and process ids of
                         nodes on this machine [var/bootstrap]
   --timeout SECONDS     how long to wait until the nodes serve, or with --stop, have ended [60]
@@ -49,6 +53,9 @@ to every `kvstore serve`.
 Exit status: 0 if all nodes serve (or have stopped), 1 if some do not, 2 for wrong usage.
 """
 
+_HOST: Final = re.compile(r"(\[[0-9a-fA-F:.]+\]|[^]:@ \[]+)(?::([0-9]{1,5})(?::([0-9]{1,5}))?)?")
+_NAME: Final = re.compile(r"(?![0-9.-]+$)\w[\w-]{0,62}(\.[\w-]{1,63})*\.?")
+
 
 class UsageError(Exception):
     """The command line is wrong; the message says how."""
@@ -72,7 +79,8 @@ class Options:
     replace: str = ""
     zone: str = ""
     cluster: str = "ringkv"
-    secure: bool | None = None
+    secure: bool = False
+    insecure: bool = False
     kvstore: list[str] = field(default_factory=list)
     ssh: list[str] = field(
         default_factory=lambda: ["ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
@@ -81,6 +89,12 @@ class Options:
     ssh_user: str = ""
     remote_dir: str = "kvstore-cluster"
     remote_kvstore: str = "kvstore"
+    given: set[str] = field(default_factory=set)
+    """The options that the operator has chosen, such as ``--ssh``. The others have defaults."""
+
+    @property
+    def all_serve_options(self) -> list[str]:
+        return ["--insecure", *self.serve_options] if self.insecure else self.serve_options
 
 
 def parse(arguments: list[str]) -> Options | None:
@@ -88,16 +102,16 @@ def parse(arguments: list[str]) -> Options | None:
     options = Options()
     rest = iter(arguments)
     for argument in rest:
+        options.given.add(argument)
         match argument:
             case "-h" | "--help":
                 return None
             case "--":
                 options.serve_options += rest
             case "--service" | "--dry-run" | "--stop" | "--ssh-always" | "--secure":
-                setattr(options, _field(argument), True)
+                setattr(options, field_of(argument), True)
             case "--insecure":
-                options.secure = False
-                options.serve_options.append(argument)
+                options.secure, options.insecure = False, True
             case _ if argument in _TAKES_VALUE:
                 value = next(rest, None)
                 if value is None:
@@ -106,6 +120,7 @@ def parse(arguments: list[str]) -> Options | None:
             case _ if argument.startswith("-"):
                 raise UsageError(f"there is no option {argument}")
             case _:
+                check_host(argument)
                 options.hosts.append(argument)
     if options.zone and not options.join and not options.replace:
         raise UsageError(
@@ -128,7 +143,8 @@ _TAKES_VALUE: Final = {
 }
 
 
-def _field(option: str) -> str:
+def field_of(option: str) -> str:
+    """Return the name of an option's field in `Options`."""
     return option.removeprefix("--").replace("-", "_")
 
 
@@ -142,12 +158,43 @@ def _value(option: str, text: str) -> tuple[str, object]:
             if not re.fullmatch(r"[0-9]+", text):
                 raise UsageError(f"--timeout is a number of seconds, not '{text}'")
             return "timeout_s", int(text)
+        case "--ssh" | "--kvstore" | "--remote-kvstore" if not text.strip():
+            raise UsageError(f"{option} needs a command")
         case "--ssh" | "--kvstore":
-            if not text.strip():
-                raise UsageError(f"{option} needs a command")
-            return _field(option), text.split()
-        case _:
-            return _field(option), text
+            return field_of(option), _local_command(text)
+        case "--join" if text:
+            check_host(text)
+        case "--ssh-user" if text.startswith("-"):
+            raise UsageError(f"--ssh-user needs the name of a user, not {text!r}")
+        case "--backup" if text and not re.fullmatch(r"(/|\w+://).*", text):
+            raise UsageError(f"--backup needs an absolute path or a URL, not {text!r}")
+    return field_of(option), text
+
+
+def command_readings(text: str) -> list[list[str]]:
+    """Return the ways to split a command into words; the first whose program exists is meant.
+
+    The program's path may have spaces and quotes as they are, or be quoted as in a shell.
+    """
+    text = text.strip()
+    ends = [word.end() for word in re.finditer(r"\S+", text)]
+    return [*([text[:end], *_words(text[end:])] for end in ends), _words(text)]
+
+
+def _words(text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError:  # a single quote is part of a word
+        return text.split()
+
+
+def _local_command(text: str) -> list[str]:
+    """Split a command. A path becomes absolute, because nodes run in another directory."""
+    readings = command_readings(text)
+    program, *arguments = next(
+        (words for words in readings if shutil.which(words[0])), readings[-1]
+    )
+    return [str(Path(program).absolute()) if "/" in program else program, *arguments]
 
 
 @dataclass(frozen=True)
@@ -180,6 +227,37 @@ class Node:
     @property
     def _url_host(self) -> str:
         return f"[{self.host}]" if ":" in self.host else self.host
+
+
+def node_at(host: str, number: int = 0) -> Node:
+    """Read HOST[:PORT[:HTTP_PORT]]."""
+    found = _HOST.fullmatch(host)
+    if found is None:
+        hint = ". Write an IPv6 address in brackets" if "::" in host else ""
+        raise UsageError(f"{host!r} is not HOST, HOST:PORT or HOST:PORT:HTTP_PORT{hint}")
+    port = int(found[2] or 7401)
+    return Node(number, found[1].strip("[]"), port, int(found[3] or port + 1000))
+
+
+def check_host(host: str) -> None:
+    """Refuse a HOST[:PORT[:HTTP_PORT]] that ssh or a URL would read as something else."""
+    node = node_at(host)
+    is_name = _NAME.fullmatch(node.host) and not host.startswith("[")
+    if not is_name and not is_ip_address(node.host):
+        raise UsageError(f"{host!r} is neither the name nor the address of a machine")
+    if not all(0 < port < 65_536 for port in (node.port, node.http_port)):
+        raise UsageError(f"the ports of {host!r} must be from 1 to 65535")
+
+
+def is_ip_address(host: str) -> bool:
+    """Whether a text is an IPv4 or IPv6 address, without brackets or a port."""
+    if not re.fullmatch(r"[0-9a-fA-F]*[.:][0-9a-fA-F.:]+", host):
+        return False
+    try:
+        socket.getaddrinfo(host.encode(), None, flags=socket.AI_NUMERICHOST)
+    except OSError:
+        return False
+    return True
 
 
 def shown(command: list[str]) -> str:

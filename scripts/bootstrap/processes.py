@@ -10,7 +10,7 @@ import base64
 import shlex
 from typing import TYPE_CHECKING, Final
 
-from scripts.bootstrap.options import shown
+from scripts.bootstrap.options import command_readings, shown
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -27,25 +27,33 @@ runs() {
     if [ -r "/proc/$pid/cmdline" ]; then
         arguments=$(tr "\\0" " " <"/proc/$pid/cmdline")
     else
-        arguments=$(ps -p "$pid" -o args=)
+        arguments=$(ps -ww -p "$pid" -o args=)
     fi
     case $arguments in *"--data-dir $PWD/$1 "*) return 0 ;; *) return 1 ;; esac
 }
 name=$1
 """
 
-START: Final = """
-program=$2
-shift 2
-if runs "$name"; then echo running; exit; fi
-command -v "${program%% *}" >/dev/null || {
-    echo "there is no $program on $(uname -n): install ringkv there, or give its path" \\
+FIND: Final = """
+# Each call of `try` offers one reading of the command. The first whose program exists is taken.
+program=()
+try() { [ ${#program[@]} != 0 ] || ! command -v -- "$1" >/dev/null || program=("$@"); }
+need_program() {
+    [ ${#program[@]} = 0 ] || return 0
+    echo "there is no $wanted on $(uname -n): install ringkv there, or give its path" \\
         "with --kvstore, or with --remote-kvstore for hosts reached by ssh" >&2
     exit 1
 }
+"""
+
+START: Final = """
+shift
+if runs "$name"; then echo running; exit; fi
+need_program
 detach=nohup
 command -v setsid >/dev/null && detach="nohup setsid"
-$detach $program serve --name "$name" --data-dir "$PWD/$name" "$@" >>"$name.log" 2>&1 </dev/null &
+$detach "${program[@]}" serve --name "$name" --data-dir "$PWD/$name" "$@" \\
+    >>"$name.log" 2>&1 </dev/null &
 echo $! >"$name.pid"
 echo started
 """
@@ -79,13 +87,28 @@ class Processes:
         self._options = options
         self._machines = machines
 
+    def check(self, node: Node) -> None:
+        """Check that a node's machine can be reached, and has the program."""
+        if not self._options.dry_run:
+            self._machines.bash(node, self._find_program(node) + "need_program")
+
+    def _readings(self, node: Node) -> list[list[str]]:
+        if self._machines.is_remote(node):
+            return command_readings(self._options.remote_kvstore)
+        return [self._options.kvstore]
+
+    def _find_program(self, node: Node) -> str:
+        """Return the lines of bash that put the command `kvstore` into the array ``program``."""
+        readings = self._readings(node)
+        lines = [f"wanted={shlex.quote(' '.join(readings[-1]))}"]
+        lines += [shlex.join(["try", *words]) for words in readings]
+        return FIND + "\n".join(lines) + "\n"
+
     def start(self, node: Node, entry: dict[str, str], certs: Path | None) -> str:
         """Start a node unless its process exists; return "started" or "running".
 
         In a dry run, the command comes before that.
         """
-        remote = self._machines.is_remote(node)
-        program = self._options.remote_kvstore if remote else " ".join(self._options.kvstore)
         settings = {
             "host": node.host,
             "port": str(node.port),
@@ -97,12 +120,13 @@ class Processes:
             settings["certs"] = f"{node.name}.certs"
         serve = [
             part for name, value in settings.items() for part in (f"--{name}", value) if part
-        ] + self._options.serve_options
+        ] + self._options.all_serve_options
         if self._options.dry_run:
-            return f"- {program} serve --name {node.name} {shown(serve)}\nstarted"
+            command = [*self._readings(node)[-1], "serve", "--name", node.name, *serve]
+            return f"- {shown(command)}\nstarted"
         if certs is not None:
             self.give_certificates(node, certs)
-        return self._machines.bash(node, RUNS + START, node.name, program, *serve)
+        return self._machines.bash(node, RUNS + self._find_program(node) + START, node.name, *serve)
 
     def give_certificates(self, node: Node, certs: Path) -> bool:
         """Write a node's certificate, which it takes up while it runs; return whether it is new."""
@@ -111,7 +135,9 @@ class Processes:
     def data_folder(self, node: Node) -> str:
         """Return the folder of the node's data on its other machine; empty if there is none."""
         folder = shlex.quote(f"{self._options.remote_dir}/{node.name}")
-        return self._machines.ssh(node, f"if [ -d {folder} ]; then cd -- {folder} && pwd; fi")
+        return self._machines.ssh(
+            node, f"if [ -d {folder} ]; then cd -- {folder} >/dev/null && pwd; fi"
+        )
 
     def stop(self, node: Node) -> str:
         """End a node's process; return "stopped" or "was not running"."""

@@ -41,13 +41,20 @@ fi
 """
 _WITH_PYTHON: Final = f"""{_AS_ROOT}
 for python in python3 python3.14 python3.13 python3.12 python3.11 none; do
-    [ $python != none ] || {{ echo "Python 3.11 or newer is needed on $(uname -n)" >&2; exit 1; }}
+    if [ $python = none ]; then
+        echo "Python 3.11 or newer is needed. Install it there, as python3 or python3.11" >&2
+        exit 1
+    fi
     $python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && break
 done
 exec $root $python -c """
 
 _LOOK: Final = """
-import glob, json, platform
+import glob, json, os, platform, sys
+if not os.path.isdir("/run/systemd/system"):
+    sys.exit("it does not run systemd. Use another machine, or start the nodes without --service")
+if not platform.libc_ver()[1]:
+    sys.exit("it has no glibc, which the packages need. Use a Linux such as Debian or Ubuntu")
 major, minor, _ = platform.python_version_tuple()
 found = glob.glob("/opt/ringkv-*/complete")
 releases = [path.split("/")[2].removeprefix("ringkv-") for path in found]
@@ -69,6 +76,16 @@ class Services:
         self._options = options
         self._machines = machines
         self._packages: Packages | None = None
+        self._checked: list[tuple[Kind, list[str]]] = []
+
+    def check(self, node: Node) -> None:
+        """Check that a node's machine can be reached, and has what a service needs."""
+        self._checked.append(self._look(node))
+
+    def _look(self, node: Node) -> tuple[Kind, list[str]]:
+        """Return the kind of a node's machine, and the releases that it has."""
+        kind, releases = json.loads(self._machines.ssh(node, _WITH_PYTHON + shlex.quote(_LOOK)))
+        return Kind(*kind), releases
 
     def build(self) -> None:
         """Build the release that `start` installs, before machines are set up at the same time."""
@@ -77,6 +94,9 @@ class Services:
                 self._packages = Packages(Path(folder))
         else:
             self._packages = Packages(self._options.dir / "packages")
+            for kind, releases in self._checked:
+                if self._packages.release not in releases:
+                    self._packages.collect(kind)
 
     def start(self, node: Node, entry: dict[str, str], certs: Path | None) -> str:
         """Bring a node's machine into order; return its steps, and how the node was found."""
@@ -144,10 +164,8 @@ class Services:
         self, node: Node, entry: dict[str, str], certs: Path | None, backup: dict[str, str] | None
     ) -> str:
         assert self._packages is not None
-        kind, releases = json.loads(self._machines.ssh(node, _WITH_PYTHON + shlex.quote(_LOOK)))
-        if not kind[2]:
-            raise MachineError("it has no glibc, and without that, there are no packages")
-        given = _settings(self._options.serve_options)
+        kind, releases = self._look(node)
+        given = _settings(self._options.all_serve_options)
         plan = {
             "release": self._packages.release,
             "settings": self._settings(node, certs) | _entry(entry) | given,
@@ -166,7 +184,7 @@ class Services:
                     bundle.writestr(f"certs/{name}", file.read_bytes() if file.exists() else b"")
             if self._packages.release not in releases and not self._options.dry_run:
                 bundle.write(LOCK, LOCK.name)
-                for wheel in self._packages.collect(Kind(*kind)):
+                for wheel in self._packages.collect(kind):
                     bundle.write(wheel, f"packages/{wheel.name}")
         run = _WITH_PYTHON + shlex.quote(_UNPACK_AND_RUN)
         run += " --dry-run" if self._options.dry_run else ""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -17,7 +19,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from scripts.bootstrap.hosts import settle_hosts
-from scripts.bootstrap.install_node import with_settings
+from scripts.bootstrap.install_node import environment_file, read_environment, with_settings
 from scripts.common.cluster import free_ports
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ class Bootstrap:
 
     def __init__(self, directory: Path, nodes: int) -> None:
         self.directory = directory
+        self.script = SCRIPT
         first = free_ports(2 * nodes)
         self.http_ports = list(range(first + nodes, first + 2 * nodes))
         self.hosts = [f"127.0.0.1:{port - nodes}:{port}" for port in self.http_ports]
@@ -40,10 +43,11 @@ class Bootstrap:
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(SCRIPT), "--dir", str(self.directory), *self.options, *arguments],
+            [str(self.script), "--dir", str(self.directory), *self.options, *arguments],
             capture_output=True,
             text=True,
             check=False,
+            cwd=self.directory.parent,
             env={name: v for name, v in os.environ.items() if not name.startswith("KVSTORE_")},
         )
 
@@ -54,7 +58,7 @@ class Bootstrap:
 
 @pytest.fixture
 def bootstrap(tmp_path: Path) -> Iterator[Bootstrap]:
-    runner = Bootstrap(tmp_path / "cluster dir", 3)
+    runner = Bootstrap(tmp_path / """Ann's "cluster" $HOME 100%20 #1?""", 3)
     yield runner
     for pid in runner.pids().values():
         try:
@@ -196,7 +200,8 @@ def test_a_secure_cluster(bootstrap, tmp_path):
     made = bootstrap.run("--secure", *bootstrap.hosts, *SMALL)
     assert made.returncode == 0, made.stderr
     (token,) = re.findall(r"KVSTORE_TOKEN=(\S+)", made.stdout)
-    settings = dict(re.findall(r"export (KVSTORE_URL|KVSTORE_CERTS)=(.*)", made.stdout))
+    exports = re.findall(r"export (KVSTORE_URL|KVSTORE_CERTS)=(.*)", made.stdout)
+    settings = {name: " | ".join(shlex.split(value)) for name, value in exports}
     command = [sys.executable, "-m", "kvstore", "put", "greeting", "hello"]
     for given, status in ((token, 0), ("wrong", 2)):
         environment = {**os.environ, **settings, "KVSTORE_TOKEN": given}
@@ -234,6 +239,10 @@ def test_another_process_with_the_same_id_is_not_stopped(bootstrap: Bootstrap) -
     ("arguments", "message"),
     [
         (["here:x"], "'here:x' is not HOST"),
+        (["a,b,c"], "'a,b,c' is neither the name nor the address"),
+        (["--join", "a/b"], "'a/b' is neither the name nor the address"),
+        (["--ssh-user", "-v"], "needs the name of a user"),
+        (["--backup", "backups"], "needs an absolute path"),
         (["--port", "1"], "no option --port"),
         (["--hosts"], "--hosts needs a value"),
         (["--hosts", "/nowhere/hosts"], "cannot read the hosts file"),
@@ -263,6 +272,36 @@ def test_an_operators_settings_stay() -> None:
     assert changed == '# mine\nzone = "rack-a"\njoin = ["b:7401"]\n'
     with pytest.raises(SystemExit, match="on one line: founders"):
         with_settings('founders = [\n  "a:7401",\n]\n', {"founders": None})
+
+
+def test_a_backup_folder_stays_text():
+    variables = {"KVSTORE_URL": "kv://a:7401", "FOLDER": r"""/mnt/Ann's "b" \n $HOME %h """}
+    text = environment_file(variables)
+    assert text.splitlines() == [
+        "KVSTORE_URL=kv://a:7401",
+        r'''FOLDER="/mnt/Ann's \"b\" \\n \$HOME %h "''',
+    ]
+    assert read_environment(f"# mine\n{text}") == variables
+
+
+def test_a_checkout_may_have_any_path(bootstrap, tmp_path):
+    checkout = tmp_path / "Ann's $HOME 100%"
+    (checkout / "scripts").mkdir(parents=True)
+    shutil.copy(SCRIPT, checkout / "scripts")
+    shutil.copytree(SCRIPT.with_name("bootstrap"), checkout / "scripts" / "bootstrap")
+    (checkout / ".venv").symlink_to(sys.prefix)
+    bootstrap.script, bootstrap.options = checkout / "scripts" / SCRIPT.name, []
+    started = bootstrap.run(bootstrap.hosts[0], *SMALL)
+    assert started.returncode == 0, started.stderr
+    assert bootstrap.run("--stop").stdout == "n1 stopped\n"
+
+
+def test_only_a_run_without_hosts_stays_insecure(bootstrap):
+    (bootstrap.directory / "certs").mkdir(parents=True)
+    (bootstrap.directory / "options.json").write_text('{"--insecure": true}')
+    (bootstrap.directory / "hosts").write_text(bootstrap.hosts[0])
+    assert "certs init" not in bootstrap.run("--dry-run", "--join", bootstrap.hosts[1]).stdout
+    assert "certs init" in bootstrap.run("--dry-run", *bootstrap.hosts).stdout
 
 
 def test_hosts_are_read_from_a_file(bootstrap: Bootstrap, tmp_path: Path) -> None:
