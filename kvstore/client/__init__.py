@@ -6,6 +6,7 @@ modules in `transport` deliver their requests. `lowlevel` has what the products 
 need for operations of their own.
 """
 
+from kvstore.client import async_files
 from kvstore.client.aio import AsyncClient, connect_async
 from kvstore.client.async_files import AsyncValueReader, AsyncValueWriter
 from kvstore.client.core import ClientCore
@@ -40,3 +41,5 @@ __all__ = [
     "connect",
     "connect_async",
 ]
+
+async_files.mark_coroutine_function(AsyncClient.open)  # here, as `aio` is the source of `sync` too

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import io
-from collections.abc import Iterator
+import sys
+from collections.abc import Coroutine, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from kvstore.client import flows
 from kvstore.client.downloads import Content, Reading
@@ -17,7 +19,7 @@ from kvstore.cluster.records import is_manifest
 from kvstore.errors import KVError
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Generator, Mapping
+    from collections.abc import Callable, Generator, Mapping
     from types import TracebackType
 
     from kvstore.client.drivers import AsyncDriver
@@ -184,12 +186,34 @@ AsyncValueFile = AsyncValueReader | AsyncValueWriter
 File = TypeVar("File", bound=AsyncValueFile, covariant=True)
 
 
-class Opening(Generic[File]):
-    """A file that is being opened: ``async with`` opens and closes it, ``await`` only opens it."""
+class Opening(Coroutine[Any, Any, File]):
+    """The coroutine that opens a file. ``async with`` awaits it, and closes the file at the end.
+
+    It is a proxy of a native coroutine, so that `inspect` takes it for one too.
+    """
 
     def __init__(self, opening: Coroutine[Any, Any, File]) -> None:
         self._opening = opening
         self._file: File
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_opening"), name)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._opening)
+
+    def send(self, value: Any) -> Any:
+        """See `collections.abc.Coroutine`."""
+        return self._opening.send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        """See `collections.abc.Coroutine`."""
+        return self._opening.throw(*exception)
+
+    def close(self) -> None:
+        """Give up opening. This does not close a file that is open."""
+        self._opening.close()
 
     def __await__(self) -> Generator[Any, Any, File]:
         return self._opening.__await__()
@@ -200,6 +224,15 @@ class Opening(Generic[File]):
 
     async def __aexit__(self, *exception: Any) -> None:
         await self._file.__aexit__(*exception)
+
+
+def mark_coroutine_function(function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
+    """Let `inspect.iscoroutinefunction` recognise a plain function that returns a coroutine."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11 asks for this flag, which does not change how a function runs
+        code = function.__code__
+        function.__code__ = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
 
 
 async def open_value(

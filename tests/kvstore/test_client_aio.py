@@ -371,3 +371,36 @@ async def test_a_file_is_opened_and_closed_by_one_statement(db: AsyncClient) -> 
     with pytest.raises(FileNotFoundError):
         async with db.open("none"):
             pass
+
+
+async def test_opening_a_file_is_a_coroutine(db: AsyncClient) -> None:
+    await db.put("file", b"content")
+    loop = asyncio.get_running_loop()
+    async with asyncio.TaskGroup() as group:
+        in_group = group.create_task(db.open("file"))
+    files = await asyncio.gather(
+        in_group,
+        db.open("file"),
+        asyncio.create_task(db.open("file")),
+        asyncio.wait_for(db.open("file"), 60),
+        asyncio.wrap_future(asyncio.run_coroutine_threadsafe(db.open("file"), loop)),
+    )
+    for file in files:
+        async with file:
+            assert await file.read() == b"content"
+    with pytest.raises(FileNotFoundError):
+        await asyncio.create_task(db.open("none"))
+
+
+async def test_opening_a_file_can_be_inspected_closed_and_cancelled(db: AsyncClient) -> None:
+    assert inspect.iscoroutinefunction(db.open)
+    assert not inspect.iscoroutinefunction(Client.open)
+    opening = db.open("file")
+    assert inspect.iscoroutine(opening)
+    assert inspect.getcoroutinestate(opening) == inspect.CORO_CREATED
+    opening.close()
+    assert inspect.getcoroutinestate(opening) == inspect.CORO_CLOSED
+    task = asyncio.create_task(db.open("file"))
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
