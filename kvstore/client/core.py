@@ -21,7 +21,7 @@ from __future__ import annotations
 import random
 import secrets
 import threading
-from itertools import count, groupby
+from itertools import count, groupby, islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -180,20 +180,26 @@ class ClientCore:
         yield from self._fetch(deadline)
 
     def _fetch(self, deadline: float) -> Flow[list[NotSent]]:
-        """Ask one node after the other for its table; returns why each could not give one."""
-        failures: list[NotSent] = []
-        for address in self.table.by_health(self.now()):
-            send = self.table.query(address, next(self._frame_ids))
-            reply = (yield Exchange([send], deadline))[0]
-            if isinstance(reply, Routes):
-                self.table.load(reply, self.now(), address)
-                if self.table.known:
-                    return []
-                failures.append(NotSent(f"{address} has no slots yet, it waits for all founders"))
-            elif isinstance(reply, NotSent):
-                failures.append(reply)
-            else:
-                failures.append(NotSent(getattr(reply, "detail", f"{address} gave no table")))
+        """Ask one node after the other for its table; returns why each could not give one.
+
+        For each silent node one more is asked at the same time: a whole zone may be silent.
+        """
+        table, failures, at_once = self.table, list[NotSent](), 1
+        addresses = iter(table.by_health(self.now()))
+        while asked := list(islice(addresses, at_once)):
+            has_time = self.now() < deadline
+            sends = [table.query(address, next(self._frame_ids)) for address in asked]
+            replies = dict(zip(asked, (yield Exchange(sends, deadline)), strict=True))
+            for address, reply in replies.items():
+                if has_time and _is_silence(reply):
+                    table.note_failure(address, self.now(), silent=True)
+                    at_once += 1
+            for address, reply in replies.items():
+                if isinstance(reply, Routes):
+                    table.load(reply, self.now(), address)
+                    if table.known:
+                        return []
+                failures.append(_why_no_table(address, reply))
         return failures
 
     def execute(
@@ -454,9 +460,7 @@ class ClientCore:
 
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()
-        silent = isinstance(reply, TimedOut) or (
-            isinstance(reply, NotSent) and (reply.permanent or reply.silent)
-        )
+        silent = _is_silence(reply) or (isinstance(reply, NotSent) and reply.permanent)
         if not isinstance(reply, TimedOut) or now - run.node_until > ANSWER_SECONDS_MIN:
             self.table.note_failure(address, now, silent=silent)  # else it had no time to answer
         if isinstance(reply, TimedOut):
@@ -565,6 +569,19 @@ class ClientCore:
 
 
 NOT_TRIED: Final = Failed(Code.DEADLINE, "time was over before anything was sent")
+
+
+def _is_silence(reply: Reply) -> bool:
+    """Whether the node did not respond at all, not even with a refusal."""
+    return isinstance(reply, TimedOut) or (isinstance(reply, NotSent) and reply.silent)
+
+
+def _why_no_table(address: str, reply: Reply) -> NotSent:
+    if isinstance(reply, Routes):
+        return NotSent(f"{address} has no slots yet, it waits for all founders")
+    if isinstance(reply, NotSent):
+        return reply
+    return NotSent(getattr(reply, "detail", f"{address} gave no table"))
 
 
 def _is_small(reply: Reply) -> bool:

@@ -13,6 +13,10 @@ That is one more hint that may be wrong.
 A node that failed is *avoided* for a while. To try a refused connection again costs little, but a
 silent node costs time. So a silent node is avoided for longer, and as long as gossip says that it
 is not alive.
+
+Any node answers for any key, so another node is asked in place of one that failed. Nodes often fail
+together, a whole zone at once, and each silent one takes a part of the caller's time. So the client
+asks the node that is most likely to run (`RoutingTable._doubts`).
 """
 
 from __future__ import annotations
@@ -32,10 +36,12 @@ from kvstore.errors import AuthError, Unavailable
 from kvstore.wire.protocol import RouteQuery
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from kvstore.client.exchange import NotSent
     from kvstore.cluster.operations import Result
     from kvstore.errors import KVError
-    from kvstore.wire.protocol import Routes
+    from kvstore.wire.protocol import RouteNode, Routes
 
 log = logging.getLogger(__name__)
 
@@ -85,6 +91,8 @@ class RoutingTable:
         self.primaries: list[str] = [NOBODY] * SLOT_COUNT_DEFAULT
         self.positions: list[bytes] = [_NO_POSITION] * SLOT_COUNT_DEFAULT
         self._address_of_node: dict[int, str] = {}
+        self._nodes: dict[str, RouteNode] = {}
+        """By address: what the tables have said about the node."""
         self._versions: dict[str, tuple[int, int]] = {}
         """By address: the source and the version of the table that the node sent last."""
         self.avoided: dict[str, tuple[float, int]] = {}
@@ -181,6 +189,8 @@ class RoutingTable:
 
     def _loaded(self, routes: Routes, now: float, address: str) -> None:
         self.addresses = list(self._address_of_node.values()) or list(self.seeds)
+        nodes = self._nodes | {node.address: node for node in routes.nodes}
+        self._nodes = {a: nodes[a] for a in self.addresses if a in nodes}
         if address:
             self.note_answer(address)
         if address and routes.source:
@@ -266,30 +276,41 @@ class RoutingTable:
         """
         if primary and primary != not_again and not self._is_avoided(primary, now):
             return primary
-        candidates = self.addresses
+        nodes = self.addresses
         self._turn += 1
-        turn = self._turn % len(candidates)
-        others = [a for a in (*candidates[turn:], *candidates[:turn]) if a != not_again]
-        if all(self._is_avoided(address, now) for address in others):
+        turn = self._turn % len(nodes)
+        others = [a for a in (*nodes[turn:], *nodes[:turn]) if a != not_again]
+        if not_again or all(self._is_avoided(address, now) for address in others):
             # The client may be behind a tunnel or a port mapping, where the addresses that the
-            # nodes have for each other lead nowhere. Any node answers for any key, so use the URL's
-            # addresses.
-            for seed in self.seeds:
-                if seed not in (*candidates, not_again) and not self._is_avoided(seed, now):
-                    return seed
-        if not others:
-            return candidates[turn]
-        # A silent node may have waited for another one: ask the node that answered last. If the
-        # nodes' addresses lead nowhere, that is the one of the URL that gave the table.
-        if not_again:
-            reached = (*others, *(seed for seed in self.seeds if seed != not_again))
-            return max(reached, key=lambda address: self._answered.get(address, 0))
-        return next((a for a in others if not self._is_avoided(a, now)), candidates[turn])
+            # nodes have for each other lead nowhere. Then those of the URL work.
+            others += [seed for seed in self.seeds if seed != not_again and seed not in nodes]
+        if not_again:  # of equally likely nodes, take the one that answered last
+            others.sort(key=lambda address: -self._answered.get(address, 0))
+        return min(others, key=self._doubts(now, not_again), default=nodes[turn])
 
     def by_health(self, now: float) -> list[str]:
-        """Return all addresses to fetch a table from; nodes that failed lately come last."""
-        every = list(dict.fromkeys([*self.addresses, *self.seeds]))
-        return sorted(every, key=lambda address: self._is_avoided(address, now))
+        """Return all addresses to fetch a table from, those that most likely work first."""
+        return sorted(dict.fromkeys([*self.addresses, *self.seeds]), key=self._doubts(now))
+
+    def _doubts(self, now: float, not_again: str = NOBODY) -> Callable[[str], tuple[float, ...]]:
+        """Return a sort key for addresses: the node that is most likely to run comes first.
+
+        A node that has failed comes after all others until it answers again, even if it is not
+        avoided any more. So no dead node is chosen twice before every other one was asked. Next
+        come zones in which no node has just failed, and only then what gossip says: a node that is
+        cut off takes all others for dead.
+        """
+        nodes, avoided = self._nodes, self.avoided.copy()  # other threads change them
+        failed = [not_again, *(address for address, (until, _) in avoided.items() if now < until)]
+        zones = {nodes[address].zone for address in failed if address in nodes} - {""}
+
+        def doubts(address: str) -> tuple[float, ...]:
+            node = nodes.get(address)
+            zone, state = (node.zone, node.state) if node else ("", "alive")
+            until, failures = avoided.get(address, (0.0, 0))
+            return failures > 0, zone in zones, state != "alive", until
+
+        return doubts
 
     def _is_avoided(self, address: str, now: float) -> bool:
         entry = self.avoided.get(address)

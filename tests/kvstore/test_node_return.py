@@ -155,17 +155,15 @@ def test_the_node_that_carried_a_write_out_is_remembered_as_the_primary() -> Non
     assert table.primaries[3:6] == ["b:1", NOBODY, NOBODY]
 
 
-def test_the_node_that_answered_last_is_tried_next() -> None:
-    """A silent node may only be waiting for a frozen one, so its silence is no reason to avoid
-    it."""
-    table = RoutingTable(["frozen:1", "waits:1", "lives:1"])
-    for address in ("lives:1", "frozen:1", "waits:1", "lives:1"):
+def test_the_node_that_answered_last_is_tried_next_unless_it_has_failed_since() -> None:
+    table = RoutingTable(["a:1", "b:1", "c:1", "d:1"])
+    for address in ("b:1", "c:1", "d:1"):
         table.note_answer(address)
-    table.note_failure("waits:1", 10.0, silent=True)
-    table.note_failure("lives:1", 10.0, silent=True)  # it waits for the frozen node too
-    asked = {table.resolve("waits:1", 10.1, not_again="waits:1") for _ in range(6)}
-    assert asked == {"lives:1"}
-    assert {table.resolve(NOBODY, 10.1) for _ in range(6)} == {"frozen:1"}
+    asked = ["d:1"]
+    for now in range(10, 70, 10):  # none is avoided for so long
+        table.note_failure(asked[-1], now, silent=True)
+        asked.append(table.resolve(NOBODY, now, not_again=asked[-1]))
+    assert asked == ["d:1", "c:1", "b:1", "a:1", "d:1", "c:1", "b:1"]
 
 
 def test_many_wrong_hints_are_a_reason_to_fetch_the_table_again() -> None:
