@@ -180,7 +180,9 @@ def gateway(
     from kvstore.serving.records import Limits
     from kvstore.serving.replies import TimeLimits
     from kvstore.serving.run import run_gateway
+    from kvstore.system import raise_open_files
 
+    raise_open_files()  # each request takes two connections, and each valid key one
     port = _port(options)
     limits = Limits(requests, tokens)
     times = TimeLimits(first_text=first_text, silence=silence)

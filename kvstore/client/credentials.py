@@ -47,8 +47,13 @@ class ClientCredentials:
         return ClientCredentials, (self.token, self.certs, self.tls, self.token_file)
 
     def with_token(self, token: str) -> ClientCredentials:
-        """Return credentials for the same cluster with the token of another caller."""
-        return replace(self, token=token, token_file=None)
+        """Return credentials for the same cluster with the token of another caller.
+
+        The token is taken as it is: ``@FILE`` names no file here. The TLS context is shared.
+        """
+        other = replace(self, token=token, token_file=None)
+        vars(other)["context"] = self.context
+        return other
 
     @property
     def uses_tls(self) -> bool:

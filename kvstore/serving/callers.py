@@ -1,8 +1,15 @@
 """Who may use which model: keys are access tokens of the store.
 
 A key may use the models whose record it may read: ``--read model:{chat}`` for one, and ``--read
-model:`` for all. The gateway finds out by reading that record with the key, and remembers the
-answer for some seconds. While the store is away it goes on with what it remembers.
+model:`` for all. The gateway finds out by reading that record with the key. The rights of a token
+never change, so it asks once for each key and model.
+
+A token can be revoked, though. So the gateway keeps a connection with each valid key, and checks
+the key again and again, whether it is in use or not. While the store is away, the gateway goes on
+with the keys that were valid until then.
+
+A key is a stranger's text. It goes into the handshake with a node, and never into an address, where
+``@FILE`` would name a file.
 
 If the store lets everybody in, so does the gateway.
 """
@@ -11,43 +18,96 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from http import HTTPStatus
-from typing import Final, NamedTuple
-from urllib.parse import quote
+from typing import Final, TypeVar
 
-import kvstore
-from kvstore.client.lowlevel import parse_url
-from kvstore.errors import AuthError, KVError, SetupError
-from kvstore.models import AsyncRegistry
+from kvstore.client import AsyncClient, ClientCore
+from kvstore.client.lowlevel import StreamTransport, parse_url
+from kvstore.errors import AuthError, BadRequest, KVError, SetupError
+from kvstore.models.aio.records import index_key
 from kvstore.serving.problems import Problem
+from kvstore.values import check_key
+
+T = TypeVar("T")
 
 ANYBODY: Final = "anybody"
 """The caller where no keys are needed."""
 
 _FRESH_S: Final = 5.0
-"""So long after it was revoked, a key may still work."""
+"""For so long, an answer of the store about a key counts."""
+
+_RECHECK_S: Final = 2.0
+"""The pause between two checks of a valid key."""
 
 _TIMEOUT_S: Final = 2.0
 
-_REMEMBERED_MAX: Final = 10_000
+_KEY_CHARACTERS_MAX: Final = 256
+"""A token has 56."""
+
+_REMEMBERED_MAX: Final = 1_000
+"""Valid keys, refused keys, and models of one key. A cluster has no more tokens than this."""
 
 _ASKING_MAX: Final = 8
-"""Keys that are checked at a time: each takes a connection of its own."""
+"""New keys and models that are checked at a time: each takes a new connection."""
+
+_RECHECKING_MAX: Final = 32
+"""Valid keys that are checked at a time, so that an outage causes few attempts to connect."""
+
+_ANY_RECORD: Final = index_key("any")
+"""Is read where only the key matters."""
 
 
-class _Verdict(NamedTuple):
-    is_known: bool
-    may_use: bool
-    checked_at: float
+class _KeyRefused(Exception):
+    """The store does not know a key."""
+
+
+class _ValidKey:
+    """A key that the store has accepted.
+
+    Args:
+        db: A client with this key.
+
+    Attributes:
+        may_read: By the key of a model's record.
+        rechecking: The task that checks it until it is revoked.
+    """
+
+    def __init__(self, db: AsyncClient) -> None:
+        self.db = db
+        self.may_read: dict[str, bool] = {}
+        self.rechecking: asyncio.Task[None]
+        self._lock = asyncio.Lock()
+        self._confirmed_at = time.monotonic()
+        self._is_store_away = False
 
     @property
-    def is_fresh(self) -> bool:
-        """Whether the store need not be asked again."""
-        return time.monotonic() - self.checked_at < _FRESH_S
+    def is_overdue(self) -> bool:
+        """Whether its last check is too old, although the store answered it."""
+        return not self._is_store_away and time.monotonic() - self._confirmed_at >= _FRESH_S
+
+    async def check(self, *, if_overdue: bool = False) -> None:
+        """Ask the store whether it is still valid. Without an answer, it stays valid.
+
+        Raises:
+            _KeyRefused: it was revoked, or has expired.
+        """
+        async with self._lock:
+            if if_overdue and not self.is_overdue:
+                return
+            # A read that is allowed needs a quorum, so a node that is cut off cannot answer it.
+            record = next((name for name, may in self.may_read.items() if may), _ANY_RECORD)
+            asked_at = time.monotonic()
+            try:
+                await _may_read(self.db, _probe_of(record))
+            except KVError:
+                self._is_store_away = True
+            else:
+                self._is_store_away, self._confirmed_at = False, asked_at
 
 
 class Callers:
-    """Checks keys, for one gateway.
+    """Checks keys, for one gateway. Its tasks end with the event loop.
 
     Args:
         cluster: The address of the cluster.
@@ -60,12 +120,15 @@ class Callers:
     """
 
     def __init__(self, cluster: str) -> None:
-        self._cluster = cluster
-        credentials = parse_url(cluster).credentials
+        self._target = parse_url(cluster)
+        credentials = self._target.credentials
         self.is_open = not (credentials.token or credentials.uses_tls)
-        self._verdicts: dict[tuple[str, str], _Verdict] = {}
-        """By key and model."""
+        self._core = ClientCore(self._target.seeds)
+        """The clients of all valid keys share its routing table, which is large."""
+        self._valid: dict[str, _ValidKey] = {}
+        self._refused_at: dict[str, float] = {}
         self._asking = asyncio.Semaphore(_ASKING_MAX)
+        self._rechecking = asyncio.Semaphore(_RECHECKING_MAX)
         if credentials.certs is not None and (credentials.certs / "admin.key").exists():
             raise SetupError(
                 f"{credentials.certs} has an administrator's certificate, with which every key "
@@ -84,65 +147,117 @@ class Callers:
         """
         if self.is_open:
             return ANYBODY
-        key = authorization.removeprefix("Bearer ").strip()
-        verdict = await self._verdict(key, model)
-        if not verdict.is_known:
-            message = "this key is not valid: give an access token of the store as api_key"
-            raise Problem(HTTPStatus.UNAUTHORIZED, message, "invalid_api_key")
-        if model and not verdict.may_use:
+        key, record = authorization.removeprefix("Bearer ").strip(), _record_of(model)
+        if "." not in key or not key.isascii() or len(key) > _KEY_CHARACTERS_MAX:
+            raise _invalid_key()
+        try:
+            await self._check(key, record)
+        except _KeyRefused:
+            self._refuse(key)
+        except KVError as error:
+            if key not in self._refused_at:
+                message = f"your key cannot be checked now: {error}"
+                raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5) from error
+        if (valid := self._valid.get(key)) is None:
+            raise _invalid_key()
+        if model and not (record and valid.may_read.get(record)):
             raise unknown_model(model)
         return key.partition(".")[0]
 
-    async def _verdict(self, key: str, model: str) -> _Verdict:
-        """Return what is known of a key, or ask the store."""
-        found = self._verdicts.get((key, model))
-        if found is not None and found.is_fresh:
-            return found
+    async def _check(self, key: str, record: str | None) -> None:
+        """Ask the store for what is not known of a key and a model's record, or is too old."""
+        valid = self._valid.get(key)
+        if valid is not None and valid.is_overdue:
+            await valid.check(if_overdue=True)
+        if self._knows(key, record):
+            return
         async with self._asking:
-            found = self._verdicts.pop((key, model), None)
-            if found is None or not found.is_fresh:
-                if found is not None:  # requests that come meanwhile need not wait
-                    self._verdicts[key, model] = found._replace(checked_at=time.monotonic())
-                try:
-                    found = await self._ask(key, model)
-                except KVError as error:
-                    if found is None:
-                        message = f"your key cannot be checked now: {error}"
-                        raise Problem(
-                            HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5
-                        ) from error
-                    found = found._replace(checked_at=time.monotonic())
-            self._verdicts[key, model] = found
-            if len(self._verdicts) > _REMEMBERED_MAX:
-                del self._verdicts[next(iter(self._verdicts))]
-            return found
+            if self._knows(key, record):
+                return
+            record = record or _ANY_RECORD
+            async with self._client(key, ClientCore(self._target.seeds)) as db:
+                may_read = await _may_read(db, record)
+            _remember((self._valid.get(key) or self._accept(key)).may_read, record, may_read)
 
-    async def _ask(self, key: str, model: str) -> _Verdict:
-        """Read the record of a model with a key."""
-        is_known = may_use = "." in key
-        if is_known:
-            async with kvstore.connect_async(
-                address_with(self._cluster, key), timeout=_TIMEOUT_S
-            ) as db:
-                try:
-                    await AsyncRegistry(db).current(model or "any")
-                except AuthError as error:
-                    is_known, may_use = "may not" in str(error), False
-        return _Verdict(is_known, may_use, time.monotonic())
+    def _knows(self, key: str, record: str | None) -> bool:
+        if (valid := self._valid.get(key)) is not None:
+            return record is None or record in valid.may_read
+        return key in self._refused_at and time.monotonic() - self._refused_at[key] < _FRESH_S
+
+    def _client(self, key: str, core: ClientCore) -> AsyncClient:
+        transport = StreamTransport(
+            connect_timeout=self._target.connect_timeout,
+            credentials=self._target.credentials.with_token(key),
+        )
+        return AsyncClient(core, transport, timeout=_TIMEOUT_S)
+
+    def _accept(self, key: str) -> _ValidKey:
+        valid = _ValidKey(self._client(key, self._core))
+        valid.rechecking = asyncio.create_task(self._recheck(key, valid))
+        self._refused_at.pop(key, None)
+        if (oldest := _remember(self._valid, key, valid)) is not None:
+            oldest.rechecking.cancel()
+        return valid
+
+    def _refuse(self, key: str) -> None:
+        _remember(self._refused_at, key, time.monotonic())
+        if (valid := self._valid.pop(key, None)) is not None:
+            valid.rechecking.cancel()
+
+    async def _recheck(self, key: str, valid: _ValidKey) -> None:
+        async with valid.db:
+            with suppress(_KeyRefused):
+                while True:
+                    await asyncio.sleep(_RECHECK_S)
+                    async with self._rechecking:
+                        await valid.check()
+            del self._valid[key]
+            self._refuse(key)
+
+
+async def _may_read(db: AsyncClient, record: str) -> bool:
+    """Return whether the token of a client may read a key of the store.
+
+    Raises:
+        _KeyRefused: the token is not valid.
+        KVError: the store does not answer.
+    """
+    try:
+        await db.get(record)
+    except AuthError as error:
+        if "may not" not in str(error):
+            raise _KeyRefused from error
+        return False
+    return True
+
+
+def _record_of(model: str) -> str | None:
+    """Return the key of a model's record; None if no model can have this name."""
+    try:
+        record = index_key(model)
+        check_key(_probe_of(record))
+    except BadRequest:
+        return None
+    return record
+
+
+def _probe_of(record: str) -> str:
+    """Return a key without a value, which has the slot and the readers of a record."""
+    return f"{record}?"
+
+
+def _remember(known: dict[str, T], name: str, value: T) -> T | None:
+    """Add an entry; returns the oldest one if that had to make room."""
+    known[name] = value
+    return known.pop(next(iter(known))) if len(known) > _REMEMBERED_MAX else None
+
+
+def _invalid_key() -> Problem:
+    message = "this key is not valid: give an access token of the store as api_key"
+    return Problem(HTTPStatus.UNAUTHORIZED, message, "invalid_api_key")
 
 
 def unknown_model(model: str) -> Problem:
     """Return the error for a model that does not exist, or that the caller may not use."""
     message = f"the model {model!r:.200} does not exist, or your key may not use it"
     return Problem(HTTPStatus.NOT_FOUND, message, "model_not_found", param="model")
-
-
-def address_with(cluster: str, token: str) -> str:
-    """Return the address of a cluster with another token.
-
-    >>> address_with("kv://mine@db1,db2/?certs=certs", "ID.SECRET")
-    'kv://ID.SECRET@db1,db2/?certs=certs'
-    """
-    scheme, _, rest = cluster.partition("://")
-    hosts, mark, query = rest.partition("?")
-    return f"{scheme}://{quote(token, safe='')}@{hosts.rpartition('@')[2]}{mark}{query}"

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,7 +27,7 @@ from kvstore.serving.replies import Interrupted, Reply, TimeLimits, TryAnother, 
 from kvstore.serving.usage import Usage, Use
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     import aiohttp
 
@@ -51,18 +52,27 @@ CHARACTERS_PER_TOKEN: Final = 4
 class Answer:
     """What the client gets.
 
+    Args:
+        call: The request.
+        reply: What a replica answers.
+        silence_s: How long the replica may be silent.
+        admit: Raises `Problem` once the key of the client is revoked.
+
     Attributes:
         status: The HTTP status.
         headers: Which replica and which revision answered.
         document: The whole answer; None if it is streamed. Then `events` has it.
     """
 
-    def __init__(self, call: Call, reply: Reply, silence_s: float) -> None:
+    def __init__(
+        self, call: Call, reply: Reply, silence_s: float, admit: Callable[[], Awaitable[object]]
+    ) -> None:
         self.status = reply.status
         self.headers = {"X-Replica": reply.replica.name, "X-Revision": reply.revision}
         self.document = reply.document
         self._use: Use | None = None
         self._events_with_text = 0
+        self._admit = admit
         self._call = call
         self._reply = reply
         self._silence_s = silence_s
@@ -76,10 +86,13 @@ class Answer:
         try:
             async for event in self._reply.events(self._silence_s):
                 self._note_use(event)
+                await self._admit()
                 if event.get("usage") and not event.get("choices") and not self._call.wants_usage:
                     continue
                 event["model"] = self._call.model
                 yield event
+        except Problem as problem:
+            yield problem.body
         except Interrupted as error:
             why = str(error.__cause__ or error)
             log.warning("answer interrupted", replica=self._reply.replica.name, why=why)
@@ -149,16 +162,18 @@ class Gateway:
             Problem: there is no answer.
         """
         call, begun = check(path, body), time.monotonic()
-        caller = await self._callers.admit(authorization, call.model)
+        admit = partial(self._callers.admit, authorization, call.model)
+        caller = await admit()
         if self._open >= OPEN_MAX:
             message = f"this gateway has {OPEN_MAX:,} open requests: use more gateways"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
         self._open += 1
         try:
             reply = await self._begin(call, caller)
-            answer = Answer(call, reply, self._limits.silence)
+            answer = Answer(call, reply, self._limits.silence, admit)
             waited_s = time.monotonic() - begun if reply.is_stream else None
             try:
+                await admit()  # the replica may have taken minutes
                 yield answer
             finally:
                 reply.close()

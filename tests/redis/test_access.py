@@ -89,6 +89,15 @@ async def test_the_credentials_of_the_gateway_let_nobody_in(certs, tmp_path, own
             await client("app", db=1).get("a")
 
 
+async def test_a_password_names_no_file(certs, tmp_path):
+    async with secure_gateway(certs, tmp_path, app=FIRST) as (client, _):
+        db, file = client("app"), tmp_path / "app.token"
+        file.write_text(db.connection_pool.connection_kwargs["password"])
+        for command in (["AUTH"], ["HELLO", 2, "AUTH", "default"]):
+            with pytest.raises(AuthenticationError, match="not valid"):
+                await db.execute_command(*command, f"@{file}")
+
+
 async def test_a_revoked_token_ends_its_connections(certs, tmp_path):
     async with secure_gateway(certs, tmp_path, app=FIRST, other=FIRST) as (client, record):
         db, other = client("app"), client("other")

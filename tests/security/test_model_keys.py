@@ -2,9 +2,14 @@
 
 import asyncio
 import json
+import re
 import urllib.request
 from functools import partial
 from urllib.error import HTTPError
+from urllib.parse import quote
+
+import grpc
+from google.protobuf.struct_pb2 import Struct
 
 import kvstore
 from kvstore.models import Registry
@@ -37,13 +42,23 @@ def ask(url, trusted, key="", path="chat/completions"):
             return error.code, error.read().decode()
 
 
+def grpc_status(gateway, certs, key):
+    address = re.search('"grpc": "([^"]*)"', gateway.log.read_text())[1]
+    trusted = grpc.ssl_channel_credentials((certs / "ca.crt").read_bytes())
+    question = Struct()
+    question.update({"model": "atlas", "prompt": "Tokyo"})
+    with grpc.secure_channel(address, trusted) as channel:
+        call = channel.unary_unary("/ringkv.models.v1.Models/Complete", Struct.SerializeToString)
+        return call.future(question, metadata=[("authorization", f"Bearer {key}")]).code()
+
+
 def serve(run, certs, url):
-    """Publish two models, and serve one; returns its replica and the address of a gateway."""
+    """Publish two models, and serve one; returns its replica and a gateway."""
     with kvstore.connect(url) as db:
         publish(Registry(db), "atlas", Tokyo="Japan")
         publish(Registry(db), "other", Tokyo="Japan")
     tls = ("--certs", str(certs / "node"))
-    return run.replica("atlas", *tls), run.gateway(*tls).url
+    return run.replica("atlas", *tls), run.gateway(*tls, "--grpc-port", "0")
 
 
 def check_access(door, replica, ada, bob):
@@ -86,11 +101,18 @@ async def test_a_key_may_use_the_models_that_it_may_read(certs, tmp_path):
             ada = await make_token(record, "ada", read=[b"model:{atlas}"])
             bob = await make_token(record, "bob", read=[b"model:{other}"])
             await asyncio.sleep(1.5)  # nodes read the list of tokens every second
-            with services(url(service), tmp_path) as run:
+            file = tmp_path / "service.token"
+            file.write_text(service)
+            with services(url(quote(f"@{file}", safe="")), tmp_path) as run:
                 replica, gateway = await blocking(serve, run, certs, url(service))
-                door = partial(ask, gateway, trusted)
+                door = partial(ask, gateway.url, trusted)
                 await blocking(check_access, door, partial(ask, replica.url, trusted), ada, bob)
                 await blocking(check_use, url(admin))
+                for key in (f"@{file}", f"@{file}.missing"):
+                    assert (await blocking(door, key))[0] == 401
+                    status = await blocking(grpc_status, gateway, certs, key)
+                    assert status is grpc.StatusCode.UNAUTHENTICATED
+                assert await blocking(grpc_status, gateway, certs, ada) is grpc.StatusCode.OK
                 await record.change(lambda known: (revoke_token(known, "bob"), None), 5_000)
                 await blocking(wait_for, lambda: door(bob)[0] == 401, "the gateway hears of it")
                 await site.stop()
