@@ -22,6 +22,7 @@ from glob import has_magic
 from io import UnsupportedOperation
 from itertools import accumulate
 from operator import itemgetter
+from pathlib import PurePath
 from typing import Any, ClassVar, Final
 
 from fsspec import AbstractFileSystem
@@ -182,6 +183,16 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         """Return the content of a file, or a slice of it."""
         with self.client.open(self._strip_protocol(path)) as file:
             return _slice(file, start, end)
+
+    def get_file(self, rpath: str, lpath: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Copy a file to this machine.
+
+        Raises:
+            ValueError: a ``..`` of its key would lead out of the folder that it is copied to.
+        """
+        if isinstance(lpath, str) and all(".." in PurePath(path).parts for path in (rpath, lpath)):
+            raise ValueError(f"the key {rpath!r} has '..' in it: name a local file without '..'")
+        super().get_file(rpath, lpath, *args, **kwargs)
 
     def cat_ranges(
         self,

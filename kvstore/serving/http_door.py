@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvstore.serving.gateway import Answer, Gateway
     from kvstore.serving.sites import Sites
 
-_PAGE: Final = Path(__file__).parent / "page"
+_PAGE_FILES: Final = {file.name: file for file in Path(__file__).with_name("page").iterdir()}
 
 _PAGE_HEADERS: Final = {
     "Content-Security-Policy": (
@@ -108,8 +108,8 @@ async def _health(_: web.Request) -> web.Response:
 
 
 async def _page(request: web.Request) -> web.StreamResponse:
-    file = _PAGE / request.match_info.get("name", "index.html")
-    if file.parent != _PAGE or not file.is_file():
+    file = _PAGE_FILES.get(request.match_info.get("name", "index.html"))
+    if file is None:
         raise web.HTTPNotFound
     return web.FileResponse(file, headers=_PAGE_HEADERS)
 

@@ -31,7 +31,7 @@ def replica_app(replica: Replica, http: aiohttp.ClientSession) -> web.Applicatio
         return await _pass_on(request, replica, http)
 
     app = web.Application(client_max_size=BODY_BYTES_MAX)
-    app.router.add_post("/v1/{path:.*}", answer)
+    app.router.add_post("/v1/{path:[a-z_/]+}", answer)  # it becomes part of the engine's URL
     return app
 
 

@@ -351,3 +351,18 @@ def test_what_a_key_cannot_do_is_refused(fs: KVFileSystem) -> None:
     fs.touch("new", truncate=False)
     fs.touch("f")
     assert fs.cat(["f", "new"]) == {"f": b"", "new": b""}
+
+
+def test_a_key_does_not_lead_out_of_the_folder_of_a_download(url: str, tmp_path: Path) -> None:
+    files = KVFileSystem(url)
+    files.pipe_file("download/../outside", b"1")
+    with pytest.raises(ValueError, match="outside"):
+        files.get("download/", f"{tmp_path}/inside/", recursive=True)
+    with pytest.raises(
+        ValueError, match="name a local file"
+    ):  # as older releases of fsspec call it
+        files.get_file("download/../outside", f"{tmp_path}/inside/../outside")
+    assert not (tmp_path / "outside").exists()
+    files.get_file("download/../outside", str(tmp_path / "named"))
+    assert (tmp_path / "named").read_bytes() == b"1"
+    files.rm_file("download/../outside")

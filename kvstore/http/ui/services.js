@@ -27,11 +27,14 @@ export async function showServices(state) {
 function rowOf({ key, value }) {
   const [kind, ...names] = key.slice(PREFIX.length).split(":");
   const cells = {
-    gateway: () => [names.join(":"), "", "all models", element("a", { href: value.url }, value.url)],
+    gateway: () => [names.join(":"), "", "all models", linkTo(value.url)],
     replica: () => [names.slice(1).join(":"), value.model, stateOf(value), value.url],
   }[kind];
   return cells && element("tr", { "data-key": key }, cells().map((cell) => element("td", {}, cell)));
 }
+
+// Whoever may write the record chooses its URL, so only web addresses become links.
+const linkTo = (url) => (/^https?:\/\//.test(url) ? element("a", { href: url }, url) : url);
 
 function stateOf({ revision, alias }) {
   if (!revision) return element("span", { class: "warning" }, "starting");
