@@ -5,27 +5,39 @@
     def test_a_visit_counts(kvstore_db):
         count_visit("home")  # it uses `kvstore.connect()`
         assert kvstore_db.get("visits:home") == 1
+
+A test with `kvstore_db` is kept from the real cluster from before its first fixture until after its
+last one, whatever their order and scope: fixtures are where tests fill and empty a store.
 """
 
 from __future__ import annotations
 
+import os
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final
 
 import pytest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Generator, Iterator
 
     from kvstore.client import Client
 
 START_S: Final = 60.0
 """The most that the node may take to start; usually it takes a second."""
 
+_OWN_URL: Final = pytest.StashKey[str]()
+"""The address of this plugin's node. A project may override `kvstore_url` with another one."""
+
+_UNDO: Final = pytest.StashKey[ExitStack]()
+"""Leads the clients back to the real cluster after a test."""
+
 
 @pytest.fixture(scope="session")
-def kvstore_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def kvstore_url(
+    tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
+) -> Iterator[str]:
     """The address of a node that runs until all tests are over."""
     from kvstore.cli.local.local_cluster import LocalCluster
 
@@ -34,21 +46,80 @@ def kvstore_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         port, http_port = (sock.getsockname()[1] for sock in free)
     extra = ["--durability", "os", "--slot-count", "64"]
     cluster = LocalCluster(tmp_path_factory.mktemp("kvstore"), 1, port, http_port, extra)
-    cluster.start()
+    with pytest.MonkeyPatch.context() as patch:
+        for name in list(os.environ):
+            if name.startswith("KVSTORE_"):  # with KVSTORE_JOIN it would join the real cluster
+                patch.delenv(name)
+        cluster.start()
     try:
         cluster.wait_ready(START_S)
+        pytestconfig.stash[_OWN_URL] = cluster.url
         yield cluster.url
     finally:
         cluster.stop()
 
 
 @pytest.fixture
-def kvstore_db(kvstore_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    """A client of an empty store. The program under test finds the store by ``KVSTORE_URL``."""
+def kvstore_db(
+    _kvstore_isolation: ExitStack, kvstore_url: str, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Client]:
+    """A client of an empty store. All clients that were made without an address use it, too."""
     import kvstore
+    from kvstore.client.redirection import redirected
 
-    monkeypatch.setenv("KVSTORE_URL", kvstore_url)
+    monkeypatch.setenv("KVSTORE_URL", kvstore_url)  # again: an earlier fixture may have set it
+    _kvstore_isolation.enter_context(redirected(kvstore_url))
+    with kvstore.connect(kvstore_url) as db:
+        yield db
+
+
+@pytest.fixture
+def _kvstore_isolation(kvstore_url: str, request: pytest.FixtureRequest) -> ExitStack:
+    """Empty the store of the tests, and lead present clients, later ones and subprocesses to it."""
+    import kvstore
+    from kvstore.client.redirection import redirected
+
+    undo = request.node.stash[_UNDO] = ExitStack()
+    undo.enter_context(_variable("KVSTORE_URL", kvstore_url))
+    if kvstore_url == request.config.stash.get(_OWN_URL, None):  # that node has no TLS
+        undo.enter_context(_variable("KVSTORE_CERTS", None))
+    undo.enter_context(redirected(kvstore_url))
     with kvstore.connect(kvstore_url) as db:
         while keys := db.scan_page(limit=1_000, values=False).keys:
             db.delete_many(keys)
-        yield db
+    return undo
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Isolate a test before any other fixture runs."""
+    names: list[str] = getattr(item, "fixturenames", [])
+    if "_kvstore_isolation" in names:
+        names.sort(key=lambda name: name != "_kvstore_isolation")
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """End the isolation of a test when all its fixtures have ended."""
+    yield
+    if _UNDO in item.stash:
+        item.stash[_UNDO].close()
+
+
+@contextmanager
+def _variable(name: str, value: str | None) -> Iterator[None]:
+    """Set or remove an environment variable for a block. A change by another fixture stays."""
+    before = os.environ.get(name)
+    _set_variable(name, value)
+    try:
+        yield
+    finally:
+        if os.environ.get(name) == value:
+            _set_variable(name, before)
+
+
+def _set_variable(name: str, value: str | None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value

@@ -16,6 +16,7 @@ from kvstore.client.core import ClientCore
 from kvstore.client.drivers import AsyncDriver
 from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
 from kvstore.client.outcomes import LargeValue, value_of
+from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.client.uploads import is_large
@@ -53,7 +54,10 @@ def connect_async(
     transport = StreamTransport(
         connect_timeout=target.connect_timeout, credentials=target.credentials
     )
-    return AsyncClient(ClientCore(target.seeds), transport, timeout=target.timeout)
+    client = AsyncClient(ClientCore(target.seeds), transport, timeout=target.timeout)
+    if url is None:
+        WITHOUT_ADDRESS[client] = connect_async
+    return client
 
 
 class AsyncClient:

@@ -16,6 +16,7 @@ from kvstore.client.files import open_value, put_stream
 from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import LargeValue, value_of
+from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.uploads import is_large
@@ -53,7 +54,10 @@ def connect(
     transport = SocketTransport(
         connect_timeout=target.connect_timeout, credentials=target.credentials
     )
-    return Client(ClientCore(target.seeds), transport, timeout=target.timeout)
+    client = Client(ClientCore(target.seeds), transport, timeout=target.timeout)
+    if url is None:
+        WITHOUT_ADDRESS[client] = connect
+    return client
 
 
 class Client:

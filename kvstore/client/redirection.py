@@ -1,0 +1,72 @@
+"""Sends the clients that were made without an address to another store, for the time of a test.
+
+A program usually makes its client when it is imported, long before a fixture can set
+``KVSTORE_URL``. File systems, registries and recipes keep that same object. So the object stays,
+and gets the core and the driver of a substitute. Its own driver refuses all calls meanwhile,
+because open files still have it.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from kvstore.client.address import parse_url
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from kvstore.client import AsyncClient, AsyncWatch, Client, Watch
+
+WITHOUT_ADDRESS: Final[WeakKeyDictionary[Client | AsyncClient, Callable[..., Any]]] = (
+    WeakKeyDictionary()
+)
+"""The clients that were made without an address, each with the function that made it."""
+
+_substitutes: Final[WeakKeyDictionary[Client | AsyncClient, Client | AsyncClient]] = (
+    WeakKeyDictionary()
+)
+"""They outlive a test, because a fixture of several tests may have a watch or an open file."""
+
+
+@contextmanager
+def redirected(url: str) -> Iterator[None]:
+    """Let the clients without an address that exist now use this one, until the end of the block.
+
+    Their watches end: a position in one cluster means nothing in another.
+    """
+    seeds = parse_url(url).seeds
+    with ExitStack() as undo:
+        for reference in WITHOUT_ADDRESS.keyrefs():  # a copy: other threads may make clients
+            client = reference()
+            if client is None or client._driver._closed or client._core.table.seeds == seeds:
+                continue
+            other = _substitutes.get(client)
+            if other is None or other._core.table.seeds != seeds or _has_ended(other):
+                connect = WITHOUT_ADDRESS[client]
+                other = _substitutes[client] = connect(url, timeout=client._driver.timeout)
+            undo.enter_context(_replaced(client, other))
+        yield
+
+
+def _has_ended(client: Client | AsyncClient) -> bool:
+    """Whether an earlier test has closed a client, or its event loop."""
+    loop = getattr(client._driver, "_loop", None)
+    return client._driver._closed or (isinstance(loop, AbstractEventLoop) and loop.is_closed())
+
+
+@contextmanager
+def _replaced(client: Client | AsyncClient, other: Client | AsyncClient) -> Iterator[None]:
+    own, driver = {name: vars(client)[name] for name in vars(other)}, client._driver
+    vars(client).update(vars(other))
+    driver._closed = True
+    try:
+        watches: list[Watch | AsyncWatch] = [*driver._watches]
+        for watch in watches:
+            watch.close()
+        yield
+    finally:
+        driver._closed = False
+        vars(client).update(own)

@@ -1,0 +1,100 @@
+"""A project's tests with the fixture `kvstore_db`, in a shell that names a real cluster."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from tests.waiting import WAIT_S
+
+PROGRAM = """
+import asyncio, fsspec, kvstore
+from kvstore.models import Registry
+
+db, unused, named = kvstore.connect(), kvstore.connect(), kvstore.connect(URL)
+put = db.put
+assert db.get("shop:customer") == "Ada"
+loop = asyncio.new_event_loop()
+async_db, async_unused = kvstore.connect_async(), kvstore.connect_async()
+assert loop.run_until_complete(async_db.get("shop:customer")) == "Ada"
+files = fsspec.filesystem("kv")
+assert not files.exists("shop:file")
+registry = Registry(db)
+report = db.open("shop:report", "wb")
+watch = db.watch("shop:")
+"""
+
+TESTS = """
+import asyncio, os, subprocess, sys
+import fsspec, kvstore, pytest
+import shop
+
+@pytest.fixture(scope="module")
+def wide():
+    shop.db.put("shop:wide", 1)
+    yield
+    shop.db.delete("shop:customer")
+
+@pytest.fixture
+def earlier(monkeypatch):
+    shop.db.put("shop:earlier", 1)
+    monkeypatch.setenv("KVSTORE_URL", shop.URL)
+    yield kvstore.connect()
+    shop.db.delete("shop:customer")
+
+def test_clients(earlier, kvstore_db):
+    shop.put("shop:used", 1)
+    shop.unused.put("shop:unused", 1)
+    earlier.put("shop:of-fixture", 1)
+    kvstore.connect().put("shop:new", 1)
+    shop.loop.run_until_complete(shop.async_db.put("shop:async", 1))
+    shop.files.pipe("shop:file", b"1")
+    fsspec.filesystem("kv").pipe("shop:cached", b"1")
+    child = "import kvstore; kvstore.connect().put('shop:child', 1)"
+    subprocess.run([sys.executable, "-c", child], check=True)
+    assert {key.removeprefix("shop:") for key, _ in kvstore_db.scan()} == {
+        "earlier", "used", "unused", "of-fixture", "new", "async", "file", "cached", "child"
+    }
+    shop.registry.publish("shop", {"weights": b"1"})
+    assert kvstore_db.get("model:{shop}")
+    assert shop.named.get("shop:customer") == "Ada"
+
+def test_what_was_open_before_is_refused(kvstore_db):
+    with pytest.raises(kvstore.ClientClosed):
+        shop.report.close()
+    assert list(shop.watch) == []
+
+@pytest.mark.parametrize("again", range(2))
+def test_each_may_have_its_own_loop_and_close_the_client(kvstore_db, again):
+    assert asyncio.run(shop.async_unused.incr("shop:count")) == 1
+    with shop.db:
+        assert shop.db.incr("shop:count") == 2
+
+def test_without_the_fixture():
+    assert os.environ["KVSTORE_URL"] == shop.URL
+    assert os.environ["KVSTORE_CERTS"] == ""
+    assert shop.db.get("shop:customer") == kvstore.connect().get("shop:customer") == "Ada"
+    assert shop.loop.run_until_complete(shop.async_db.get("shop:customer")) == "Ada"
+
+def test_a_fixture_of_the_module(wide, kvstore_db):
+    assert kvstore_db.get("shop:wide") == 1
+"""
+
+
+def test_tests_with_the_fixture_leave_the_real_cluster_alone(cluster, db, tmp_path):
+    db.put("shop:customer", "Ada")
+    (tmp_path / "shop.py").write_text(f"URL = {cluster.url!r}\n{PROGRAM}")
+    (tmp_path / "test_shop.py").write_text(TESTS)
+    shell = {"KVSTORE_URL": cluster.url, "KVSTORE_CERTS": "", "KVSTORE_NOT_FOR_THE_NODE": "1"}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
+        cwd=tmp_path,
+        env=os.environ | shell,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+    )
+    assert list(db.scan("shop:")) == [("shop:customer", "Ada")]
+    assert db.get("model:{shop}") is None
+    assert "6 passed" in done.stdout, done.stdout + done.stderr
