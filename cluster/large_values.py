@@ -141,7 +141,10 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def content_id(self) -> bytes:
-        """An id in the form of an upload's that no other content has, also after an append."""
+        """An id in the form of an upload's that no other content has, also after an append.
+
+        That holds within an era (rule 19): a later append may have the size of one that was lost.
+        """
         return self.upload if self.appended is None else b"%b-%x" % (self.upload, self.size)
 
 

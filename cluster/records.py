@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from isal.isal_zlib import crc32
 
-from kvstore.cluster.ballot import Ballot, Position
+from kvstore.cluster.ballot import ERA_ROUNDS, Ballot, Position
 
 RECORD_FORMAT = 1
 """The format byte of an ordinary record. Records of unknown formats are refused."""
@@ -104,6 +104,11 @@ def version_numbers(version: bytes) -> tuple[int, int, int]:
     if len(version) != VERSION_BYTES:
         raise RecordError(f"a version has {VERSION_BYTES} bytes, these are {len(version)}")
     return _VERSION.unpack(version)
+
+
+def era_of(version: bytes) -> int:
+    """Return the era of a version or position: 0 until a loss in its slot is accepted (R19)."""
+    return int.from_bytes(version[:4], "big") // ERA_ROUNDS
 
 
 def unpack_version(version: bytes) -> Position:

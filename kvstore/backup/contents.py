@@ -1,4 +1,10 @@
-"""What is in a backup: its description, and the files of its slots."""
+"""What is in a backup: its description, and the files of its slots.
+
+The file of a large value is named after its manifest: the upload, and the size if it was appended
+to. After `kvstore accept-loss` that is not enough, because an append may take the place of a lost
+one with the same size. So in a backup, such a manifest has its version in the id of its upload
+(`as_in_backup`). Readers of all releases then find the right file.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +12,7 @@ import gzip
 import zlib
 from datetime import UTC, datetime, timedelta
 from itertools import chain
+from operator import add
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -14,12 +21,19 @@ from isal.isal_zlib import crc32
 from msgspec.structs import replace
 
 from kvstore.backup.folder import ENDING, PARTIAL, SLOTS, VALUES, backup_names, pieces_of
-from kvstore.cluster.large_values import manifest_of
-from kvstore.cluster.records import are_intact, is_manifest
+from kvstore.cluster.large_values import encode, manifest_of
+from kvstore.cluster.records import (
+    MANIFEST_FORMAT,
+    are_intact,
+    decode_record,
+    encode_record,
+    era_of,
+    is_manifest,
+)
 from kvstore.errors import CorruptValue, SetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from kvstore.backup.folder import BackupFolder
 
@@ -130,13 +144,45 @@ def read_backup(folder: BackupFolder, name: str = "") -> Backup:
 
 
 def slot_file_name(slot: int, position: bytes) -> str:
-    """Return the name of the file for a slot in this state."""
-    return f"{SLOTS}{slot:04x}-{position.hex()}"
+    """Return the name of the file for a slot in this state.
+
+    After an accepted loss the name ends with the era. Earlier releases did not add that, and their
+    files of these slots may name the content of lost appends, so no new backup takes them over.
+    """
+    era = era_of(position)
+    return f"{SLOTS}{slot:04x}-{position.hex()}" + (f"-{era}" if era else "")
+
+
+def era_of_file(file: SlotFile) -> int:
+    """Return the era in which a slot was copied, also by an earlier release."""
+    return era_of(bytes.fromhex(file.name.split("-")[1]))
 
 
 def value_file_name(content_id: bytes) -> str:
     """Return the name of the file for the content of a large value."""
     return VALUES + content_id.decode()
+
+
+def as_in_backup(record: bytes) -> bytes:
+    """Return a record of the store as a backup keeps it."""
+    return _with_upload(record, add)
+
+
+def as_in_store(record: bytes) -> bytes:
+    """Undo `as_in_backup`."""
+    return _with_upload(record, bytes.removesuffix)
+
+
+def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
+    """Add or remove the version in the upload id of a value that was appended to after a loss."""
+    manifest = manifest_of(record)
+    if manifest is None or manifest.appended is None:
+        return record
+    version, _, content_type, expires_at_ms = decode_record(record, MANIFEST_FORMAT)
+    if not era_of(version):
+        return record
+    changed = replace(manifest, upload=change(manifest.upload, b"-" + version.hex().encode()))
+    return encode_record(version, encode(changed), content_type, expires_at_ms, MANIFEST_FORMAT)
 
 
 def pack_slot(rows: list[Row]) -> bytes:

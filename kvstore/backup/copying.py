@@ -17,8 +17,11 @@ from kvstore.backup.contents import (
     CRC_BYTES,
     Backup,
     SlotFile,
+    as_in_backup,
+    as_in_store,
     describe_slot,
     encode_backup,
+    era_of_file,
     pack_slot,
     read_backup,
     read_slot,
@@ -29,7 +32,7 @@ from kvstore.backup.contents import (
 from kvstore.backup.folder import PARTIAL, SLOTS, VALUES, backup_names, pieces_of
 from kvstore.backup.nodes import MomentLost, Nodes
 from kvstore.cluster.large_values import manifest_of
-from kvstore.cluster.records import VERSION_BYTES
+from kvstore.cluster.records import VERSION_BYTES, era_of
 from kvstore.errors import BadRequest, CorruptValue, SetupError, Unavailable
 
 if TYPE_CHECKING:
@@ -141,11 +144,27 @@ class _Copying:
                     "cluster needs a folder of its own. If that cluster is lost, move the folder "
                     "away and start the backup again: it makes a new one"
                 )
+            self._check_eras(earlier)
             self._newest = name
             self._known |= {slot.name: slot for slot in earlier.slots if slot is not None}
             self._checksums |= earlier.checksums
             self._parts |= earlier.parts
         self._there = self._folder.names(SLOTS) | self._folder.names(VALUES)
+
+    def _check_eras(self, earlier: Backup) -> None:
+        """Refuse nodes from before a loss that an earlier backup has seen accepted (rule 19)."""
+        for slot, (file, holders) in enumerate(
+            zip(earlier.slots, self._moment.holders, strict=False)
+        ):
+            if file is not None and holders and era_of(self._position(slot)) < era_of_file(file):
+                raise BadRequest(
+                    f"{earlier.name} was taken after `kvstore accept-loss`, but the data of "
+                    f"{', '.join(self._moment.nodes)} is from before. If these nodes were given "
+                    "up, switch them off. To back them up all the same, choose another folder"
+                )
+
+    def _position(self, slot: int) -> bytes:
+        return self._moment.positions[VERSION_BYTES * slot : VERSION_BYTES * (slot + 1)]
 
     # -- slots ---------------------------------------------------------------------------------
 
@@ -174,8 +193,7 @@ class _Copying:
                 raise next(iter(lost.values()))
 
     async def _copy_slot(self, slot: int, address: str) -> None:
-        at = VERSION_BYTES * slot
-        name = slot_file_name(slot, self._moment.positions[at : at + VERSION_BYTES])
+        name = slot_file_name(slot, self._position(slot))
         file = self._known.get(name) if name in self._there else None
         if file is None or not self._there.issuperset(file.values):
             rows = await self._rows_of(name, slot, address)
@@ -184,11 +202,12 @@ class _Copying:
         self._files[slot] = file
 
     async def _rows_of(self, name: str, slot: int, address: str) -> list[Row]:
-        """Return the records of a slot, which are then in the folder."""
+        """Return the records of a slot as the folder has them then."""
         if name in self._there:
             with suppress(CorruptValue):  # this machine may have lost its power meanwhile
                 return await asyncio.to_thread(read_slot, self._folder, name)
         rows = await self._nodes.read_slot(self._moment, slot, address)
+        rows = [(key, as_in_backup(record)) for key, record in rows]
         if rows:
             await asyncio.to_thread(self._folder.write, name, [pack_slot(rows)])
         return rows
@@ -203,7 +222,7 @@ class _Copying:
                 continue
             name = value_file_name(manifest.content_id)
             if name not in self._there:
-                content = self._nodes.read_value(key, record, loop)
+                content = self._nodes.read_value(key, as_in_store(record), loop)
                 async with self._one_value:
                     await asyncio.to_thread(self._copy_value, name, content)
                 self._there.add(name)

@@ -20,7 +20,7 @@ from kvstore.client.uploads import STEP_SECONDS
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.records import RecordError, decode_record, record_version
+from kvstore.cluster.records import RecordError, decode_record, era_of, record_version
 from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.values import check_key
 
@@ -60,6 +60,7 @@ class Content:
             raise CorruptValue(f"key {shown(key)}: {error}; replace or delete it") from error
         assert manifest is not None, "the caller asks `is_manifest`"
         self._manifest = manifest
+        self._era = _era_of(record)
         self.now = core.now
         self.size = manifest.size
         self.part_bytes = manifest.part_bytes
@@ -124,8 +125,32 @@ class Content:
         for outcome in outcomes:
             if type(outcome) is not Found and type(outcome) is not Absent:
                 refuse(outcome, f"get of {shown(self._key)}", reads=True)
+        if manifest.appended and any(
+            type(outcome) is Found and _era_of(outcome.record) > self._era for outcome in outcomes
+        ):
+            yield from self._check_era(deadline)
         rest = iter(outcomes)
         return [list(islice(rest, len(of_part))) for of_part in of_parts]
+
+    def _check_era(self, deadline: float) -> Flow[None]:
+        """Make sure that no loss was accepted for the key since its manifest was written (rule 19).
+
+        After that, another append may have stored its bytes under the keys of a lost one.
+
+        Raises:
+            ValueReplaced: the key was written or removed after such a loss.
+        """
+        core, raw_key = self._core, check_key(self._key)
+        now = yield from core.execute_one(Get(raw_key), raw_key, deadline)
+        if type(now) is Found:
+            era = _era_of(now.record)
+        elif type(now) is Absent:
+            yield from core.refresh(deadline)
+            era = era_of(core.table.positions[slot_of(raw_key, core.table.slot_count)])
+        else:
+            refuse(now, f"get of {shown(self._key)}", reads=True)
+        if era > self._era:
+            raise self._replaced()
 
     def _content_of(self, outcomes: list[Outcome], number: int) -> memoryview | None:
         """Return the content of a part, without copying it; None if this is not the part."""
@@ -169,10 +194,17 @@ class Content:
             raise CorruptValue(
                 f"key {shown(self._key)}: a part of the value is missing; replace or delete it"
             )
-        raise ValueReplaced(
+        raise self._replaced()
+
+    def _replaced(self) -> ValueReplaced:
+        return ValueReplaced(
             f"key {shown(self._key)}: the value was replaced or removed while it was read; read it "
             "again"
         )
+
+
+def _era_of(record: bytes) -> int:
+    return era_of(record_version(record))
 
 
 class Reading:
