@@ -61,8 +61,9 @@ class Nodes:
 
     def __init__(self, target: Target) -> None:
         # Two transports, because the client numbers its frames itself.
+        seconds, credentials, given_up = target.connect_timeout, target.credentials, set[int]()
         self._transport, of_client = (
-            StreamTransport(connect_timeout=target.connect_timeout, credentials=target.credentials)
+            StreamTransport(connect_timeout=seconds, credentials=credentials, given_up=given_up)
             for _ in range(2)
         )
         self._core = ClientCore(target.seeds)

@@ -150,8 +150,9 @@ class Lobby:
 
     def welcome(self, guest: NodeId) -> Welcome:
         """Make the answer to a `Hello`: it has neither the id of a cluster nor an epoch."""
-        me, remembered = self.me, self.old_copies.remembered(guest)
-        return Welcome(PROTOCOL_VERSION, "", self.entry.cluster_name, me.id, me.name, 0, remembered)
+        who = self.entry.cluster_name, self.me.id, self.me.name
+        memory = self.old_copies.remembered(guest), self.old_copies.given_up
+        return Welcome(PROTOCOL_VERSION, "", *who, 0, *memory)
 
     def admit(self, connection: Connection, hello: Hello) -> None:
         """Keep nothing for a connection."""

@@ -129,8 +129,8 @@ class Neighbours:
         return self._gossip.swim.members()
 
     def is_down(self, node: NodeId) -> bool:
-        """Whether gossip believes that this node is dead or stopped."""
-        return self._gossip.swim.state(node).is_down
+        """Whether gossip believes that this node is dead or stopped, or has forgotten it."""
+        return not self.knows(node) or self._gossip.swim.state(node).is_down
 
     # -- the list of nodes -----------------------------------------------------------------------
 

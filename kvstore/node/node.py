@@ -134,6 +134,7 @@ class Node:
             parts.rng,
             lambda welcome: self.membership.may_take_part(welcome),
             self.dialler,
+            lambda node: self.membership.is_given_up(node),
         )
         peers.on_answers = self._on_answers
         self.admission = Admission(now_ms, self.disk_backlog)
@@ -253,6 +254,7 @@ class Node:
             self._report_bytes,
             self.security,
         )
+        lobby.old_copies.on_give_up = self._server.shut_out_given_up
 
         # Reports
         self.stalls = LoopStalls(now_ms)

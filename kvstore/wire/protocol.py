@@ -65,7 +65,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
 
     ``epoch`` is 0 if this node's topology lists the other side, and otherwise the epoch of that
     topology. ``remembered`` is the newest start of the other side that this node knows
-    (`topology.starts`).
+    (`topology.starts`). ``given_up`` are the nodes whose loss an operator has accepted (rule 19);
+    earlier releases neither send nor read it.
     """
 
     version: int
@@ -75,6 +76,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     name: str
     epoch: int = 0
     remembered: Start | None = None
+    given_up: list[int] = []
 
 
 OLD_COPY = "old copy"

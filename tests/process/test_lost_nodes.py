@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 import kvstore
+from kvstore.backup import contents, copying
 from tests.process.cluster_processes import can_stop, command_here, kill, running_cluster
 from tests.waiting import WAIT_S, wait_for
 
@@ -50,3 +51,64 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
         wait_for(lambda: can_stop(cluster, "n1"), "the new nodes have their copies")
         kill(n1)
         assert db.get_many(list(KEYS)) == KEYS | {"k0": "after"}
+
+
+@pytest.mark.long
+def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypatch) -> None:
+    saved, restored = str(tmp_path / "saved"), "restored:"
+    with (
+        running_cluster(tmp_path, extra=["--slot-count", "16"]) as cluster,
+        kvstore.connect(cluster.url, timeout=60) as db,
+    ):
+        survivor, *lost = cluster.nodes
+
+        def run(*arguments: str):
+            return command_here(*arguments, url=cluster.url)
+
+        def append(data: bytes) -> None:
+            with db.open("log", "ab") as file:
+                file.write(data)
+
+        def back_up() -> bytes:
+            assert (
+                run("backup", saved).returncode == run("backup", "--check", saved).returncode == 0
+            )
+            with kvstore.open(saved, read_only=True) as backup:
+                return backup.get("log")[70_000:]
+
+        kill(lost[1])  # so that each write needs the survivor
+        append(bytes(70_000))
+        append(b"kept")
+        cluster.start_node(lost[1])
+        wait_for(lambda: can_stop(cluster, "n1"), "all copies are up to date")
+        kill(survivor)
+        append(b"lost")
+        assert back_up() == b"keptlost"
+        for node in lost:
+            kill(node)
+        cluster.start_node(survivor)
+        wait_for(lambda: run("accept-loss", "n2", "n3", "--yes").returncode == 0, "it is accepted")
+        append(b"next")
+        with monkeypatch.context() as patch:  # the names of earlier releases
+            patch.setattr(copying, "as_in_backup", lambda record: record)
+            patch.setattr(contents, "era_of", lambda _: 0)
+            assert back_up() == b"keptlost"
+        assert back_up() == back_up() == b"keptnext"
+        assert run("restore", saved, "--into", restored).returncode == 0
+        assert db.get(restored + "log") == db.get("log")
+
+        kill(survivor)
+        for node in lost:
+            cluster.start_node(node)
+        with kvstore.connect(cluster.url, timeout=60) as stranger:
+            assert stranger.get("log").endswith(b"lost"), "the two are a quorum"
+        assert "was taken after `kvstore accept-loss`" in run("backup", saved).stderr
+        with pytest.raises(kvstore.Unavailable):
+            db.get("log", timeout=1)
+        with pytest.raises(kvstore.Unavailable):
+            db.put("log", "lost too", timeout=1)
+        cluster.start_node(survivor)
+        for node in lost:
+            wait_for(lambda node=node: "was given up" in node.log_path.read_text(), "it knows")
+            assert "Traceback" not in node.log_path.read_text()
+        assert db.get("log").endswith(b"next")

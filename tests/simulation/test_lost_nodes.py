@@ -17,8 +17,8 @@ from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.cluster.topology.changes import Patience, Weigh
-from kvstore.errors import BadRequest, KVError, SlotsMissing, Unavailable
-from tests.simulation.machines import Caller, Machine, MachineSettings
+from kvstore.errors import BadRequest, KVError, SlotsMissing, Unavailable, ValueReplaced
+from tests.simulation.machines import PORT, Caller, Machine, MachineSettings
 from tests.simulation.network import Network
 from tests.simulation.process_loop import Universe
 
@@ -265,3 +265,137 @@ def test_nodes_that_were_replaced_already_need_no_name() -> None:
     assert {order.slot for order in site.call(site.accept_loss()).rescues} == stopped
     site.until(site.is_whole)
     assert site.call(site.db.get_many(KEYS)) == site.acknowledged
+
+
+def quiet_site(nodes: int = 3) -> Site:
+    site = Site(1, nodes)
+    site.is_writing = False
+    site.call(asyncio.wait(site.writers))
+    return site
+
+
+def cut_off(site: Site, machine: Machine, others: list[Machine]) -> None:
+    site.network.cut([(machine.host, other.host) for other in others])
+    site.network.cut([(other.host, machine.host) for other in others])
+    site.pass_time(6)
+
+
+def assert_is_not_served(site: Site) -> None:
+    """Try each kind of call, more often than there are nodes."""
+    db = site.db
+
+    async def scan() -> None:
+        async for _ in db.scan("k"):
+            pass
+
+    async def watch() -> None:
+        async with db.watch("k"):
+            pass
+
+    for call in (lambda: db.get("k0"), lambda: db.put("k0", "lost"), scan, watch):
+        for _ in range(4):
+            with pytest.raises(Unavailable):
+                site.call(call())
+
+
+def test_a_client_that_has_seen_the_new_era_does_not_use_nodes_that_come_back() -> None:
+    site = quiet_site()
+    survivor, *lost = site.machines
+    for machine in lost:
+        machine.crash(silently=False)
+    site.pass_time(5)
+    site.call(site.accept_loss(*lost))
+    assert site.call(site.db.get("absent", None)) is None  # an answer without a version
+    survivor.crash(silently=False)
+    for machine in lost:
+        machine.start()
+    site.pass_time(6)
+    assert all(has_quorum(lost[0], slot) or has_quorum(lost[1], slot) for slot in range(SLOTS))
+    assert_is_not_served(site)
+
+    survivor.start()
+    site.until(lambda: all(machine.node.membership.old_copies.reason for machine in lost))
+    site.pass_time(30)  # the timers of nodes that serve no more
+    assert site.call(site.db.get("k0")) == site.acknowledged["k0"]
+
+
+def test_a_client_leaves_nodes_that_were_given_up_behind_a_partition() -> None:
+    site = quiet_site()
+    survivor, *lost = site.machines
+    watch = site.call(site.db.watch("k").__aenter__())
+    cut_off(site, survivor, lost)
+    site.call(site.db.get_many(KEYS))  # its connections to the two are open
+    operator = Caller(site.universe, site.network, 2, 3, 2.0, site.rng)
+    site.network.cut([(operator.host, machine.host) for machine in lost])
+    site.caller, caller = operator, site.caller
+    site.call(site.accept_loss(*lost))
+    site.caller = caller
+    site.db._core.table.primaries = [f"{survivor.host}:{PORT}"] * SLOTS
+    site.call(site.db.get("k0"))  # it meets the survivor
+    survivor.crash(silently=False)
+    assert_is_not_served(site)
+
+    async def hear() -> None:
+        async with asyncio.timeout(10):
+            await anext(watch)
+
+    stranger = Caller(site.universe, site.network, 3, 3, 2.0, site.rng)
+    site.call(stranger.client.put_many(dict.fromkeys(KEYS, "lost")), stranger.process)
+    with pytest.raises(TimeoutError):
+        site.call(hear())
+
+
+def test_nodes_that_were_frozen_learn_that_they_were_given_up() -> None:
+    site = quiet_site()
+    _, *lost = site.machines
+    for machine in lost:
+        machine.process.pause()
+    site.pass_time(10)
+    site.call(site.accept_loss(*lost))
+    site.call(site.db.put("k0", "after"))
+    for machine in lost:
+        machine.process.resume()
+    site.until(lambda: all("given up" in m.node.membership.old_copies.reason for m in lost))
+    assert site.call(site.db.get("k0")) == "after"
+
+
+def test_a_node_that_joins_later_knows_which_nodes_were_given_up() -> None:
+    site = quiet_site()
+    _, *lost = site.machines
+    given_up = [machine.id for machine in lost]
+    for machine in lost:
+        machine.crash(silently=False)
+    site.pass_time(5)
+    site.call(site.accept_loss(*lost))
+    for machine in lost:
+        machine.new_disk()
+        machine.replaces = machine.host
+        machine.start()
+    site.until(site.is_whole)
+    assert [m.node.membership.welcome(0).given_up for m in site.machines] == [given_up] * 3
+
+
+def test_a_reader_of_a_lost_append_does_not_get_the_bytes_of_a_later_one() -> None:
+    site = quiet_site()
+    survivor, *lost = site.machines
+
+    async def append(data: bytes) -> None:
+        async with site.db.open("log", "ab") as file:
+            await file.write(data)
+
+    site.call(append(bytes(70_000)))
+    site.call(append(b"kept"))
+    site.pass_time(1)
+    survivor.crash(silently=False)
+    site.pass_time(3)
+    site.call(append(b"lost"))
+    reader = site.call(site.db.open("log").__aenter__())
+    for machine in lost:
+        machine.crash(silently=False)
+    survivor.start()
+    site.pass_time(6)
+    site.call(site.accept_loss(*lost))
+    site.call(append(b"next"))
+    with pytest.raises(ValueReplaced):
+        site.call(reader.read())
+    assert site.call(site.db.get("log"))[70_000:] == b"keptnext"

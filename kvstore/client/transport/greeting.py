@@ -10,6 +10,10 @@ from kvstore.wire.protocol import MAGIC, PROTOCOL_VERSION, Hello, Refused, Welco
 _FOR_NOW: Final = frozenset(("overloaded", "slow"))
 """Reasons of a node that has no room or no time for now. A node repeats any other refusal."""
 
+GIVEN_UP: Final = (
+    "this node was given up with `kvstore accept-loss`, and its data is out of date: switch it off"
+)
+
 
 class Greeting:
     """A handshake with a node.
@@ -17,6 +21,9 @@ class Greeting:
     Args:
         cluster_id: The id of the cluster that this client found first, or empty. A node of another
             cluster that took over an address is refused.
+        token: The client's access token.
+        given_up: The nodes whose loss an operator has accepted (rule 19), as far as the client
+            knows. All its handshakes share this set: each adds to it, and fails with such a node.
 
     Attributes:
         welcomed: Whether the node accepted the client.
@@ -25,8 +32,10 @@ class Greeting:
         decoder: Decodes the rest of the connection, including bytes that it already holds.
     """
 
-    def __init__(self, cluster_id: str, token: str = "") -> None:
+    def __init__(self, cluster_id: str, token: str = "", given_up: set[int] | None = None) -> None:
         self._token = token
+        self._given_up = set() if given_up is None else given_up
+        self._node: int | None = None
         self.welcomed: bool = False
         self.refused: str = ""
         self.cluster_id: str = cluster_id
@@ -42,6 +51,11 @@ class Greeting:
         """Whether the node does not accept the client's credentials."""
         return self.refused == "auth"
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether the node was given up. The client may have learned that after this handshake."""
+        return self._node in self._given_up
+
     def first_bytes(self) -> bytes:
         """Return the bytes that the connecting side sends first."""
         hello = Hello(PROTOCOL_VERSION, "client", self.cluster_id, "", 0, "", self._token)
@@ -55,6 +69,11 @@ class Greeting:
             return f"refused: {error}"
         for frame in frames:
             if isinstance(frame, Welcome):
+                self._node = frame.node
+                if self.is_given_up:
+                    self.refused = "given up"
+                    return f"refused by this client: {GIVEN_UP}"
+                self._given_up.update(frame.given_up)
                 self.welcomed = True
                 self.cluster_id = frame.cluster_id
             elif isinstance(frame, Refused):

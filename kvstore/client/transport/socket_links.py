@@ -26,6 +26,7 @@ from kvstore.client.transport.connecting import (
     RefusedByNode,
     pass_on_time_limit,
 )
+from kvstore.client.transport.greeting import GIVEN_UP
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
 from kvstore.errors import system_reason
 from kvstore.wire.frames import FrameError, encode_frame
@@ -79,12 +80,14 @@ class _Link:
 
         Raises:
             OSError, FrameError: the connection is broken, or could not be made.
-            RefusedByNode: the node refused the client.
+            RefusedByNode: the node refused the client, or was given up.
         """
         if not self.is_welcomed:
             self.is_welcomed = self._connecting.advance()
             if not self.is_welcomed:
                 return []
+        if self._connecting.greeting.is_given_up:
+            raise RefusedByNode(GIVEN_UP, self._connecting.greeting)
         with suppress(BlockingIOError):
             while self._out:
                 del self._out[: self.sock.send(self._out)]

@@ -48,7 +48,7 @@ from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
 from kvstore.client.transport.turns import Turns
 from kvstore.errors import is_of_credentials
-from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
+from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import Response, Routes
 
 if TYPE_CHECKING:
@@ -69,12 +69,11 @@ _silent_at: Final = attrgetter("silent_at")
 class _Connection:
     """A socket after its handshake, and the requests under way on it."""
 
-    def __init__(
-        self, address: str, sock: socket.socket, decoder: FrameDecoder, way: float
-    ) -> None:
+    def __init__(self, address: str, sock: socket.socket, greeting: Greeting, way: float) -> None:
         self.address = address
         self.sock = sock
-        self.decoder = decoder
+        self.greeting = greeting
+        self.decoder = greeting.decoder
         self.way_seconds = way
         self.secured = sock if isinstance(sock, TlsSocket) else None
         self.readable = make_poller()
@@ -181,6 +180,7 @@ class SocketTransport:
         self._connect_timeout = connect_timeout
         self._credentials = credentials
         self._cluster_id = ""
+        self._given_up: set[int] = set()
         self._start()
         in_child(self.forget_parent)
 
@@ -256,7 +256,7 @@ class SocketTransport:
             self._put_back(pool, connection)
 
     def _greet(self, address: str) -> Greeting:
-        return Greeting(self._cluster_id, self._credentials.token_for(address))
+        return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> SocketLinks:
         """See `kvstore.client.exchange.Transport`."""
@@ -325,7 +325,8 @@ class SocketTransport:
             except IndexError:  # another thread was faster
                 return None
             idle_seconds = monotonic() - connection.used_at
-            if idle_seconds < IDLE_UNASKED_SECONDS or connection.is_usable():
+            is_open = idle_seconds < IDLE_UNASKED_SECONDS or connection.is_usable()
+            if is_open and not (self._given_up and connection.greeting.is_given_up):
                 return connection
             connection.sock.close()
         return None
@@ -391,7 +392,7 @@ class SocketTransport:
         greeting = connecting.greeting
         self._cluster_id = greeting.cluster_id
         way = way_seconds(monotonic() - connecting.greeted_at)
-        connection = _Connection(address, connecting.sock, greeting.decoder, way)
+        connection = _Connection(address, connecting.sock, greeting, way)
         self._connections.add(connection)
         return connection
 

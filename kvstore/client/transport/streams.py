@@ -25,7 +25,7 @@ from kvstore.client.clock import monotonic
 from kvstore.client.credentials import NO_CREDENTIALS
 from kvstore.client.exchange import Answer, Broken, LinkLost, NotSent, Reply, Send, TimedOut
 from kvstore.client.transport.dialling import dial_async
-from kvstore.client.transport.greeting import Greeting
+from kvstore.client.transport.greeting import GIVEN_UP, Greeting
 from kvstore.client.transport.silence import (
     SILENCE_SECONDS,
     STILL_SECONDS,
@@ -150,7 +150,9 @@ class _Connection(asyncio.Protocol):
             self.close(str(error))
 
     def _pass_on(self, frame: Frame, receiver: Receiver) -> None:
-        if isinstance(frame, Watched | Routes):
+        if self._greeting.is_given_up:
+            self.close(GIVEN_UP)
+        elif isinstance(frame, Watched | Routes):
             receiver.receive(frame, self._received_bytes)
             self._received_bytes = 0
         elif isinstance(frame, Refused):
@@ -244,6 +246,11 @@ class _Connection(asyncio.Protocol):
         if not self._waiting and self._heard_at < since:
             self.close("unused")
 
+    def drop_if_given_up(self) -> None:
+        """Close the connection if the client has learned that its node was given up."""
+        if self._greeting.is_given_up:
+            self.close(GIVEN_UP)
+
     def send_frame(self, frame: Watch | RouteQuery) -> None:
         """Queue a frame of a watch."""
         if not self._out:
@@ -310,6 +317,7 @@ class StreamTransport:
         now: The clock that deadlines are on, in seconds; monotonic.
         credentials: An access token and certificates.
         dial: Connects a protocol to an address; None connects with these credentials.
+        given_up: See `Greeting`; for transports that share what they learn.
     """
 
     def __init__(
@@ -320,6 +328,7 @@ class StreamTransport:
         now: Callable[[], float] = monotonic,
         credentials: ClientCredentials = NO_CREDENTIALS,
         dial: Dial | None = None,
+        given_up: set[int] | None = None,
     ) -> None:
         self._dial_node = dial
         self._now = now
@@ -333,6 +342,7 @@ class StreamTransport:
         self._links: WeakSet[StreamLinks] = WeakSet()
         self._dialling: dict[str, asyncio.Task[_Connection | NotSent]] = {}
         self._cluster_id = ""
+        self._given_up = set() if given_up is None else given_up
         self._closed = False
         self._finalizer = finalize(self, _free, self._connections)
         self._finalizer.atexit = False
@@ -391,7 +401,7 @@ class StreamTransport:
         self._free_turns += 1
 
     def _greet(self, address: str) -> Greeting:
-        return Greeting(self._cluster_id, self._credentials.token_for(address))
+        return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> StreamLinks:
         """See `kvstore.client.exchange.AsyncTransport`."""
@@ -517,6 +527,9 @@ class StreamTransport:
         self._cluster_id = greeting.cluster_id
         if receiver is None:
             self._connections[address] = connection
+        if self._given_up:
+            for each in self._connections.values():
+                each.drop_if_given_up()
         return connection
 
     @staticmethod

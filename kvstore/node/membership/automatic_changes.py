@@ -74,9 +74,11 @@ class AutomaticChanges:
         self._confirmed_once: Remove | None = None
 
     async def run(self) -> None:
-        """Look for changes to make, for ever."""
+        """Look for changes to make, as long as this node takes part in the cluster."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
+            if not self._neighbours.include_me:
+                return
             change = self._due() or await self._removal_confirmed_twice()
             if change is None:
                 continue

@@ -159,16 +159,25 @@ class Membership:
         guest may have a newer topology.
         """
         epoch = 0 if self._neighbours.knows(guest) else self.epoch()
-        remembered = self.old_copies.remembered(guest)
+        memory = self.old_copies.remembered(guest), self.old_copies.given_up
         cluster = self.topology.cluster_id, self.topology.cluster_name
-        return Welcome(PROTOCOL_VERSION, *cluster, self._me, self.name, epoch, remembered)
+        return Welcome(PROTOCOL_VERSION, *cluster, self._me, self.name, epoch, *memory)
 
     def may_take_part(self, welcome: Welcome) -> bool:
-        """Stop serving if a peer remembers a later state of this node's data."""
-        if self.old_copies.check(welcome):
-            return True
-        asyncio.get_running_loop().call_soon(self._stop_serving)
-        return False
+        """Stop serving if a peer remembers a later state of this node's data.
+
+        Otherwise learn from the peer which nodes were given up (R19).
+        """
+        if not self.old_copies.check(welcome):
+            asyncio.get_running_loop().call_soon(self._stop_serving)
+            return False
+        if not self.is_given_up(welcome.node):
+            self.old_copies.give_up(welcome.given_up)
+        return True
+
+    def is_given_up(self, node: NodeId) -> bool:
+        """Whether an operator has accepted the loss of a node."""
+        return node in self.old_copies.given_up
 
     # -- questions -------------------------------------------------------------------------------
 

@@ -6,6 +6,9 @@ about other nodes, and compares them when two nodes meet.
 If a node finds out that its data is an old copy, it notes that on its disk and tells the other
 nodes, so that `kvstore doctor` can report it. The node takes no part in the cluster. It is replaced
 like a node with a lost disk.
+
+A node that an operator has given up (rule 19) counts as an old copy for ever. Each handshake names
+these nodes, so that clients and nodes that join later keep away from them too.
 """
 
 from __future__ import annotations
@@ -100,6 +103,10 @@ class OldCopies:
         """Other nodes that said that their own data is an old copy."""
         self.reason = (engine.get(Table.META, keyspace.OLD_COPY) or b"").decode()
         """Why this node's data is an old copy; empty if it is none."""
+        self.given_up = [node for node, start in self._remembered.items() if start == GIVEN_UP]
+        """The nodes whose loss an operator has accepted."""
+        self.on_give_up: Callable[[], None] = lambda: None
+        """Called when there are more of them."""
         self._marked_ms = self._stored_ms = now_ms()
         self._own_batches = 0
         """Batches that were written here, which are no reason for another mark."""
@@ -169,7 +176,7 @@ class OldCopies:
         batch.put(Table.META, keyspace.OLD_COPY, self.reason.encode())
         self._engine.write(batch)
         self._engine.sync()
-        log.error("old copy of the data directory", remembered_by=welcome.name)
+        log.error("old copy of the data directory", remembered_by=welcome.name, why=self.reason)
         return False
 
     def tick(self) -> None:
@@ -232,8 +239,13 @@ class OldCopies:
 
     def give_up(self, nodes: Iterable[NodeId]) -> None:
         """Remember for ever that the disks of these nodes must take no part (R19)."""
-        for node in nodes:
+        new = sorted(set(nodes).difference(self.given_up))
+        if not new:
+            return
+        self.given_up = [*self.given_up, *new]
+        for node in new:
             self.remember(node, GIVEN_UP)
+        self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
         """Follow a new topology: remember only its nodes, and those that were given up."""

@@ -85,6 +85,8 @@ the peer fall behind, and it would miss slot messages."""
 CAUGHT_UP_BYTES: Final = PEER_UNSENT_BYTES_MAX // 16
 """A peer has caught up when at most this many bytes are unsent."""
 
+GIVEN_UP: Final = "it was given up with `kvstore accept-loss`"
+
 
 class PeerLink:
     """The outgoing connection to one peer for one purpose ("node" or "gossip")."""
@@ -260,6 +262,9 @@ class PeerLink:
         if not self._peers.may_take_part(welcome):
             connection.send(Refused(OLD_COPY, "it takes no part"))
             return
+        if self._peers.is_given_up(self.node):  # R19: it learns that over its own link
+            connection.close(GIVEN_UP)
+            return
         self.epoch = welcome.epoch
         if self._welcomed is not None and not self._welcomed.done():
             self._welcomed.set_result(None)
@@ -269,6 +274,11 @@ class PeerLink:
         self._lost.set()
         if self._welcomed is not None and not self._welcomed.done():
             self._welcomed.set_exception(ConnectionError(reason))
+
+    def break_connection(self, reason: str) -> None:
+        """Break the present connection; the next one begins with a new handshake."""
+        if self._connection is not None:
+            self._connection.abort(reason)
 
     def close(self, reason: str) -> None:
         """Stop connecting, and close without reporting the link as down."""
@@ -294,6 +304,7 @@ class Peers:
         rng: For jitter.
         may_take_part: Whether this node may exchange messages with a peer, after its `Welcome`.
         dialler: Connects to other nodes.
+        is_given_up: Whether an operator has accepted the loss of a node. No link to it opens.
     """
 
     def __init__(
@@ -307,9 +318,11 @@ class Peers:
         rng: Random,
         may_take_part: Callable[[Welcome], bool] = lambda _: True,
         dialler: Dialler = PLAIN,
+        is_given_up: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
         self.hello = hello
         self.may_take_part = may_take_part
+        self.is_given_up = is_given_up
         self.dialler = dialler
         self.rng = rng
         self.on_answers: Callable[[NodeId, list[SlotMessage]], None]
@@ -339,6 +352,12 @@ class Peers:
                 link.close("it is not a member any more")
                 self._closing.add(link.task)
                 link.task.add_done_callback(self._closing.discard)
+
+    def break_given_up(self) -> None:
+        """Break the links to nodes that were given up. Those to a frozen node are still open."""
+        for link in (*self._data.values(), *self._gossip.values()):
+            if self.is_given_up(link.node):
+                link.break_connection(GIVEN_UP)
 
     def redirect(self, node: NodeId, address: str) -> None:
         """Dial a node at another address than the topology lists."""

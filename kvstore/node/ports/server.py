@@ -20,6 +20,7 @@ from kvstore.cluster.topology.system_slot import TOKENS_KEY
 from kvstore.log import get_logger
 from kvstore.node.ports.gets import CONFIRMATIONS
 from kvstore.node.ports.load_shedding import LoadShedder
+from kvstore.node.ports.peers import GIVEN_UP
 from kvstore.node.tasks import background
 from kvstore.security.access import visible
 from kvstore.security.identity import NODE_NAME
@@ -161,6 +162,8 @@ class Server:
         self._report = report
         self._security = security
         self._load_shedder = LoadShedder(admission, port.on_refusal)
+        self._guests: dict[Connection, None] = {}
+        """The connections that `shut_out_given_up` may have to close, the oldest first."""
 
     # -- connections -------------------------------------------------------------------------
 
@@ -170,6 +173,7 @@ class Server:
 
     def admit(self, connection: Connection, hello: Hello) -> None:
         """Begin to serve a connection."""
+        self._guests[connection] = None
         self._gets.serve(connection)
         connection.shed_load(self._admission, partial(self._load_shedder.refuse, connection))
         if not connection.is_client:
@@ -180,8 +184,21 @@ class Server:
 
     def leave(self, connection: Connection) -> None:
         """End the watches of a closed connection."""
+        self._guests.pop(connection, None)
         self._watching.leave(connection)
         self._relay.leave(connection)
+
+    def shut_out_given_up(self) -> None:
+        """Close the connections with given-up nodes and with clients (R19).
+
+        They connect again, and the handshake tells them which nodes were given up.
+        """
+        self._peers.break_given_up()
+        for connection in list(self._guests):
+            if connection.is_client:
+                connection.close("nodes were given up")
+            elif self._membership.is_given_up(connection.node):
+                connection.abort(GIVEN_UP)
 
     def is_member(self, connection: Connection) -> bool:
         """Whether the other side is a node of this cluster."""
@@ -297,6 +314,7 @@ class Server:
         if asked.accept is not None:
             lost = " ".join(f"{node:012x}" for node in asked.accept.lost)
             audit.write("loss accepted", by=by, lost=lost, slots=len(asked.accept.rescues))
+            self._guests.pop(connection, None)  # the command needs it for its next step
         connection.send(self._membership.on_loss(asked))
 
     def _on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
