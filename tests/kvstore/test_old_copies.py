@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from functools import partial
 from random import Random
@@ -10,10 +11,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from kvstore import connect_async
+from kvstore import Unavailable, connect, connect_async
 from kvstore.node.membership import old_copies
 from kvstore.node.membership.old_copies import OldCopies, OldCopy
 from kvstore.storage.memory import MemoryEngine
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.protocol import PROTOCOL_VERSION, Welcome
 from tests.kvstore.cluster_harness import running_cluster
 from tests.waiting import until
 
@@ -165,3 +168,22 @@ async def test_old_copies_are_used_after_a_start_with_restored(tmp_path: Path) -
             await until(lambda site=site: not site.node.board.not_ready_reason(), "it serves")
         await cluster.sites[2].stop()
         await cluster.sites[2].start()  # without `restored`
+
+
+async def test_a_blocking_client_leaves_a_node_when_it_learns_that_it_was_given_up(
+    tmp_path: Path,
+) -> None:
+    def use(site) -> None:
+        with connect(f"kv://{site.address}", timeout=20) as db, db.watch("k") as watch:
+            db.put("k", "before")
+            assert next(watch).value == "before"
+            welcome = Welcome(PROTOCOL_VERSION, "", "", 1, "survivor", given_up=[site.member.id])
+            db._driver.transport._greet("survivor:1").feed(encode_frame(welcome))
+            with connect(f"kv://{site.address}", timeout=20) as stranger:
+                stranger.put("k", "lost")
+            with pytest.raises(Unavailable):
+                db.get("k", timeout=0.5)
+            assert watch.poll(0.5) is None
+
+    async with running_cluster(tmp_path, "") as cluster:
+        await asyncio.to_thread(use, cluster.sites[0])

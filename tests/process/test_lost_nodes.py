@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from contextlib import ExitStack
 
 import pytest
 
@@ -58,9 +59,10 @@ def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypat
     saved, restored = str(tmp_path / "saved"), "restored:"
     with (
         running_cluster(tmp_path, extra=["--slot-count", "16"]) as cluster,
-        kvstore.connect(cluster.url, timeout=60) as db,
+        ExitStack() as clients,
     ):
         survivor, *lost = cluster.nodes
+        db = clients.enter_context(kvstore.connect(cluster.url, timeout=60))
 
         def run(*arguments: str):
             return command_here(*arguments, url=cluster.url)
@@ -88,6 +90,7 @@ def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypat
             kill(node)
         cluster.start_node(survivor)
         wait_for(lambda: run("accept-loss", "n2", "n3", "--yes").returncode == 0, "it is accepted")
+        db = clients.enter_context(kvstore.connect(cluster.url, timeout=60))
         append(b"next")
         with monkeypatch.context() as patch:  # the names of earlier releases
             patch.setattr(copying, "as_in_backup", lambda record: record)

@@ -280,6 +280,14 @@ def cut_off(site: Site, machine: Machine, others: list[Machine]) -> None:
     site.pass_time(6)
 
 
+def meet(site: Site, machine: Machine) -> None:
+    """Let the client ask this node."""
+    table, address = site.db._core.table, f"{machine.host}:{PORT}"
+    table.primaries = [address] * SLOTS
+    table.note_answer(address)
+    site.call(site.db.get("k0"))
+
+
 def assert_is_not_served(site: Site) -> None:
     """Try each kind of call, more often than there are nodes."""
     db = site.db
@@ -330,8 +338,7 @@ def test_a_client_leaves_nodes_that_were_given_up_behind_a_partition() -> None:
     site.caller, caller = operator, site.caller
     site.call(site.accept_loss(*lost))
     site.caller = caller
-    site.db._core.table.primaries = [f"{survivor.host}:{PORT}"] * SLOTS
-    site.call(site.db.get("k0"))  # it meets the survivor
+    meet(site, survivor)
     survivor.crash(silently=False)
     assert_is_not_served(site)
 
@@ -395,6 +402,7 @@ def test_a_reader_of_a_lost_append_does_not_get_the_bytes_of_a_later_one() -> No
     survivor.start()
     site.pass_time(6)
     site.call(site.accept_loss(*lost))
+    meet(site, survivor)
     site.call(append(b"next"))
     with pytest.raises(ValueReplaced):
         site.call(reader.read())
