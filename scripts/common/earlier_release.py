@@ -10,10 +10,34 @@ from typing import Final
 
 from kvstore.errors import SetupError
 
+CHECKOUT: Final = Path(__file__).parents[2]
+
+RELEASES: Final = ("8135979", "168cff4", "19ca2bc", "2328b7a")
+"""The commits that were released, the oldest first."""
+
 LAST_RELEASE: Final = "19ca2bc"
 
 OLDEST_RELEASE: Final = "168cff4"
 """The oldest one from which `docs/upgrading.md` promises an upgrade in one step."""
+
+
+def unpack(release: str, directory: Path, *paths: str) -> Path:
+    """Unpack these paths of a release, or its packages, manual and `pyproject.toml`.
+
+    Raises:
+        SetupError: The history lacks it.
+    """
+    paths = paths or ("kvstore", "cluster", "docs", "examples", "README.md", "pyproject.toml")
+    archive = subprocess.run(
+        ["git", "archive", release, *paths], cwd=CHECKOUT, capture_output=True, check=False
+    )
+    if archive.returncode:
+        raise SetupError(f"the history of this checkout lacks release {release}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        # Some Pythons 3.11 do not know this filter. The archive is our own.
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(directory)
+    return directory
 
 
 def source_of(release: str, directory: Path) -> Path:
@@ -22,18 +46,7 @@ def source_of(release: str, directory: Path) -> Path:
     Raises:
         SetupError: The history lacks it.
     """
-    archive = subprocess.run(
-        ["git", "archive", release, "kvstore", "cluster"],
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        check=False,
-    )
-    if archive.returncode:
-        raise SetupError(f"the history of this checkout lacks release {release}")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        # Some Pythons 3.11 do not know this filter. The archive is our own.
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
-        files.extractall(directory)
+    unpack(release, directory, "kvstore", "cluster")
     metadata = directory / "ringkv.dist-info" / "METADATA"
     metadata.parent.mkdir()
     metadata.write_text(f"Name: ringkv\nVersion: 0.1.0+g{release}\n")

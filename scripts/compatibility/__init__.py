@@ -1,0 +1,1 @@
+"""Check that programs written for an earlier release work with this checkout."""
