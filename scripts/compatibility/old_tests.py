@@ -56,7 +56,7 @@ def check_old_tests(directory: Path) -> list[str]:
     for file in [*(name.partition("::")[0] for name in FILES), *tree.glob("tests/**/conftest.py")]:
         pruner.prune(tree / file)
     left_out = [f"--deselect={test}" for test in CORRECTED]
-    arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadgroup"]
+    arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadfile"]
     return run_tests(tree, arguments, PASSED_MIN - len(CORRECTED))
 
 
@@ -93,7 +93,7 @@ def _pytest(tree: Path, arguments: list[str]) -> dict[str, str]:
     )
     outcomes = {}
     for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
-        name = f"{case.get('classname')}.{case.get('name', '').rsplit('@', 1)[0]}"
+        name = f"{case.get('classname')}.{case.get('name')}"
         tags = {child.tag for child in case}
         if tags & {"failure", "error"}:
             outcomes[name] = "failed"
