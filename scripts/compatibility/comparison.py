@@ -28,8 +28,9 @@ def breaks(old: Record, new: Record) -> list[str]:
         found = [f"no longer true: it {offer}" for offer in sorted(before.offers - now.offers)]
         found += [f"it now {demand}" for demand in sorted(now.demands - before.demands)]
         for signature in before.signatures:  # one of today's overloads must serve it
-            attempts = (list(_signature_breaks(signature, each)) for each in now.signatures)
-            found += min(attempts, key=len, default=[])
+            attempts = [list(_signature_breaks(signature, each)) for each in now.signatures]
+            nearest = min(attempts or [[]], key=len)
+            found += nearest
         lines += [f"{name}: {line}" for line in dict.fromkeys(found)]
     return lines
 

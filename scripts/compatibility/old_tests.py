@@ -53,8 +53,9 @@ def check_old_tests(directory: Path) -> list[str]:
     """Return one line for each test that fails, and one if too few have run."""
     tree = unpack(RELEASES[-1], directory / "tests", ".")
     pruner = Pruner(tree)
-    for file in [*(name.partition("::")[0] for name in FILES), *tree.glob("tests/**/conftest.py")]:
-        pruner.prune(tree / file)
+    files = [tree / name.partition("::")[0] for name in FILES]
+    for file in [*files, *tree.glob("tests/**/conftest.py")]:
+        pruner.prune(file)
     left_out = [f"--deselect={test}" for test in CORRECTED]
     arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadfile"]
     return run_tests(tree, arguments, PASSED_MIN - len(CORRECTED))

@@ -107,12 +107,14 @@ def _defined_by(statement: ast.stmt) -> list[str]:
             return [alias.asname or alias.name for alias in names]
         case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
             return [name]
-    stored = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
-    return [node.id for node in stored if isinstance(node.ctx, ast.Store)]
+        case _:
+            stored = (node for node in ast.walk(statement) if isinstance(node, ast.Name))
+            return [node.id for node in stored if isinstance(node.ctx, ast.Store)]
 
 
 def _used_by(statement: ast.stmt) -> Iterator[str]:
     for node in ast.walk(statement):
-        match node:
-            case ast.Name(name) | ast.arg(name):  # an argument may name a fixture
-                yield name
+        if isinstance(node, ast.Name):
+            yield node.id
+        elif isinstance(node, ast.arg):  # it may name a fixture
+            yield node.arg

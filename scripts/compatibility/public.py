@@ -51,7 +51,6 @@ def file_of(tree: Path, module: str) -> Path | None:
 def _exports(tree: Path, module: str) -> list[str]:
     file = file_of(tree, module)
     for statement in ast.parse(file.read_bytes()).body if file else ():
-        match statement:
-            case ast.Assign(targets=[ast.Name("__all__")], value=names):
-                return list(ast.literal_eval(names))
+        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__":
+            return list(ast.literal_eval(statement.value))
     return []

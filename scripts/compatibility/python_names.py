@@ -176,11 +176,10 @@ def _namespace(module: str) -> dict[str, Any]:
     """Return a module's names, with those under ``if TYPE_CHECKING``."""
     names = dict(vars(sys.modules[module]))
     for statement in ast.parse(_source(sys.modules[module])).body:
-        match statement:
-            case ast.If(test=ast.Name("TYPE_CHECKING"), body=body):
-                for each in body:
-                    with contextlib.suppress(ImportError, TypeError):
-                        exec(ast.unparse(each), names)
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) == "TYPE_CHECKING":
+            for each in statement.body:
+                with contextlib.suppress(ImportError, TypeError):
+                    exec(ast.unparse(each), names)
     return names
 
 

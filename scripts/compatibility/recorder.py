@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 class EmptyLibraries(importlib.abc.MetaPathFinder, importlib.abc.Loader):
     """Stand in for PyTorch and MLflow, so that our modules for them load where they are missing."""
 
-    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:  # type: ignore[override]
+    def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
         """Claim all modules of these libraries."""
         if name.partition(".")[0] not in ("torch", "mlflow"):
             return None
