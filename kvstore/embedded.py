@@ -37,6 +37,7 @@ from kvstore.setting_values import parse_reserve, user_path
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
+from kvstore.storage.installed import require_engine
 from kvstore.storage.opening import open_store
 from kvstore.system import new_event_loop
 
@@ -91,7 +92,7 @@ def open(  # noqa: A001 - like every `open`, and meant to be used as kvstore.ope
 
     Raises:
         SetupError: the directory is in use, belongs to another program, or is part of a larger
-            cluster; or assertions are switched off.
+            cluster; assertions are switched off; or this Python has no storage engine.
         BadRequest: the durability, the timeout or the reserve is not valid, or the path is the
             address of a cluster.
     """
@@ -122,6 +123,7 @@ def start_store(
             parse_reserve(disk_reserve_bytes)
         except ValueError as error:
             raise BadRequest(f"disk_reserve_bytes={disk_reserve_bytes!r:.60}: {error}") from None
+    require_engine()
     while _closing:
         _closing.pop().join()
     return EmbeddedTransport(user_path(path), durability, disk_reserve_bytes)

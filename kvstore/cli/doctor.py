@@ -37,6 +37,7 @@ from kvstore.client.address import parse_url
 from kvstore.client.transport.dialling import dial_async
 from kvstore.errors import Unavailable, system_reason
 from kvstore.security.tls import client_context
+from kvstore.storage.installed import why_no_engine
 from kvstore.system import PLAIN_BUILD, disk_usage, open_files_limits, python_build, sync_file
 from kvstore.units import human_bytes
 
@@ -265,6 +266,8 @@ def memory_check(available_bytes: int) -> Check:
 
 def python_check(build: str) -> Check:
     """Say which Python this is. A slow one endangers nothing."""
+    if reason := why_no_engine():
+        return Check("python", "warn", f"{build} cannot run a node", reason)
     if build.endswith(PLAIN_BUILD):
         build += ": nodes need 15 % less processor time with that of your distribution, or of uv"
     return Check("python", "ok", build)

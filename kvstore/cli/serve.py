@@ -18,6 +18,7 @@ from click.core import ParameterSource
 
 from kvstore.cli.output import ExitStatus
 from kvstore.settings import OPTIONS, NodeSettings, load_settings
+from kvstore.storage.installed import require_engine
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -132,6 +133,8 @@ def _run(
     ctx: click.Context, settings_file: Path | None, options: dict[str, Any], **more: str
 ) -> int:
     settings = _settings(ctx, settings_file, options, **more)
+    if settings.engine != "memory":
+        require_engine()
     gc.disable()  # collecting garbage during the imports would take a tenth of a second
     from kvstore.log import configure_logging
     from kvstore.node.membership.founding import NoMember

@@ -3,6 +3,8 @@
 A node process and `kvstore.open` open a store in the same way. The directory is locked first, and
 the store must belong to the directory's member, so the data of another member is never touched.
 Reading the store of a stopped node changes nothing at all.
+
+RocksDB is imported when a store is opened, because not every Python has it (`installed`).
 """
 
 from __future__ import annotations
@@ -16,10 +18,10 @@ from kvstore.errors import SetupError
 from kvstore.storage.datadir import stopped
 from kvstore.storage.engine import EngineError
 from kvstore.storage.group_commit import GroupCommit, ImmediateCommit
+from kvstore.storage.installed import require_engine
 from kvstore.storage.keyspace import check_format, claim_store
 from kvstore.storage.log_tail import torn_logs
 from kvstore.storage.memory import MemoryEngine
-from kvstore.storage.rocksdb import OpenMode, RocksEngine
 from kvstore.system import link_or_copy
 
 if TYPE_CHECKING:
@@ -79,8 +81,10 @@ def open_store(
     return Store(opened, GroupCommit(opened, loop, on_disk_lost))
 
 
-def _open_on_disk(directory: DataDir, cache_bytes: int) -> RocksEngine:
+def _open_on_disk(directory: DataDir, cache_bytes: int) -> Engine:
     """Open the store, and check that it belongs to the directory's member."""
+    from kvstore.storage.rocksdb import RocksEngine
+
     engine = RocksEngine(directory.database_path, cache_bytes=cache_bytes)
     try:
         claim_store(engine, directory.member_id, fresh=directory.fresh)
@@ -105,6 +109,9 @@ def read_store(path: Path, *, even_lost: bool = False) -> Iterator[Engine]:
     Raises:
         SetupError: the files cannot be used; the message says why.
     """
+    require_engine()
+    from kvstore.storage.rocksdb import OpenMode, RocksEngine
+
     with stopped(path, even_lost=even_lost) as database, TemporaryDirectory() as links:
         for file in database.iterdir():
             if file.name != "rocksdict-config.json":

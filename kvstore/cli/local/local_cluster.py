@@ -22,6 +22,7 @@ from zipfile import is_zipfile
 from kvstore.cli.output import ExitStatus
 from kvstore.client.credentials import NO_CREDENTIALS
 from kvstore.errors import SetupError, Unavailable
+from kvstore.storage.installed import require_engine
 from kvstore.system import FREEZE, KILL, THAW, reuse_address, send_signal
 
 if TYPE_CHECKING:
@@ -226,8 +227,10 @@ class LocalCluster:
         """Start every node, or none if one of them cannot start.
 
         Raises:
-            SetupError: A port is in use, or a log file cannot be written.
+            SetupError: A port is in use, a log file cannot be written, or this Python has no
+                storage engine.
         """
+        require_engine()
         for node in self.nodes:
             check_port_free(node.port, node.name, "--port")
             check_port_free(node.http_port, node.name, "--http-port")
