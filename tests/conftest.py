@@ -2,9 +2,12 @@
 
 import os
 import signal
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
+
+from kvstore.system import raise_open_files
 
 # By default hypothesis fails an example that takes 200 ms, which happens on a busy machine.
 # `make test` tries the same examples each time; `make test-all` searches for new ones.
@@ -15,6 +18,36 @@ settings.load_profile("quick")
 # Each process that imports aiohttp loads the certificates of all public authorities, twice. That is
 # a sixth of a node's start, and no test connects to a public server.
 os.environ["SSL_CERT_FILE"] = os.devnull
+
+# Nodes and gateways do this when they start. In tests they share one process with their clients.
+raise_open_files()
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--passed",
+        type=Path,
+        metavar="FILE",
+        help="leave out the tests that this file names, and add to it those that pass",
+    )
+
+
+@pytest.hookimpl(trylast=True)  # after xdist has added the group to each name
+def pytest_collection_modifyitems(config, items):
+    file = config.getoption("passed")
+    if file and file.exists():
+        passed = set(file.read_text().splitlines())
+        items[:] = [item for item in items if item.nodeid not in passed]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    file = item.config.getoption("passed")
+    if file and report.when == "call" and report.passed:
+        with file.open("a") as lines:
+            lines.write(f"{item.nodeid}\n")
+    return report
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ def test_recipes_take_a_timedelta_too(tmp_path):
         with recipes.lock(db, "a", ttl=ttl) as lock, recipes.semaphore(db, "a", 1, ttl=ttl):
             assert lock.is_held
             left = db.get_entry("lock:a").expires_at - datetime.now(UTC)
-            assert timedelta(seconds=10) < left <= ttl
+            assert timedelta(seconds=10) < left < timedelta(seconds=60)  # a node samples its clock
         with recipes.queue(db, "jobs", ttl=ttl).take() as job, recipes.announce(db, "b", ttl=ttl):
             assert job.value == "a"
 

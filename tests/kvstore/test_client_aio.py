@@ -178,7 +178,7 @@ async def test_a_request_that_waited_for_its_turn_leaves_the_node_its_full_time(
         ops: list[Operation] = [Get(b"k", False)]
         return [Send(fake.addresses[0], Request(frame_id, 7, 1, False, 600_000, 0, ops, []))]
 
-    clock = [time.monotonic()]
+    clock = [float(int(time.monotonic()))]  # sums of whole seconds are never rounded
     attempt_ends = clock[0] + 60
     with FakeCluster(1) as fake:
         transport = StreamTransport(connect_timeout=60, in_flight_max=1, now=lambda: clock[0])

@@ -35,7 +35,7 @@ finally:
 
 def test_a_node_on_all_interfaces_serves_both_families(tmp_path: Path) -> None:
     if not network_namespaces.available():
-        return
+        pytest.skip("this needs root and iproute2")
     command = ["unshare", "--net", sys.executable, "-c", INSIDE]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.stdout.split() == ["1", "2"], done.stderr
@@ -43,7 +43,7 @@ def test_a_node_on_all_interfaces_serves_both_families(tmp_path: Path) -> None:
 
 def test_nodes_are_found_when_their_names_get_new_addresses(tmp_path: Path) -> None:
     if not network_namespaces.available():
-        return
+        pytest.skip("this needs root and iproute2")
     own = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
     program = [sys.executable, "-m", "tests.process.moving_names", str(tmp_path)]
     done = subprocess.run([*own, *program], cwd=ROOT, capture_output=True, text=True, check=False)

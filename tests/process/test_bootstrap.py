@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "bootstrap_cluster.sh"
 SMALL = ["--", "--slot-count", "64"]
-KVSTORE = f"{sys.executable} -m kvstore"
+KVSTORE = shlex.join([sys.executable, "-m", "kvstore"])
 
 
 class Bootstrap:

@@ -77,7 +77,7 @@ def test_a_node_folder_cannot_sign(folders, tmp_path):
 def test_the_owner_of_closed_files_is_named(folders):
     """The error of `ssl` names neither the file nor its owner."""
     if os.geteuid():
-        return
+        pytest.skip("only root can act as another user")
     with tempfile.TemporaryDirectory() as directory:
         copy = shutil.copytree(folders[1], f"{directory}/n1")
         os.chmod(directory, 0o755)
