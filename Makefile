@@ -1,5 +1,4 @@
 # Two commands are enough: `make run` and `make test`. `make help` lists the rest.
-PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 NODES ?=
@@ -10,17 +9,56 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-19s %s\n", $$1, $$2}'
 
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # Python compiles a module when it is first imported: most never are.
 install_lock = $(PIP) install --quiet --no-compile --no-deps --require-hashes -r
 
-# A stamp says that the packages of its lock file are installed. Pip is renewed first: old ones take twice the time.
-# Debian makes half of .venv if python3-venv is missing, so one without pip is made again.
-$(VENV)/installed: requirements-build.lock pyproject.toml cluster/replication/gets.c
-	@$(PYTHON) -c 'import sys; v = sys.version_info; sys.exit(v < (3, 11) and "ringkv needs Python 3.11 or newer; this is %d.%d (choose one with make PYTHON=...)" % v[:2])'
-	@$(BIN)/python -c 'import pip' 2> /dev/null || { echo "making $(VENV) ..."; $(PYTHON) -m venv --clear $(VENV) && $(PIP) install --quiet --no-compile --upgrade pip; }
+# Prints the file of a Python that can run a node, or says why it cannot.
+# The storage engine has wheels for these versions only (see pyproject.toml).
+PROBE := import sys, sysconfig; \
+  free = bool(sysconfig.get_config_var("Py_GIL_DISABLED")); \
+  (3, 11) <= sys.version_info < (3, 15) and not free or sys.exit("%s is Python %d.%d%s" % ((sys.executable,) + sys.version_info[:2] + (" (free-threaded)" * free,))); \
+  print(sys._base_executable)
+SERIES := python3.14 python3.13 python3.12 python3.11
+
+# Prints the file of the Python to use. PYTHON is a file, which may have spaces in its path, or a command.
+find_python = \
+  if [ -z "$$PYTHON" ]; then \
+    for python in python3 $(SERIES) python $(SERIES:%="$$HOME"/.local/bin/%) "$${PYENV_ROOT:-$$HOME/.pyenv}"/versions/3.*/bin/python3; do \
+      "$$python" -c '$(PROBE)' 2> /dev/null && exit; \
+    done; \
+    python3 -c '$(PROBE)'; \
+  elif command -v "$$PYTHON" > /dev/null; then "$$PYTHON" -c '$(PROBE)' && exit; \
+  else eval "set -- $$PYTHON" && "$$@" -c '$(PROBE)' && exit; \
+  fi; \
+  if command -v uv > /dev/null; then get='uv python install 3.14'; \
+  elif command -v brew > /dev/null; then get='brew install python@3.14'; \
+  elif command -v pyenv > /dev/null; then get='pyenv install 3.14'; \
+  elif command -v dnf > /dev/null; then get='sudo dnf install python3.14'; \
+  else get='curl -LsSf https://astral.sh/uv/install.sh | sh && ~/.local/bin/uv python install 3.14'; \
+  fi; \
+  printf 'A node needs Python 3.11 to 3.14. This command installs one, which make finds without PYTHON=:\n  %s\n' "$$get" >&2; \
+  exit 1
+
+# .venv is kept if its Python can run a node, is the one that PYTHON names, and has pip.
+# (Debian makes one without pip if python3-venv is missing.)
+venv_fits = $(BIN)/python -c '$(PROBE); import pip' > /dev/null 2>&1 \
+  && { [ -z "$$PYTHON" ] || [ "$$($(find_python))" -ef $(BIN)/python ]; }
+
+.PHONY: python
+python: ## print the Python with which .venv is made; choose another with PYTHON=...
+	@$(find_python)
+
+# Pip is renewed first: old ones take twice the time.
+$(VENV)/pyvenv.cfg: FORCE
+	@($(venv_fits)) 2> /dev/null || { python=$$($(find_python)) && echo "making $(VENV) with $$python ..." \
+	  && "$$python" -m venv --clear $(VENV) && $(PIP) install --quiet --no-compile --upgrade pip; }
+.PHONY: FORCE
+
+# A stamp says that the packages of its lock file are installed.
+$(VENV)/installed: requirements-build.lock pyproject.toml cluster/replication/gets.c $(VENV)/pyvenv.cfg
 	@echo 'installing what a node needs (half a minute) ...'
 	@$(install_lock) $<
 	@$(PIP) install --quiet --no-deps --no-build-isolation -e .
@@ -69,18 +107,21 @@ models: $(VENV)/installed-torch ## train, publish and serve a model on this mach
 	@$(BIN)/python -m examples.model_service.run $(ARGS)
 
 .PHONY: test
-test: $(VENV)/installed-test ## run the tests: processes, simulation, properties, fuzzing
-	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup
+test: $(VENV)/installed-test ## run the tests: processes, simulation, properties, fuzzing (ARGS='-k watch': some)
+	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup $(ARGS)
+
+.PHONY: test-long
+test-long: $(VENV)/installed-test ## the longer searches, and the properties with more examples
+	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup -m "long or hypothesis" --hypothesis-profile thorough $(ARGS)
 
 .PHONY: test-all
-test-all: test ## the same, then the longer searches, and the properties with more examples
-	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup -m "long or hypothesis" --hypothesis-profile thorough
+test-all: test test-long ## test, then test-long
 
 LOWEST_TESTS := $(addprefix tests/kvstore/test_,cli_main.py engine.py frames.py http_server.py http_watch.py metrics.py values.py)
 
 .PHONY: test-lowest
 test-lowest: ## test with the lowest versions that pyproject.toml allows, in var/lowest
-	@$(PYTHON) -m venv --clear var/lowest
+	@python=$$($(find_python)) && "$$python" -m venv --clear var/lowest
 	@var/lowest/bin/pip install --quiet --disable-pip-version-check uv
 	@var/lowest/bin/uv pip compile --quiet --resolution lowest-direct --no-header -o var/lowest/versions.txt pyproject.toml
 	@var/lowest/bin/uv pip install --quiet --python var/lowest -r var/lowest/versions.txt -c var/lowest/versions.txt --group test
@@ -99,6 +140,14 @@ test-machines: $(VENV)/installed-test ## set up machines with systemd, and follo
 .PHONY: test-redis
 test-redis: $(VENV)/installed-test ## the suites of redis-py, Celery, RQ, Django and others against `kvstore redis`
 	@$(BIN)/python -m scripts.redis_suites $(ARGS)
+
+.PHONY: check-compatibility
+check-compatibility: $(VENV)/installed-test ## programs of earlier releases still work (needs the git history)
+	@$(BIN)/python -m scripts.compatibility $(ARGS)
+
+.PHONY: check-release
+check-release: $(VENV)/installed ## all that is too long for CI, in one table (PARTS='plants fuzz': some)
+	@$(BIN)/python -m scripts.check_release $(PARTS)
 
 # The source is read for each system. Scripts of Redis clients do not run on Windows.
 .PHONY: lint
