@@ -35,7 +35,7 @@ def test_all_exports_and_commands_are_imported_without_it():
     [
         kvstore.open,
         lambda path: read_store(path).__enter__(),
-        lambda path: LocalCluster(path, 1, 1, 2, []).start(),
+        lambda path: LocalCluster(path, 1, 1, 2, []),
         lambda path: cli.main(["serve", "--data-dir", str(path)], standalone_mode=False),
     ],
     ids=["open", "read", "up", "serve"],

@@ -194,6 +194,7 @@ class LocalCluster:
         http_port: int,
         extra: list[str] | None = None,
     ) -> None:
+        require_engine()
         try:
             directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -227,10 +228,8 @@ class LocalCluster:
         """Start every node, or none if one of them cannot start.
 
         Raises:
-            SetupError: A port is in use, a log file cannot be written, or this Python has no
-                storage engine.
+            SetupError: A port is in use, or a log file cannot be written.
         """
-        require_engine()
         for node in self.nodes:
             check_port_free(node.port, node.name, "--port")
             check_port_free(node.http_port, node.name, "--http-port")
