@@ -27,6 +27,7 @@ its message is written for the person at the terminal.
 from __future__ import annotations
 
 import os
+import sys
 from copyreg import __newobj__  # type: ignore[attr-defined]
 from errno import errorcode
 from typing import TYPE_CHECKING, Any
@@ -223,7 +224,17 @@ def system_reason(error: OSError) -> str:
     if isinstance(error, TimeoutError) and not error.args:  # of `asyncio.timeout`
         return "no answer in time"
     number = error.errno or 0
-    return os.strerror(number) if number in errorcode else error.strerror or str(error)
+    is_hidden = number in errorcode and not getattr(error, "winerror", None)
+    return error_text(number) if is_hidden else error.strerror or str(error)
+
+
+def error_text(number: int) -> str:
+    """Like `os.strerror`, which on Windows does not know the errors of sockets."""
+    if sys.platform == "win32" and number >= 10_000:
+        import ctypes
+
+        return ctypes.FormatError(number).rstrip(".")
+    return os.strerror(number)
 
 
 def _refused_certificate(why: str) -> str:

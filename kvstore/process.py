@@ -33,7 +33,12 @@ from kvstore.storage.datadir import DataDir
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
 from kvstore.storage.opening import open_store
-from kvstore.system import WATCHED_SOCKETS_MAX, call_when_stopped, fast_event_loop, raise_open_files
+from kvstore.system import (
+    CONNECTIONS_WATCHED_MAX,
+    call_when_stopped,
+    fast_event_loop,
+    raise_open_files,
+)
 from kvstore.traffic import Metrics
 
 if TYPE_CHECKING:
@@ -95,7 +100,8 @@ def run_node(settings: NodeSettings) -> int:
 
 def connections_within(files: int) -> int:
     """Return how many connections each of the two ports can have with this limit of open files."""
-    return max(files - OPEN_FILES_KEPT, files // 4) // 2
+    room = max(files - OPEN_FILES_KEPT, files // 4) // 2
+    return min(room, CONNECTIONS_WATCHED_MAX)
 
 
 def connections_max() -> int:
@@ -113,7 +119,7 @@ def connections_max() -> int:
             clients=room,
             fix="ulimit -n 65536 before the start, or LimitNOFILE= in systemd",
         )
-    return min(room, WATCHED_SOCKETS_MAX * 2 // 5)  # a fifth is for links and refusals
+    return room
 
 
 async def _serve(settings: NodeSettings, directory: DataDir) -> int:

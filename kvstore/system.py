@@ -71,8 +71,8 @@ number is ``CREATE_NEW_PROCESS_GROUP``."""
 MOVES_OPEN_FILES: Final = not _IS_WINDOWS
 """Whether a file can be renamed and deleted while it is open."""
 
-WATCHED_SOCKETS_MAX: Final = 512 if _IS_WINDOWS else OPEN_FILES_MAX
-"""How many sockets a loop of `new_event_loop` can watch. With more, `select` of Windows raises."""
+CONNECTIONS_WATCHED_MAX: Final = 200 if _IS_WINDOWS else sys.maxsize
+"""For each of a node's two ports: `select` of Windows raises with more than 512 sockets."""
 
 _NO_NAME_ON_WINDOWS: Final = re.compile(
     r'[\x00-\x1f\\:*?"<>|]|[. ]$|^(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[1-9¹²³]) *(\.|$)',
@@ -455,7 +455,7 @@ def can_be_path(name: str) -> bool:
 
 
 def link_or_copy(file: Path, link: Path) -> None:
-    """Give a file a second name for reading it, if possible without using more space.
+    """Give a file or folder a second name for reading it, if possible without using more space.
 
     On Windows only administrators make symbolic links, and no hard link leads to another disk.
     """
@@ -464,7 +464,12 @@ def link_or_copy(file: Path, link: Path) -> None:
             return make(file.absolute())
     import shutil  # takes long to load
 
-    shutil.copyfile(file, link)
+    if file.is_dir():
+        link.mkdir()
+        for inner in file.iterdir():
+            link_or_copy(inner, link / inner.name)
+    else:
+        shutil.copyfile(file, link)
     return None
 
 

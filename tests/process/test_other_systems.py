@@ -62,11 +62,12 @@ def test_a_cluster_and_the_command_line_work(tmp_path):
         running.wait_for("Try these")
         with kvstore.connect(running.url) as db:
             db.put("greeting", "hello")
+            db.put("large", bytes(3_000_000))  # it is a file in a folder of the store
         for arguments, said in (
             (("get", "greeting"), "hello"),
             (("status",), "alive"),
             (("doctor", "--dir", str(tmp_path / "var" / "n1")), "open files"),
-            (("backup", str(tmp_path / "backup")), "1 keys"),
+            (("backup", str(tmp_path / "backup")), "2 keys"),
             (("dump", str(tmp_path / "rows.jsonl")), ""),
         ):
             done = command(*arguments, url=running.url)

@@ -8,7 +8,6 @@ than one attempt is still on its way when the next one begins.
 from __future__ import annotations
 
 import errno
-import os
 import socket
 import ssl
 from typing import TYPE_CHECKING, Final
@@ -18,6 +17,7 @@ from kvstore.client.transport.names import resolve
 from kvstore.client.transport.polling import READABLE, WRITABLE
 from kvstore.client.transport.silence import SILENCE_SECONDS
 from kvstore.client.transport.tls_socket import secure
+from kvstore.errors import error_text
 from kvstore.setting_values import split_address
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ class Connecting:
             yield WRITABLE
             error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
-            raise OSError(error, os.strerror(error))
+            raise OSError(error, error_text(error))
         if self._context is not None:
             self.sock = secured = secure(self.sock, self._context, self._host)
             yield from _shake_hands(secured)
