@@ -183,7 +183,8 @@ class LocalCluster:
     """The nodes ``n1`` to ``n<count>`` with their data under one directory.
 
     Raises:
-        SetupError: The directory holds a cluster of another size, or cannot be created.
+        SetupError: The directory holds a cluster of another size, or cannot be created; or this
+            Python has no storage engine.
     """
 
     def __init__(
