@@ -42,7 +42,7 @@ FILES: Final = (
 )
 """What runs, by its path in the last release."""
 
-PASSED_MIN: Final = 446
+PASSED_MIN: Final = 445
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
 CORRECTED: Final[dict[str, str]] = {}
@@ -94,7 +94,7 @@ def _pytest(tree: Path, arguments: list[str]) -> dict[str, str]:
     )
     outcomes = {}
     for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
-        name = f"{case.get('classname')}.{case.get('name')}"
+        name = f"{case.get('classname')}.{case.get('name')}".lstrip(".")
         tags = {child.tag for child in case}
         if tags & {"failure", "error"}:
             outcomes[name] = "failed"

@@ -41,7 +41,7 @@ class Pruner:
 
     def __init__(self, tree: Path) -> None:
         self._tree = tree
-        self._public = public_paths(tree)
+        self._public = [path for path in public_paths(tree) if path not in EXPORTING]
         self._removed: dict[Path, set[str]] = {}
 
     def prune(self, file: Path) -> set[str]:

@@ -179,7 +179,7 @@ def test_the_release_in_which_open_was_no_coroutine_is_noticed(tmp_path):
 def release(tmp_path):
     """A small release. Its package must not be imported."""
     files = {
-        "README.md": "",
+        "README.md": "from kvstore import client",
         "pyproject.toml": "[project.scripts]",
         "cluster/__init__.py": "",
         "scripts/empty.py": "",
