@@ -14,7 +14,7 @@ import sys
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import SetupError
@@ -24,6 +24,7 @@ from kvstore.http.settings import HttpSettings
 from kvstore.log import get_logger
 from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
+from kvstore.node.membership.old_copies import OldCopy
 from kvstore.node.node import Node
 from kvstore.node.tasks import broken_by, report_fault
 from kvstore.security.node_security import NodeSecurity
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     from kvstore.storage.opening import Store
 
 log = get_logger(__name__)
+
+T = TypeVar("T")
 
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long the event loop may keep Python's lock from the sync thread; 5 ms would delay
@@ -174,7 +177,8 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         if is_founded:
             await port.serve()  # after the slots were read, so that no client has to wait for that
         gc.freeze()  # modules and slots live as long as the node: no collection visits them
-        await stop.wait()
+        if reason := await _unless(stop, node.wait_shut_out()):
+            raise OldCopy(reason)
         log.info("stopping", node=settings.name)
         await node.retire()
     finally:
@@ -185,13 +189,13 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     return 0
 
 
-async def _unless(stop: asyncio.Event, start: Awaitable[Node]) -> Node | None:
-    """Wait for a node, which may wait long for its founders; None if it is to stop before that."""
-    starting = asyncio.ensure_future(start)
+async def _unless(stop: asyncio.Event, work: Awaitable[T]) -> T | None:
+    """Wait for a result; None if the node is to stop before that."""
+    working = asyncio.ensure_future(work)
     stopped = asyncio.ensure_future(stop.wait())
-    await asyncio.wait([starting, stopped], return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait([working, stopped], return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
-    return None if starting.cancel() else starting.result()
+    return None if working.cancel() else working.result()
 
 
 def _check_founding(settings: NodeSettings) -> None:

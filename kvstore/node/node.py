@@ -351,6 +351,11 @@ class Node:
         while self.board.not_ready_reason():  # noqa: ASYNC110
             await asyncio.sleep(READY_POLL_S)
 
+    async def wait_shut_out(self) -> str:
+        """Return why this node has to end, once it finds that its data is an old copy."""
+        await self.membership.old_copies.is_found_out.wait()
+        return self.membership.old_copies.reason
+
     def _wake(self) -> None:
         self.core.wake()
 

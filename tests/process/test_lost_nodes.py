@@ -112,6 +112,7 @@ def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypat
             db.put("log", "lost too", timeout=1)
         cluster.start_node(survivor)
         for node in lost:
-            wait_for(lambda node=node: "was given up" in node.log_path.read_text(), "it knows")
+            assert node.process.wait(WAIT_S) == 2
+            assert "was given up" in node.log_path.read_text()
             assert "Traceback" not in node.log_path.read_text()
         assert db.get("log").endswith(b"next")

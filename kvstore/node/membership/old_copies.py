@@ -4,8 +4,8 @@
 about other nodes, and compares them when two nodes meet.
 
 If a node finds out that its data is an old copy, it notes that on its disk and tells the other
-nodes, so that `kvstore doctor` can report it. The node takes no part in the cluster. It is replaced
-like a node with a lost disk.
+nodes, so that `kvstore doctor` can report it. The node takes no part in the cluster, and its
+process ends. It is replaced like a node with a lost disk.
 
 A node that an operator has given up (rule 19) counts as an old copy for ever. Each handshake names
 these nodes, so that clients and nodes that join later keep away from them too.
@@ -103,6 +103,8 @@ class OldCopies:
         """Other nodes that said that their own data is an old copy."""
         self.reason = (engine.get(Table.META, keyspace.OLD_COPY) or b"").decode()
         """Why this node's data is an old copy; empty if it is none."""
+        self.is_found_out = asyncio.Event()
+        """Set when another node has shown that this node's data is an old copy."""
         self.given_up = [node for node, start in self._remembered.items() if start == GIVEN_UP]
         """The nodes whose loss an operator has accepted."""
         self.on_give_up: Callable[[], None] = lambda: None
@@ -176,7 +178,8 @@ class OldCopies:
         batch.put(Table.META, keyspace.OLD_COPY, self.reason.encode())
         self._engine.write(batch)
         self._engine.sync()
-        log.error("old copy of the data directory", remembered_by=welcome.name, why=self.reason)
+        log.error("old copy of the data directory", remembered_by=welcome.name)
+        self.is_found_out.set()
         return False
 
     def tick(self) -> None:
