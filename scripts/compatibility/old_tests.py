@@ -57,7 +57,8 @@ def check_old_tests(directory: Path) -> list[str]:
     for file in [*files, *tree.glob("tests/**/conftest.py")]:
         pruner.prune(file)
     left_out = [f"--deselect={test}" for test in CORRECTED]
-    arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadfile"]
+    # The files keep their order: some share a cluster, and expect that later ones have not used it.
+    arguments = [*FILES, *left_out, "-n", "2", "--dist", "loadfile", "--no-loadscope-reorder"]
     return run_tests(tree, arguments, PASSED_MIN - len(CORRECTED))
 
 
