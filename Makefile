@@ -195,7 +195,7 @@ bench-own: $(VENV)/installed ## measure a real 3-node cluster alone, phase by ph
 
 RELEASE ?= 19ca2bc
 .PHONY: bench-release
-bench-release: $(VENV)/installed ## the nodes' processor time for a key beside that of a release (needs wrk)
+bench-release: $(VENV)/installed ## the nodes' CPU time for a key beside that of a release (needs wrk)
 	@$(BIN)/python -m scripts.speed.release $(RELEASE) $(ARGS)
 
 .PHONY: bench-failover
@@ -235,7 +235,7 @@ bench-placement: $(VENV)/installed ## the tables of docs/benchmarks/placement.md
 	@$(BIN)/python -m scripts.models.placement
 
 .PHONY: bench-sizes
-bench-sizes: $(VENV)/installed-bench ## processor time with 3, 12 and 48 nodes, into docs/benchmarks/cluster-sizes.md
+bench-sizes: $(VENV)/installed-bench ## CPU time with 3, 12 and 48 nodes, into docs/benchmarks/cluster-sizes.md
 	@$(BIN)/python -m scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.md $(ARGS)
 
 .PHONY: bench-slots
@@ -267,7 +267,7 @@ fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis
 	@PYTHONPATH="$(CURDIR)/$(VENV)/schemathesis" $(BIN)/python -m tests.fuzz.http_api $(ARGS)
 
 .PHONY: bench-stages
-bench-stages: $(VENV)/installed-bench ## where an operation's processor time goes
+bench-stages: $(VENV)/installed-bench ## where an operation's CPU time goes
 	@$(BIN)/python -m scripts.speed.stages
 
 .PHONY: bench-page

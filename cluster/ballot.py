@@ -47,7 +47,7 @@ class Position(NamedTuple):
 def shared_ballot(ballot: Ballot) -> Ballot:
     """Return the one object that stands for all ballots equal to this one.
 
-    Thousands of slots have few different ballots. If they share the objects, a processor has them
+    Thousands of slots have few different ballots. If they share the objects, a CPU has them
     in its cache, and a message about a slot is compared with them sooner.
     """
     return ballot

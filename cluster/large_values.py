@@ -86,7 +86,8 @@ UPLOADS: Final = HIDDEN + b"u"
 """The first bytes of the keys of parts, and of upload records."""
 
 RESERVATIONS: Final = HIDDEN + b"r"
-"""The key of the list of uploads that reserve disk space (`kvstore.client.reservations`)."""
+"""The key of the list of uploads that reserve disk space
+(`kvstore.client.large_values.reservations`)."""
 
 
 class State(IntEnum):

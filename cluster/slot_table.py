@@ -67,7 +67,8 @@ and the node has to keep them."""
 
 EXPIRED_PAGE_BYTES = 65_536
 """A page of a scan that has deleted expired records counts like one with so many bytes of results:
-to delete some hundred records takes as long. So one turn of the event loop deletes few of them."""
+to delete some hundred records takes as long. So one iteration of the event loop deletes few of
+them."""
 
 _OF_A_NODE = frozenset(get_args(NodeMessage))
 

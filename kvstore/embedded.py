@@ -28,10 +28,10 @@ from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.cluster.topology.document import NO_ADDRESSES
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import BadRequest, ClientClosed, SetupError, Unavailable
-from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
 from kvstore.node.recovery import stored_topology
+from kvstore.node.startup import Startup
 from kvstore.node.tasks import broken_by, report_fault
 from kvstore.setting_values import parse_reserve, user_path
 from kvstore.storage.datadir import DataDir
@@ -158,7 +158,7 @@ class EmbeddedTransport:
                     "overloaded? Nothing is lost; try again"
                 ) from error
             raise
-        self._door = InProcessTransport(self._node)
+        self._in_process = InProcessTransport(self._node)
         self._closed = False
         self._at_exit = _weakly(self.close)
         atexit.register(self._at_exit)  # the engine's thread must end before Python does
@@ -209,7 +209,7 @@ class EmbeddedTransport:
         if self.failure:  # it failed after the call began
             return []
         try:
-            return await self._door.exchange(sends, deadline)
+            return await self._in_process.exchange(sends, deadline)
         except Exception as error:  # the event loop would report it only to the caller
             if not self.failure:  # and the node has not reported it
                 report_fault(error)
@@ -219,7 +219,7 @@ class EmbeddedTransport:
 
     def links(self) -> EmbeddedLinks:
         """See `kvstore.client.exchange.Transport`."""
-        links = EmbeddedLinks(self._door.links(), self._loop, self)
+        links = EmbeddedLinks(self._in_process.links(), self._loop, self)
         self._links.add(links)
         return links
 
@@ -302,12 +302,12 @@ class EmbeddedTransport:
             store.engine.close()
             raise
         entry = ClusterEntry(cluster_name, SLOT_COUNT, replicas=1)
-        lobby, node = Lobby(member, entry, store.engine, store.commit, lambda _: None), None
+        startup, node = Startup(member, entry, store.engine, store.commit, lambda _: None), None
         try:
-            self._running = node = await Node.start(lobby, space=space)
+            self._running = node = await Node.start(startup, space=space)
             await node.wait_ready()
         except BaseException:
-            await (lobby if node is None else node).close()
+            await (startup if node is None else node).close()
             raise
         self._opening = None
         return node

@@ -5,7 +5,7 @@ member whose name begins with ``$``, and the same objects are understood when a 
 
 ==============================  ===================================================
 ``{"$bytes": "3q2+7w=="}``      bytes, base64
-``{"$datetime": "2024-…Z"}``    a moment, RFC 3339, microseconds
+``{"$datetime": "2024-…Z"}``    a point in time, RFC 3339, microseconds
 ``{"$float": "nan"}``           ``nan``, ``inf`` or ``-inf``
 ``{"$ext": [7, "AA=="]}``       a MessagePack extension of another program
 ``{"$map": [[1, "one"]]}``      a map with keys that are not text, as pairs
@@ -137,10 +137,10 @@ def _bytes(content: Any) -> bytes:
 
 
 def _datetime(content: Any) -> datetime:
-    moment = datetime.fromisoformat(content)
-    if moment.tzinfo is None:
+    when = datetime.fromisoformat(content)
+    if when.tzinfo is None:
         raise ValueError("a datetime needs a time zone")
-    return moment.astimezone(UTC)
+    return when.astimezone(UTC)
 
 
 def _ext(content: Any) -> msgpack.ExtType:

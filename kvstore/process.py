@@ -22,10 +22,10 @@ from kvstore.http.app import App
 from kvstore.http.server import start_http
 from kvstore.http.settings import HttpSettings
 from kvstore.log import get_logger
-from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.membership.old_copies import OldCopy
 from kvstore.node.node import Node
+from kvstore.node.startup import Startup
 from kvstore.node.tasks import broken_by, report_fault
 from kvstore.security.node_security import NodeSecurity
 from kvstore.setting_values import is_loopback, split_address
@@ -53,7 +53,7 @@ log = get_logger(__name__)
 T = TypeVar("T")
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long the event loop may keep Python's lock from the sync thread; 5 ms would delay
+"""How long the event loop may keep the GIL from the sync thread; 5 ms would delay
 acknowledgements."""
 
 GC_THRESHOLD: Final = 200_000
@@ -142,8 +142,8 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     if settings.insecure:
         log.warning("--insecure: anybody who reaches the ports can read and write everything")
     metrics = Metrics()
-    lobby = _lobby(settings, directory, store, metrics)
-    port = lobby.port
+    startup = _startup(settings, directory, store, metrics)
+    port = startup.port
     port.connections_max = min(port.connections_max, room)
     http_settings = HttpSettings(
         control_url=os.environ.get(CONTROL_VARIABLE, ""),
@@ -153,16 +153,16 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     http = None
     node: Node | None = None
     try:
-        is_founded = lobby.is_founded
+        is_founded = startup.is_founded
         if not is_founded:
             _check_founding(settings)
         await port.bind(settings.host, settings.port, "--port")
-        app = App(lobby, metrics, http_settings)
+        app = App(startup, metrics, http_settings)
         http = await start_http(app, settings.http_host, settings.http_port)
         log.info(
             "listening",
             node=settings.name,
-            id=f"{lobby.me.id:012x}",
+            id=f"{startup.me.id:012x}",
             pid=os.getpid(),
             port=settings.port,
             http=settings.http_port,
@@ -170,7 +170,7 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         if not is_founded:
             await port.serve()  # the other founders ask this node whether it is founded
         space, scrub = _space(settings, directory, store), settings.scrub_bytes_per_s
-        node = await _unless(stop, Node.start(lobby, space=space, scrub_bytes_per_s=scrub))
+        node = await _unless(stop, Node.start(startup, space=space, scrub_bytes_per_s=scrub))
         if node is None:
             return 0
         app.hand_over(node)
@@ -185,7 +185,7 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         if http is not None:
             await http.cleanup()
         with suppress(EngineError):
-            await (lobby if node is None else node).close()
+            await (startup if node is None else node).close()
     return 0
 
 
@@ -230,8 +230,8 @@ def _space(settings: NodeSettings, directory: DataDir, store: Store) -> DiskSpac
     return DiskSpace(directory.path, settings.disk_reserve_bytes, merge_bytes=merge_bytes)
 
 
-def _lobby(settings: NodeSettings, directory: DataDir, store: Store, metrics: Metrics) -> Lobby:
-    return Lobby(
+def _startup(settings: NodeSettings, directory: DataDir, store: Store, metrics: Metrics) -> Startup:
+    return Startup(
         Member(
             directory.member_id,
             settings.name,

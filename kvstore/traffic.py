@@ -3,8 +3,8 @@
 Counting must cost almost nothing, so the ports add to plain integers. `kvstore.http.exposition`
 turns them into Prometheus metrics on request.
 
-The values of labels come from fixed sets (doors, operations, outcomes, reasons), never from a
-request, so that no client can make the node use more and more memory.
+The values of labels come from fixed sets (entry points, operations, outcomes, reasons), never from
+a request, so that no client can make the node use more and more memory.
 """
 
 from __future__ import annotations
@@ -45,27 +45,27 @@ class Tally:
 class Traffic:
     """Counts the requests and connections of one part of the process.
 
-    A "door" is a kind of access: HTTP, clients, or peers. One object counts each door.
+    An entry point is HTTP, clients, or peers (the label ``door``). One object counts each.
     """
 
     def __init__(self) -> None:
         self.tallies: defaultdict[tuple[str, str], Tally] = defaultdict(Tally)
-        """The counter of each operation at each door."""
+        """The counter of each operation at each entry point."""
         self.open: Counter[str] = Counter()
         self.accepted: Counter[str] = Counter()
 
-    def tally(self, door: str, operation: str) -> Tally:
-        """The counter of an operation at a door; always the same object."""
-        return self.tallies[door, operation]
+    def tally(self, entry_point: str, operation: str) -> Tally:
+        """The counter of an operation at an entry point; always the same object."""
+        return self.tallies[entry_point, operation]
 
-    def connection_opened(self, door: str) -> None:
+    def connection_opened(self, entry_point: str) -> None:
         """Count an accepted connection."""
-        self.open[door] += 1
-        self.accepted[door] += 1
+        self.open[entry_point] += 1
+        self.accepted[entry_point] += 1
 
-    def connection_closed(self, door: str) -> None:
+    def connection_closed(self, entry_point: str) -> None:
         """Count the end of a connection."""
-        self.open[door] -= 1
+        self.open[entry_point] -= 1
 
 
 class Metrics:

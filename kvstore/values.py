@@ -4,7 +4,7 @@ A value is anything that MessagePack holds: None, bool, int (64 bits), float, st
 and timezone-aware datetime, nested up to a limit. These types come back exactly. A subclass of one
 of them, a tuple and a numpy scalar are stored as the type that they stand for: a tuple comes back
 as a list, a ``StrEnum`` as its text, ``numpy.float64`` as a float, and a datetime as the same
-moment in UTC. Any other type is refused, with its place and the way to convert it. A
+point in time in UTC. Any other type is refused, with its place and the way to convert it. A
 `msgpack.ExtType` that another program stored is returned as it is.
 
 The packer written in C does the work. Only if it refuses a value does `_plain` go through it in
@@ -82,10 +82,10 @@ def _scalar(value: Any) -> Any:
         TypeError: it is none of them.
     """
     if isinstance(value, datetime):
-        moment = _moment(value)
-        if moment is None:
+        when = _datetime(value)
+        if when is None:
             raise TypeError
-        since = moment - _EPOCH
+        since = when - _EPOCH
         return msgpack.Timestamp(since.days * 86_400 + since.seconds, since.microseconds * 1_000)
     if isinstance(value, str):
         return str.encode(value).decode()  # not str(value), which an Enum may override
@@ -102,7 +102,7 @@ def _scalar(value: Any) -> Any:
     raise TypeError
 
 
-def _moment(value: datetime) -> datetime | None:
+def _datetime(value: datetime) -> datetime | None:
     """Return a datetime in UTC; None if it has no time zone or does not fit the calendar there."""
     if type(value) is not datetime:  # as pandas has them
         if getattr(value, "nanosecond", 0) or value.tzinfo is None:

@@ -10,7 +10,7 @@ replica  the same with a replica; the client waits for it after each write (WAIT
 kvstore  three nodes and a gateway
 =======  =========================================================================
 
-The processor time is that of the servers. This needs Linux and
+The CPU time is that of the servers. This needs Linux and
 `redis-server`.
 """
 
@@ -140,12 +140,12 @@ def _compare(servers: dict[str, list[int]], workers: int, clients: int) -> None:
         rate = median(rates[name])
         print(
             f"{name:8} {rate:6.0f} tasks a second, {rate / median(rates['always']):4.2f} times "
-            f"'always', {median(costs[name]):5.1f} ms of processor time each"
+            f"'always', {median(costs[name]):5.1f} ms of CPU time each"
         )
 
 
 def _measure(name: str, pids: list[int], workers: int, clients: int) -> tuple[float, float]:
-    """Return the tasks a second, and the milliseconds of the servers' processor time for each."""
+    """Return the tasks a second, and the milliseconds of the servers' CPU time for each."""
     environment = {**os.environ, "URL": f"redis://127.0.0.1:{PORTS[name]}/0"}
     environment |= {"PYTHONWARNINGS": "ignore", "WAITS": "1" if name == "replica" else ""}
     folder = ROOT / "celery-tasks"
@@ -175,7 +175,7 @@ def _measure(name: str, pids: list[int], workers: int, clients: int) -> tuple[fl
 
 
 def _seconds(pids: list[int]) -> float:
-    """Return the processor time of these processes and their children."""
+    """Return the CPU time of these processes and their children."""
     total = 0.0
     for pid in pids:
         process = psutil.Process(pid)

@@ -17,7 +17,7 @@ def wait_for(condition: Callable[[], object], what: str, timeout_s: float = WAIT
     """Wait until a condition holds.
 
     The pauses grow with the time that has passed: many conditions ask nodes, which need the
-    processor themselves.
+    CPU themselves.
     """
     begun = time.monotonic()
     while not condition():

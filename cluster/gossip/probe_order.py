@@ -30,7 +30,7 @@ class ProbeOrder:
         self._rng = rng
         self._nodes: list[NodeId] = []
         self._at = 0
-        self._turn = 0
+        self._rotation = 0
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -76,10 +76,10 @@ class ProbeOrder:
                 chosen.append(node)
         return chosen
 
-    def next_in_turn(self) -> NodeId | None:
+    def next_in_rotation(self) -> NodeId | None:
         """Return one member after the other, and None (this node itself) once a round."""
-        self._turn = (self._turn + 1) % (len(self._nodes) + 1)
-        return self._nodes[self._turn] if self._turn < len(self._nodes) else None
+        self._rotation = (self._rotation + 1) % (len(self._nodes) + 1)
+        return self._nodes[self._rotation] if self._rotation < len(self._nodes) else None
 
     def check(self) -> None:
         """Assert the invariants."""

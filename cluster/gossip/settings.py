@@ -24,10 +24,10 @@ class SwimSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Wait for an answer before asking helpers: longer than a busy peer usually takes."""
     relay_timeout_ms: int = 30
     """Wait of a helper before it reports failure: the report must arrive within the period."""
-    flapping_patience_ms: int = 1_000
+    flapping_grace_ms: int = 1_000
     """Additional time to answer for a member that is flapping, in large clusters."""
     flapping_from_members: int = 50
-    """Members from which a cluster is large enough for `flapping_patience_ms`. In a small cluster a
+    """Members from which a cluster is large enough for `flapping_grace_ms`. In a small cluster a
     late verdict costs more."""
     indirect_probes: int = 3
     """Number of helpers. More of them tolerate more lost messages."""

@@ -252,7 +252,7 @@ class Swim:
         due_ms = now_ms + stretch_ms(self._settings.probe_interval_ms) + 3 * extra_ms
         is_large = len(self._members) >= self._settings.flapping_from_members
         if direct and is_large and self._members[target].is_flapping(now_ms):
-            due_ms += self._settings.flapping_patience_ms
+            due_ms += self._settings.flapping_grace_ms
         self._probes[number] = probe = Probe(target, now_ms + wait_ms, due_ms)
         if direct:
             self._answers.note_ping(target, number, now_ms)
@@ -410,8 +410,8 @@ class Swim:
         sends_max = settings.sends_max(len(self._members))
         updates = self._broadcasts.take(settings.updates_per_message, sends_max=sends_max)
         named = {update.node for update in updates}
-        in_turn = self._order.next_in_turn()
-        extra = [self.me if in_turn is None else in_turn, *also]
+        rotated = self._order.next_in_rotation()
+        extra = [self.me if rotated is None else rotated, *also]
         if self._members[receiver].state is not MemberState.ALIVE:
             extra.append(receiver)
         if self._nearly_dead in self._suspicions:

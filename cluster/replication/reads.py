@@ -296,8 +296,8 @@ class Reads:
         for config in configs:
             others, needed = _others(config, self.ctx.me)
             if needed < len(others):
-                turn = number % len(others)
-                others = others[turn:] + others[:turn]
+                offset = number % len(others)
+                others = others[offset:] + others[:offset]
                 if chosen or self.slow or not self.ctx.reachable.issuperset(others):
                     others = tuple(sorted(others, key=lambda node: self._rank(node, chosen)))
             for peer in others[:needed]:
@@ -468,8 +468,8 @@ class Reads:
         messages: list[tuple[NodeId, Confirm]] = []
         for number, question in [*self._asked.items()]:
             is_first = question.asked_ms == question.since_ms
-            patience_ms = ASK_REST_AFTER_MS if is_first else ASK_AGAIN_AFTER_MS
-            if self.ctx.now_ms - question.asked_ms < patience_ms:
+            timeout_ms = ASK_REST_AFTER_MS if is_first else ASK_AGAIN_AFTER_MS
+            if self.ctx.now_ms - question.asked_ms < timeout_ms:
                 continue
             self.slow |= question.asked - question.denied.keys()
             self._release(number, question)

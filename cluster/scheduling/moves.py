@@ -7,7 +7,7 @@ which slots start, how many at once, and how fast their content is sent. There a
   users (`scheduling.waves`). Slots with an unreachable member, or with too few, come first.
 * Content for new members goes through a token bucket (`replication.throttle`). A request that
   finds it empty waits here, one for each slot and member. So does any request for content once
-  `TURN_BYTES_MAX` were read in the same turn.
+  `ITERATION_BYTES_MAX` were read in the same iteration.
 
 New members have a bound of their own (`scheduling.incoming_copies`).
 
@@ -63,9 +63,9 @@ QUIET_WALK_MS = 5_000
 
 REMIND_INTERVAL_MS = 250
 
-TURN_BYTES_MAX = 1_048_576
-"""Once a turn of the event loop has read so much content for other nodes, the rest waits. To read,
-check, encode and send it takes some milliseconds, in which nobody else is served."""
+ITERATION_BYTES_MAX = 1_048_576
+"""Once an iteration of the event loop has read so much content for other nodes, the rest waits. To
+read, check, encode and send it takes some milliseconds, in which nobody else is served."""
 
 SLOT_COST_BYTES = 8_192
 KEY_COST_BYTES = 128
@@ -118,9 +118,9 @@ class Moves:
         self._stalled: set[int] = set()
         """Those of `active` that wait for a new member that is unreachable or full."""
         self._deferred: dict[tuple[int, NodeId], Gap | Fetch] = {}
-        """Requests for content that wait for the throttle, or for another turn."""
-        self._turn_ms = self._turn_bytes = 0
-        """The time of the last turn that read content, and how much it has read."""
+        """Requests for content that wait for the throttle, or for another iteration."""
+        self._iteration_ms = self._iteration_bytes = 0
+        """The time of the last iteration that read content, and how much it has read."""
         self.incoming = IncomingCopies(slots, ctx, self._places)
         self._surpluses = Surpluses(ctx)
         self._walked_at_ms = self._reminded_at_ms = 0
@@ -284,14 +284,14 @@ class Moves:
         for answer in sends.get(sender, [])[before:]:
             if isinstance(answer, Install | Chunk):
                 changes = answer.changes if isinstance(answer, Chunk) else answer.content.changes
-                self._turn_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * len(changes)
-                self._turn_bytes += sum(len(record) for _, record in changes if record)
+                self._iteration_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * len(changes)
+                self._iteration_bytes += sum(len(record) for _, record in changes if record)
 
     def _may_send(self, slot: Slot, peer: NodeId) -> bool:
-        """Whether this turn, and the throttle for a new member, have room for a slot's content."""
-        if self._turn_ms != self._ctx.now_ms:
-            self._turn_ms, self._turn_bytes = self._ctx.now_ms, 0
-        if self._turn_bytes >= TURN_BYTES_MAX:
+        """Whether this iteration and the throttle for a new member have room for a slot."""
+        if self._iteration_ms != self._ctx.now_ms:
+            self._iteration_ms, self._iteration_bytes = self._ctx.now_ms, 0
+        if self._iteration_bytes >= ITERATION_BYTES_MAX:
             return False
         return peer not in slot.config.learners or self._has_room()
 

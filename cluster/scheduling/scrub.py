@@ -67,7 +67,7 @@ RECHECK_MS = 1_000
 
 BURST_BYTES = 4 * SLOT_COST_BYTES
 """Allowance that is saved and then spent at once. If each small slot had its own frame and its own
-turn of the loop, these would cost more than reading the slot."""
+iteration of the loop, these would cost more than reading the slot."""
 
 FINDINGS_MAX = 1_024
 """Open findings that are remembered. A lost disk causes more, but is one finding to a person."""

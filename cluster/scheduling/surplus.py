@@ -61,6 +61,6 @@ class Surpluses:
         if leader is None:
             return
         self.found_any = True
-        turn = self._others if ctx.me in slot.config.everyone else self._excluded
-        if turn.takes(number):
+        rotation = self._others if ctx.me in slot.config.everyone else self._excluded
+        if rotation.takes(number):
             ctx.out.send[leader].append(Surplus(number))

@@ -42,7 +42,7 @@ SWEEP_PARTS = 10
 SWEEP_PART_MS = LAGGARD_INTERVAL_MS // SWEEP_PARTS
 """Time between two parts."""
 
-TURN_SLOTS_MAX = 2_048
+ITERATION_SLOTS_MAX = 2_048
 """Slots that a late tick looks at; more of them would make the next tick late too."""
 
 QUIET_FACTOR = 5
@@ -94,7 +94,7 @@ class Sweep:
         if not due:
             return
         self._swept_at_ms = self._ctx.now_ms
-        for _ in range(min(due, max(1, TURN_SLOTS_MAX * SWEEP_PARTS // len(self._slots)))):
+        for _ in range(min(due, max(1, ITERATION_SLOTS_MAX * SWEEP_PARTS // len(self._slots)))):
             self._walk(self._next_part)
             self._next_part = (self._next_part + 1) % SWEEP_PARTS
             if self._next_part == 0:
@@ -151,7 +151,7 @@ class Sweep:
     def _look_again(self) -> None:
         """Send Establish again to peers that are as far behind as a second ago."""
         now_ms, in_step, full = self._ctx.now_ms, self._expected_in_step(), self._ctx.disks.full
-        oldest = islice(self._laggards.items(), TURN_SLOTS_MAX)
+        oldest = islice(self._laggards.items(), ITERATION_SLOTS_MAX)
         due = [*takewhile(lambda item: now_ms - item[1][1] >= LAGGARD_INTERVAL_MS, oldest)]
         for (number, peer), (before, _) in due:
             del self._laggards[number, peer]

@@ -126,7 +126,7 @@ class Takeovers:
     def _members_before_me(self, slot: Slot) -> list[NodeId]:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
-    def _turn_ms(self, number: int) -> int:
+    def _due_ms(self, number: int) -> int:
         """Return until when the members before this one may try first (R10).
 
         As long as they take over other slots, they may just be slow.
@@ -184,8 +184,8 @@ class Takeovers:
             if len(due) >= room:
                 break
             if at_ms <= now_ms:
-                self.orphans[number] = turn_ms = self._turn_ms(number)
-                if turn_ms <= now_ms:
+                self.orphans[number] = due_ms = self._due_ms(number)
+                if due_ms <= now_ms:
                     due.append(number)
         for number in due:
             self._take_over(number)
@@ -200,7 +200,7 @@ class Takeovers:
     def take_over_now(self, number: int) -> None:
         """Take a slot over before all others, if it is this node's turn: a request waits for it."""
         at_ms = self.orphans.get(number)
-        if at_ms is not None and max(at_ms, self._turn_ms(number)) <= self._ctx.now_ms:
+        if at_ms is not None and max(at_ms, self._due_ms(number)) <= self._ctx.now_ms:
             self.expect_requests()
             self._take_over(number)
 

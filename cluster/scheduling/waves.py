@@ -1,10 +1,10 @@
 """Decide when the next slots may start to move, so that moves give way to users.
 
 A small slot has few bytes, but moving it costs work on several nodes, and a user's request waits
-behind everything that a node does in one turn of its loop. So slots start in *waves*. While users
-send requests, a wave has few slots, and the node rests between two waves for several times as long
-as the last wave took. Without users, or without a configured rate, a wave has many slots, because
-many slots together need about as many frames and fsyncs as one slot alone.
+behind everything that a node does in one iteration of its loop. So slots start in *waves*. While
+users send requests, a wave has few slots, and the node rests between two waves for several times as
+long as the last wave took. Without users, or without a configured rate, a wave has many slots,
+because many slots together need about as many frames and fsyncs as one slot alone.
 
 Slots that lack a copy do not wait for such a rest: until they have it, the failure of another disk
 could lose data. Their size does not matter either. A copy is sent page by page, so only one page of

@@ -107,7 +107,7 @@ class Pace(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=True):
     copy_bytes_per_s: int | None = None
 
 
-class Patience(msgspec.Struct, frozen=True, tag="patience", forbid_unknown_fields=True):
+class AwayAfter(msgspec.Struct, frozen=True, tag="patience", forbid_unknown_fields=True):
     """Change how long a dead node keeps its slots; 0 means for ever."""
 
     away_after_s: int
@@ -125,7 +125,7 @@ class Back(msgspec.Struct, frozen=True, tag="back", forbid_unknown_fields=True):
     node: str
 
 
-Setting = Weigh | Rezone | Lead | Replicate | Pace | Patience
+Setting = Weigh | Rezone | Lead | Replicate | Pace | AwayAfter
 """Changes that can be combined in one `Together`."""
 
 
@@ -146,7 +146,7 @@ TopologyChange = (
     | Lead
     | Replicate
     | Pace
-    | Patience
+    | AwayAfter
     | Away
     | Back
     | Together
@@ -221,7 +221,7 @@ def _apply(topology: Topology, change: TopologyChange) -> Topology:
         case Back(node=name):
             node = find_node(topology, name)
             return _activated(topology, node) if node.state == AWAY else topology
-        case Weigh() | Rezone() | Lead() | Replicate() | Pace() | Patience():
+        case Weigh() | Rezone() | Lead() | Replicate() | Pace() | AwayAfter():
             return _set(topology, change)
         case _:
             assert_never(change)
@@ -247,7 +247,7 @@ def _set(topology: Topology, setting: Setting) -> Topology:
                 paused=topology.paused if paused is None else paused,
                 copy_bytes_per_s=topology.copy_bytes_per_s if rate is None else rate,
             )
-        case Patience(away_after_s=seconds):
+        case AwayAfter(away_after_s=seconds):
             return with_settings(topology, away_after_s=seconds)
         case _:
             assert_never(setting)

@@ -24,7 +24,7 @@ TURNS = 3
 PAUSE_S = 4.0
 """Between an answer and the next question, on average."""
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 """A person who waits for longer has given up."""
 
 
@@ -83,12 +83,12 @@ class Conversations:
         self._cities = cities
         self._are_known = known
         self._chance = random.Random(0)
-        self._doors = {
+        self._clients = {
             url: openai.AsyncOpenAI(
                 base_url=f"{url}/v1",
                 api_key="this cluster has no keys",
                 max_retries=0,  # the gateway tries again, and a dead gateway needs another one
-                timeout=PATIENCE_S,
+                timeout=TIMEOUT_S,
                 http_client=openai.DefaultAsyncHttpxClient(trust_env=False),  # not by a proxy
             )
             for url in gateways
@@ -98,7 +98,7 @@ class Conversations:
 
     async def __aenter__(self) -> Self:
         self._people = [
-            asyncio.create_task(self._talk(list(self._doors)[number % len(self._doors)]))
+            asyncio.create_task(self._talk(list(self._clients)[number % len(self._clients)]))
             for number in range(self._count)
         ]
         return self
@@ -109,8 +109,8 @@ class Conversations:
         for person in self._people:
             with suppress(asyncio.CancelledError):
                 await person
-        for door in self._doors.values():
-            await door.close()
+        for client in self._clients.values():
+            await client.close()
 
     async def _talk(self, gateway: str) -> None:
         """Have one conversation after the other."""
@@ -138,11 +138,11 @@ class Conversations:
         first_text = 0.0
         text = error = replica = ""
         revision = 0
-        others = [url for url in self._doors if url != gateway]
+        others = [url for url in self._clients if url != gateway]
         for url in (gateway, *others):
             gateway = url
             try:
-                reply = await self._doors[url].chat.completions.with_raw_response.create(
+                reply = await self._clients[url].chat.completions.with_raw_response.create(
                     model=self._model,
                     messages=cast("Any", said),
                     max_tokens=ANSWER_TOKENS_MAX,

@@ -337,7 +337,7 @@ def main(folder: Path, name: str | None, *, stay: bool) -> None:
     cluster = LocalCluster(folder / "store", 3, port, port + 3)
     os.environ["KVSTORE_URL"] = cluster.url
     os.environ["XDG_CACHE_HOME"] = str(folder.absolute() / "cache")
-    os.environ["OMP_NUM_THREADS"] = "1"  # engines and workers share the processors
+    os.environ["OMP_NUM_THREADS"] = "1"  # engines and workers share the CPUs
     with ExitStack() as stack:
         stack.callback(cluster.stop)
         cluster.start()

@@ -1,1 +1,1 @@
-"""Backups of one moment: taken from a cluster, restored into any other, or opened as they are."""
+"""Point-in-time backups: taken from a cluster, restored into any other, or opened as they are."""

@@ -1,7 +1,7 @@
-"""Takes a backup: lets the nodes keep a moment, and copies from them what the folder lacks.
+"""Takes a backup: lets the nodes keep a snapshot, and copies from them what the folder lacks.
 
 Each node that kept a slot in its newest state can serve it, so all nodes share the work. If one of
-them dies, the others go on. If no node has a slot any more, a new moment begins; what was copied
+them dies, the others go on. If no node has a slot any more, a new snapshot begins; what was copied
 for the last one stays and counts, where nothing has changed.
 """
 
@@ -30,7 +30,7 @@ from kvstore.backup.contents import (
     value_file_name,
 )
 from kvstore.backup.folder import PARTIAL, SLOTS, VALUES, backup_names, pieces_of
-from kvstore.backup.nodes import MomentLost, Nodes
+from kvstore.backup.nodes import Nodes, SnapshotLost
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.records import VERSION_BYTES, era_of
 from kvstore.errors import BadRequest, CorruptValue, SetupError, Unavailable
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
     from kvstore.backup.contents import PartSums, Row
     from kvstore.backup.folder import BackupFolder
     from kvstore.client.lowlevel import Target
-    from kvstore.wire.protocol import Moment
+    from kvstore.wire.protocol import Snapshot
 
-MOMENTS_MAX: Final = 5
-"""How often a backup begins with a new moment before it gives up."""
+SNAPSHOTS_MAX: Final = 5
+"""How often a backup begins with a new snapshot before it gives up."""
 
 
 async def back_up(
@@ -71,10 +71,10 @@ async def back_up(
         attempt = 1
         while True:
             try:
-                moment = await nodes.take_moment(say)
-                return await _Copying(nodes, moment, folder, show).run()
-            except MomentLost as error:
-                if attempt == MOMENTS_MAX:
+                snapshot = await nodes.take_snapshot(say)
+                return await _Copying(nodes, snapshot, folder, show).run()
+            except SnapshotLost as error:
+                if attempt == SNAPSHOTS_MAX:
                     raise Unavailable(f"no backup after {attempt} attempts: {error}") from None
             attempt += 1
     finally:
@@ -82,17 +82,17 @@ async def back_up(
 
 
 class _Copying:
-    """The copy of one moment."""
+    """The copy of one snapshot."""
 
     def __init__(
         self,
         nodes: Nodes,
-        moment: Moment,
+        snapshot: Snapshot,
         folder: BackupFolder,
         show: Callable[[float], None],
     ) -> None:
         self._nodes = nodes
-        self._moment = moment
+        self._snapshot = snapshot
         self._folder = folder
         self._show = show
         self._files: dict[int, SlotFile] = {}
@@ -109,8 +109,8 @@ class _Copying:
         """One large value at a time: its parts lie on all nodes, so that all have work."""
 
     async def run(self) -> Backup:
-        """Copy the moment."""
-        keeping = asyncio.create_task(self._nodes.keep(self._moment))
+        """Copy the snapshot."""
+        keeping = asyncio.create_task(self._nodes.keep(self._snapshot))
         is_complete = False
         try:
             await asyncio.to_thread(self._look_around)
@@ -126,11 +126,11 @@ class _Copying:
             ) from None
         finally:
             keeping.cancel()
-            await self._nodes.end(self._moment, is_complete=is_complete)
+            await self._nodes.end(self._snapshot, is_complete=is_complete)
 
     def _look_around(self) -> None:
         """Find out what earlier backups have left in the folder."""
-        cluster_id = self._moment.cluster_id
+        cluster_id = self._snapshot.cluster_id
         names = backup_names(self._folder, PARTIAL)
         if self._folder.cluster_id == cluster_id:
             raise BadRequest(
@@ -154,25 +154,25 @@ class _Copying:
     def _check_eras(self, earlier: Backup) -> None:
         """Refuse nodes from before a loss that an earlier backup has seen accepted (rule 19)."""
         for slot, (file, holders) in enumerate(
-            zip(earlier.slots, self._moment.holders, strict=False)
+            zip(earlier.slots, self._snapshot.holders, strict=False)
         ):
             if file is not None and holders and era_of(self._position(slot)) < era_of_file(file):
                 raise BadRequest(
                     f"{earlier.name} was taken after `kvstore accept-loss`, but the data of "
-                    f"{', '.join(self._moment.nodes)} is from before. If these nodes were given "
+                    f"{', '.join(self._snapshot.nodes)} is from before. If these nodes were given "
                     "up, switch them off. To back them up all the same, choose another folder"
                 )
 
     def _position(self, slot: int) -> bytes:
-        return self._moment.positions[VERSION_BYTES * slot : VERSION_BYTES * (slot + 1)]
+        return self._snapshot.positions[VERSION_BYTES * slot : VERSION_BYTES * (slot + 1)]
 
     # -- slots ---------------------------------------------------------------------------------
 
     async def _copy_slots(self) -> None:
         """Copy all slots; each node serves one at a time of those that it has."""
-        nodes, holders = self._moment.nodes, self._moment.holders
+        nodes, holders = self._snapshot.nodes, self._snapshot.holders
         left = deque(slot for slot, places in enumerate(holders) if places)
-        lost: dict[int, MomentLost] = {}
+        lost: dict[int, SnapshotLost] = {}
 
         async def serve(place: int) -> None:
             while place not in lost:
@@ -182,7 +182,7 @@ class _Copying:
                 left.remove(slot)
                 try:
                     await self._copy_slot(slot, nodes[place])
-                except MomentLost as error:
+                except SnapshotLost as error:
                     lost[place] = error
                     left.append(slot)
                 self._show(len(self._files) / len(holders))
@@ -206,7 +206,7 @@ class _Copying:
         if name in self._there:
             with suppress(CorruptValue):  # this machine may have lost its power meanwhile
                 return await asyncio.to_thread(read_slot, self._folder, name)
-        rows = await self._nodes.read_slot(self._moment, slot, address)
+        rows = await self._nodes.read_slot(self._snapshot, slot, address)
         rows = [(key, as_in_backup(record)) for key, record in rows]
         if rows:
             await asyncio.to_thread(self._folder.write, name, [pack_slot(rows)])
@@ -249,14 +249,14 @@ class _Copying:
     # -- the end -------------------------------------------------------------------------------
 
     def _describe(self) -> Backup:
-        moment = self._moment
+        snapshot = self._snapshot
         files = self._files.values()
         values = {value for file in files for value in file.values}
-        slots = [self._files.get(slot) for slot in range(len(moment.holders))]
+        slots = [self._files.get(slot) for slot in range(len(snapshot.holders))]
         return Backup(
-            cluster=moment.cluster_name,
-            cluster_id=moment.cluster_id,
-            taken_at=datetime.fromtimestamp(moment.taken_ms / 1_000, UTC),
+            cluster=snapshot.cluster_name,
+            cluster_id=snapshot.cluster_id,
+            taken_at=datetime.fromtimestamp(snapshot.taken_ms / 1_000, UTC),
             slot_count=len(slots),
             keys=sum(file.keys for file in files),
             bytes=sum(file.bytes for file in files),
@@ -264,7 +264,7 @@ class _Copying:
             missing=[slot for slot, file in enumerate(slots) if file is None],
             checksums={name: self._checksums[name] for name in sorted(values)},
             parts={name: self._parts[name] for name in sorted(values & self._parts.keys())},
-            held_ms=moment.held_ms,
+            held_ms=snapshot.held_ms,
         ).following(self._newest)
 
     def _finish(self, backup: Backup) -> None:

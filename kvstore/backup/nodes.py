@@ -1,6 +1,6 @@
-"""The nodes of a cluster, as a backup sees them: they keep a moment, and give what they have kept.
+"""The nodes of a cluster, as a backup sees them: they keep a snapshot, and serve reads of it.
 
-`kvstore.node.moments` is the other side. After each answer a node is left alone for as long as it
+`kvstore.node.snapshots` is the other side. After each answer a node is left alone for as long as it
 needed, so that the requests of others do not wait behind a backup.
 """
 
@@ -16,15 +16,15 @@ from kvstore.client.lowlevel import AsyncDriver, Broken, Content, NotSent, Send,
 from kvstore.cluster.records import are_intact
 from kvstore.errors import AuthError, Unavailable, ValueReplaced
 from kvstore.wire.protocol import (
-    EndMoment,
-    Moment,
-    MomentQuery,
-    MomentReply,
-    NoMoment,
-    ReadMoment,
-    RenewMoment,
+    EndSnapshot,
+    NoSnapshot,
+    ReadSnapshot,
+    RenewSnapshot,
     Rows,
-    TakeMoment,
+    Snapshot,
+    SnapshotQuery,
+    SnapshotReply,
+    TakeSnapshot,
 )
 
 if TYPE_CHECKING:
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
     from kvstore.client.lowlevel import Target
 
 TAKE_SECONDS: Final = 70.0
-"""The time for the nodes to agree on a moment."""
+"""The time for the nodes to agree on a snapshot."""
 
 LEADER_SECONDS: Final = 20.0
 """A slot that has no leader for so long is left out: two of its nodes are dead or cut off."""
 
 PAUSE_SECONDS: Final = 1.0
-"""Between two attempts. Writes wait for a moment in each."""
+"""Between two attempts. Writes wait briefly in each."""
 
 ANSWER_SECONDS: Final = 30.0
 """The time for a page. A node that needs longer counts as lost."""
@@ -48,8 +48,8 @@ ANSWER_SECONDS: Final = 30.0
 RENEW_SECONDS: Final = 15.0
 
 
-class MomentLost(Exception):
-    """A node does not have the moment any more."""
+class SnapshotLost(Exception):
+    """A node does not have the snapshot any more."""
 
 
 class Nodes:
@@ -75,8 +75,8 @@ class Nodes:
         await self._driver.close()
         await self._transport.close()
 
-    async def take_moment(self, say: Callable[[str], None]) -> Moment:
-        """Let all nodes keep their state at one moment.
+    async def take_snapshot(self, say: Callable[[str], None]) -> Snapshot:
+        """Let all nodes keep a consistent snapshot.
 
         Slots that have no leader have no holders in it.
 
@@ -92,45 +92,51 @@ class Nodes:
             passed = self._core.now() - begun
             if passed >= TAKE_SECONDS:
                 break
-            answer = await self._ask(address, TakeMoment(partial=True), TAKE_SECONDS - passed)
-            if isinstance(answer, Moment):
+            answer = await self._ask(address, TakeSnapshot(partial=True), TAKE_SECONDS - passed)
+            if isinstance(answer, Snapshot):
                 missing, slots = answer.holders.count([]), len(answer.holders)
                 if not missing or (missing < slots and passed >= LEADER_SECONDS):
                     return answer
                 await self.end(answer, is_complete=False)
-                answer = NoMoment(f"{missing:,} of {slots:,} slots have no leader that answers")
-            if isinstance(answer, NoMoment) and answer.why != why:
+                answer = NoSnapshot(f"{missing:,} of {slots:,} slots have no leader that answers")
+            if isinstance(answer, NoSnapshot) and answer.why != why:
                 why = answer.why
                 say(why)
             await asyncio.sleep(PAUSE_SECONDS)
-        raise Unavailable(f"the nodes did not agree on a moment: {why}")
+        raise Unavailable(f"the nodes did not agree on a snapshot: {why}")
 
-    async def keep(self, moment: Moment) -> None:
-        """Tell the nodes that the moment is still needed, until this is cancelled."""
+    async def keep(self, snapshot: Snapshot) -> None:
+        """Tell the nodes that the snapshot is still needed, until this is cancelled."""
         while True:
             await asyncio.sleep(RENEW_SECONDS)
-            await self._tell_all(moment, RenewMoment(moment.moment))
+            await self._tell_all(snapshot, RenewSnapshot(snapshot.snapshot))
 
-    async def end(self, moment: Moment, *, is_complete: bool) -> None:
-        """Let the nodes forget the moment, and remember when the last complete backup was."""
-        ask = EndMoment(moment.moment, moment.taken_ms) if is_complete else EndMoment(moment.moment)
-        await self._tell_all(moment, ask)
+    async def end(self, snapshot: Snapshot, *, is_complete: bool) -> None:
+        """Let the nodes forget the snapshot, and remember when the last complete backup was."""
+        ask = (
+            EndSnapshot(snapshot.snapshot, snapshot.taken_ms)
+            if is_complete
+            else EndSnapshot(snapshot.snapshot)
+        )
+        await self._tell_all(snapshot, ask)
 
-    async def read_slot(self, moment: Moment, slot: int, address: str) -> list[Row]:
-        """Return the keys and records that a slot had at the moment.
+    async def read_slot(self, snapshot: Snapshot, slot: int, address: str) -> list[Row]:
+        """Return the keys and records that a slot has in the snapshot.
 
         Raises:
-            MomentLost: this node cannot give them.
+            SnapshotLost: this node cannot give them.
         """
         rows: list[Row] = []
         while True:
             after, begun = rows[-1][0] if rows else b"", self._core.now()
-            page = await self._ask(address, ReadMoment(moment.moment, slot, after), ANSWER_SECONDS)
+            page = await self._ask(
+                address, ReadSnapshot(snapshot.snapshot, slot, after), ANSWER_SECONDS
+            )
             if not isinstance(page, Rows):
-                why = page.why if isinstance(page, NoMoment) else "it does not answer"
-                raise MomentLost(f"{address}: {why}")
+                why = page.why if isinstance(page, NoSnapshot) else "it does not answer"
+                raise SnapshotLost(f"{address}: {why}")
             if not are_intact([record for _, record in page.rows]):
-                raise MomentLost(f"{address} has damaged records")
+                raise SnapshotLost(f"{address} has damaged records")
             rows += page.rows
             await asyncio.sleep(self._core.now() - begun)
             if not page.more:
@@ -142,7 +148,8 @@ class Nodes:
         """Yield the content of a large value, on another thread than that of the event loop.
 
         Raises:
-            MomentLost: it was deleted, because a node was restarted and did not keep the moment.
+            SnapshotLost: it was deleted, because a node was restarted and did not keep the
+                snapshot.
         """
         content, at = Content(self._core, key, record), 0
         while at < content.size:
@@ -151,7 +158,7 @@ class Nodes:
             try:
                 pieces = asyncio.run_coroutine_threadsafe(reading, loop).result()
             except ValueReplaced:
-                raise MomentLost("the content of a large value was deleted meanwhile") from None
+                raise SnapshotLost("the content of a large value was deleted meanwhile") from None
             for piece in pieces:
                 at += len(piece)
                 yield bytes(piece)
@@ -159,14 +166,14 @@ class Nodes:
 
     async def _ask(self, address: str, ask: Any, seconds: float) -> Any:
         """Return a node's answer, or None."""
-        send = Send(address, MomentQuery(next(self._ids), ask))
+        send = Send(address, SnapshotQuery(next(self._ids), ask))
         (reply,) = await self._transport.exchange([send], self._core.now() + seconds)
         if isinstance(reply, NotSent | Broken) and reply.is_denied:
             raise AuthError(
                 f"{reply.detail}: a backup needs a token from `kvstore tokens create NAME --backup`"
             )
-        return reply.answer if isinstance(reply, MomentReply) else None
+        return reply.answer if isinstance(reply, SnapshotReply) else None
 
-    async def _tell_all(self, moment: Moment, ask: RenewMoment | EndMoment) -> None:
-        telling = (self._ask(address, ask, ANSWER_SECONDS) for address in moment.nodes)
+    async def _tell_all(self, snapshot: Snapshot, ask: RenewSnapshot | EndSnapshot) -> None:
+        telling = (self._ask(address, ask, ANSWER_SECONDS) for address in snapshot.nodes)
         await asyncio.gather(*telling, return_exceptions=True)

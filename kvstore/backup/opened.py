@@ -152,7 +152,7 @@ class BackupTransport:
         return Page([key for key, _ in some], records, more)
 
     def _read_slot(self, slot: int) -> list[Row]:
-        """Return the records of a slot that had not expired at the moment of the backup."""
+        """Return the records of a slot that had not expired at the time of the backup."""
         if slot in self._backup.missing:
             raise CorruptValue(f"{self._backup.name} is partial, and lacks the slot of this key")
         file = self._backup.slots[slot]

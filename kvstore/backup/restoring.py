@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import Raw
 
 from kvstore.backup.contents import checked_pieces, read_slot, value_file_name
-from kvstore.client.lowlevel import Prepared, moment_of, run_flow
+from kvstore.client.lowlevel import Prepared, datetime_of, run_flow
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.operations import ABSENT, Found, Get, Put
 from kvstore.cluster.placement.slots import slots_of
@@ -218,7 +218,7 @@ class Restoring:
         with self._client.open(
             key,
             "wb" if self._choice.replace else "xb",
-            ttl=moment_of(record.expires_at_ms) if record.expires_at_ms else None,
+            ttl=datetime_of(record.expires_at_ms) if record.expires_at_ms else None,
             content_type=record.content_type,
             sha256=manifest.sha256.hex() or False,
             size=manifest.size,

@@ -48,7 +48,7 @@ NEEDS_TOKEN: Final = (
     "token with it: export KVSTORE_TOKEN=$(kvstore tokens create admin --admin)"
 )
 
-TURN_S: Final = 1.0
+NEXT_NODE_AFTER_S: Final = 1.0
 """How long one node may take for the report before the next one is asked too. It waits for the
 others for less than this."""
 
@@ -135,8 +135,8 @@ async def report_of(nodes: Sequence[RouteNode], timeout: float) -> ClusterReport
         while waiting or asked:
             if waiting:
                 asked.add(asyncio.create_task(ask_http([waiting.pop(0)], "/v1/cluster", timeout)))
-            turn_s = TURN_S if waiting else None
-            done, asked = await asyncio.wait(asked, timeout=turn_s, return_when="FIRST_COMPLETED")
+            wait_s = NEXT_NODE_AFTER_S if waiting else None
+            done, asked = await asyncio.wait(asked, timeout=wait_s, return_when="FIRST_COMPLETED")
             for task in done:
                 (answer,) = task.result()
                 report = answer.read(ClusterReport)

@@ -1,4 +1,4 @@
-"""`kvstore backup` and `kvstore restore`: all keys as they were at one moment."""
+"""`kvstore backup` and `kvstore restore`: point-in-time snapshots of all keys."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ERRORS_SHOWN_MAX: Final = 20
 def backup(
     url: str, timeout: float, folder: str, keep: int | None, check: bool, lists: bool
 ) -> ExitStatus:
-    """Save all keys as they are at one moment, in FOLDER or kv://OTHER-CLUSTER/PREFIX.
+    """Save a point-in-time snapshot of all keys in FOLDER or kv://OTHER-CLUSTER/PREFIX.
 
     Writes wait for at most 50 ms. A folder holds many backups, and a new one copies only what is
     new. If a backup is interrupted, the same command goes on.

@@ -208,10 +208,10 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
         begun = human_time(int(1_000 * time.time()) - report.backup_begun_ms)
         click.echo(f"a backup began {begun} ago and is not complete")
     # Different releases are no problem while somebody upgrades, who waits here for the node.
-    upgrade = [trouble for trouble in report.diagnosis if trouble.kind == "releases"]
-    for trouble in upgrade:
-        click.echo(f"an upgrade is under way. {trouble.cause}")
-    expected = {trouble.text for trouble in upgrade}
+    upgrade = [finding for finding in report.diagnosis if finding.kind == "releases"]
+    for finding in upgrade:
+        click.echo(f"an upgrade is under way. {finding.cause}")
+    expected = {finding.text for finding in upgrade}
     problems = [problem for problem in report.problems if problem not in expected]
     click.echo("problems:" if problems else "no problems")
     for problem in problems:

@@ -1,9 +1,9 @@
 """`kvstore doctor`: find problems, and say how to solve them.
 
 There are two groups of checks. The cluster's checks are the problems in the report that its nodes
-make (`views.judge`), and whether this machine reaches each of them. The machine's checks measure
-what this machine offers to a node with its data in ``--dir``, so they also help before there is a
-cluster.
+make (`views.diagnosis`), and whether this machine reaches each of them. The machine's checks
+measure what this machine offers to a node with its data in ``--dir``, so they also help before
+there is a cluster.
 
 A check ends as ok, warn or bad. "bad" costs availability or safety now; "warn" will do so when
 something else fails. Every check that is not ok says what to do.
@@ -269,7 +269,7 @@ def python_check(build: str) -> Check:
     if reason := why_no_engine():
         return Check("python", "warn", f"{build} cannot run a node", reason)
     if build.endswith(PLAIN_BUILD):
-        build += ": nodes need 15 % less processor time with that of your distribution, or of uv"
+        build += ": nodes need 15 % less CPU time with that of your distribution, or of uv"
     return Check("python", "ok", build)
 
 

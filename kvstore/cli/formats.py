@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from kvstore.client.outcomes import LargeValue, moment_text, shown
+from kvstore.client.outcomes import LargeValue, datetime_text, shown
 from kvstore.errors import BadRequest
 from kvstore.json_values import dump_json
 
@@ -93,7 +93,7 @@ def _encoded(form: str, row: dict[str, Any]) -> bytes:
 def _csv_line(key: str | bytes, entry: Entry) -> bytes:
     if not isinstance(key, str):
         raise BadRequest(f"the key {key!r:.60} is not text, so CSV cannot hold it: use jsonl")
-    expires = "" if entry.expires_at is None else moment_text(entry.expires_at)
+    expires = "" if entry.expires_at is None else datetime_text(entry.expires_at)
     line = io.StringIO()
     name, exact = (f"'{key}", dump_json(key).decode()) if key.startswith(_FORMULA) else (key, "")
     fields = (name, dump_json(entry.value).decode(), expires, entry.content_type, exact)
@@ -111,7 +111,7 @@ def entry_object(key: str | bytes, entry: Entry | WatchEvent) -> dict[str, Any]:
     else:
         row["value"] = entry.value
     if entry.expires_at is not None:
-        row["expires_at"] = moment_text(entry.expires_at)
+        row["expires_at"] = datetime_text(entry.expires_at)
     if entry.content_type:
         row["content_type"] = entry.content_type
     return row

@@ -44,7 +44,7 @@ _COMMANDS: Final = {
     "cp": ("kvstore.cli.files.copy", "copy files and folders to keys, and back"),
     "load": ("kvstore.cli.files.load", "import a file of many keys"),
     "dump": ("kvstore.cli.files.dump", "export many keys to a file"),
-    "backup": ("kvstore.cli.backup", "save all keys as they are at one moment"),
+    "backup": ("kvstore.cli.backup", "save a point-in-time snapshot of all keys"),
     "restore": ("kvstore.cli.backup", "bring back the keys of a backup"),
     "redis": ("kvstore.cli.redis", "serve programs for Redis, such as Celery and Django"),
     "models": ("kvstore.cli.models", "publish, promote and fetch revisions of trained models"),

@@ -28,10 +28,10 @@ from kvstore.cli.output import (
 )
 from kvstore.cli.quorums import check_links, survey
 from kvstore.cluster.topology.changes import (
+    AwayAfter,
     Lead,
     Leave,
     Pace,
-    Patience,
     Replicate,
     Rezone,
     Stay,
@@ -67,7 +67,7 @@ PLAN_TIMEOUT_S: Final = 30.0
 """The shortest time limit for a plan: with 1,000 nodes, a busy node needs several seconds for
 it."""
 
-TURN_SHARE: Final = 0.25
+ATTEMPT_SHARE: Final = 0.25
 """The share of the remaining time that one node gets before the next one is asked. By default this
 is longer than the cluster needs to notice that a node is frozen."""
 
@@ -313,7 +313,7 @@ def changes_of(
     if replicas is not None:
         changes.append(Replicate(replicas))
     if away_after is not None:
-        changes.append(Patience(int(away_after)))
+        changes.append(AwayAfter(int(away_after)))
     return changes
 
 
@@ -356,7 +356,7 @@ async def send_change(url: str, change: OperatorChange, timeout: float) -> Topol
     try:
         return msgspec.convert(await _post(nodes, target, change, until), TopologyStatus)
     except Unavailable as error:
-        if time.monotonic() - begin < TURN_SHARE * (until - begin):  # every node has answered
+        if time.monotonic() - begin < ATTEMPT_SHARE * (until - begin):  # every node has answered
             raise
         detail = f"{error}. The change may have been made; it is safe to repeat the command"
         raise OutcomeUnknown(detail, "") from None
@@ -369,8 +369,8 @@ async def _post(nodes: list[RouteNode], target: str, change: PlannedChange, unti
         left = until - time.monotonic()
         if left <= 0:
             break
-        turn = left if at == len(nodes) else TURN_SHARE * left
-        answer = await post_http(node.http_address, target, body, turn)
+        attempt_s = left if at == len(nodes) else ATTEMPT_SHARE * left
+        answer = await post_http(node.http_address, target, body, attempt_s)
         if not answer.error:
             return answer.document
         if answer.status in (400, 409):

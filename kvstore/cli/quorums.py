@@ -11,7 +11,7 @@ import msgspec
 from kvstore.cli.admin import ask_http, ask_report, find_node
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.views.census import take_census
-from kvstore.node.views.judge import find_problems
+from kvstore.node.views.diagnosis import find_problems
 from kvstore.node.views.operator_status import QuorumsStatus
 
 if TYPE_CHECKING:

@@ -6,12 +6,12 @@ modules in `transport` deliver their requests. `lowlevel` has what the products 
 need for operations of their own.
 """
 
-from kvstore.client import async_files
 from kvstore.client.aio import AsyncClient, connect_async
-from kvstore.client.async_files import AsyncValueReader, AsyncValueWriter
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import AsyncTransport, Transport
-from kvstore.client.files import ValueReader, ValueWriter
+from kvstore.client.large_values import async_files
+from kvstore.client.large_values.async_files import AsyncValueReader, AsyncValueWriter
+from kvstore.client.large_values.files import ValueReader, ValueWriter
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import Entry, Key, LargeValue
 from kvstore.client.scanning import ScanPage

@@ -11,24 +11,28 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 
 from kvstore.client import flows, many
 from kvstore.client.address import parse_url
-from kvstore.client.async_files import Opening, open_value, put_stream
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import AsyncDriver
 from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
+from kvstore.client.large_values.async_files import Opening, open_value, put_stream
+from kvstore.client.large_values.uploads import is_large
+from kvstore.client.large_values.writing import is_stream
 from kvstore.client.outcomes import LargeValue, value_of
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.client.uploads import is_large
-from kvstore.client.writing import is_stream
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
-    from kvstore.client.async_files import AsyncValueFile, AsyncValueReader, AsyncValueWriter
     from kvstore.client.exchange import AsyncTransport, Flow
+    from kvstore.client.large_values.async_files import (
+        AsyncValueFile,
+        AsyncValueReader,
+        AsyncValueWriter,
+    )
     from kvstore.client.outcomes import Entry, Key
     from kvstore.client.watch.watch import AsyncWatch
 

@@ -283,20 +283,20 @@ class ClientCore:
         table, now = self.table, self.now()
         if now >= table.refresh_at or now >= deadline or (type(op) is Get and op.turn_ms):
             return None
-        slot, patience = slot_of(key, table.slot_count), deadline - now
+        slot, attempt_s = slot_of(key, table.slot_count), deadline - now
         if self.token_aware:
             primary = address = table.primaries[slot]
             if not primary or table.avoided:
                 address = table.resolve(primary, now)
             if self._budget.credits >= 1.0:
-                patience = _FIRST_ATTEMPT_SECONDS
+                attempt_s = _FIRST_ATTEMPT_SECONDS
         else:
             primary = address = table.addresses[0]
         seen = [] if type(op) in READS else [table.positions[slot]]
         with self._number_lock:  # as `_draw` does
             number = self._next_number
             self._next_number = number + 1
-        left_ms, client = node_ms(deadline - now, patience), self.client_id
+        left_ms, client = node_ms(deadline - now, attempt_s), self.client_id
         request = Request(next(self._frame_ids), client, number, False, left_ms, 0, [op], seen)
         return FirstAttempt(address, request, now + left_ms / 1_000, slot, primary)
 
@@ -346,10 +346,10 @@ class ClientCore:
                 continue
             left = [run for run in runs if run.due > now]
             attempt = max([run.attempts for run in due])
-            patience, limit = deadline - now, deadline
+            attempt_s, limit = deadline - now, deadline
             if self._may_ask_again():
-                patience = attempt_seconds(attempt, sum([len(run.ops) for run in due]), size_bytes)
-            sends = [self._request(run, now, deadline, patience) for run in due]
+                attempt_s = attempt_seconds(attempt, sum([len(run.ops) for run in due]), size_bytes)
+            sends = [self._request(run, now, deadline, attempt_s) for run in due]
             if sends[0].waits_for_turn and self._may_ask_again():
                 limit = (now + deadline) / 2
             fetch = now >= self.table.refresh_at and now - self._fetching_since > _FETCH_SECONDS
@@ -414,7 +414,7 @@ class ClientCore:
             runs.append(run)
         return runs
 
-    def _request(self, run: Run, now: float, deadline: float, patience: float) -> Send:
+    def _request(self, run: Run, now: float, deadline: float, attempt_s: float) -> Send:
         if self.token_aware:
             primary = self.table.primaries[run.slots[0]] if run.attempts else run.primary
             not_again = run.asked if run.attempts else NOBODY
@@ -423,7 +423,7 @@ class ClientCore:
             address = self.table.addresses[0]
         op = run.ops[0]
         waits_for_turn = isinstance(op, Get) and op.turn_ms > 0
-        left_ms = node_ms(deadline - now, deadline - now if waits_for_turn else patience)
+        left_ms = node_ms(deadline - now, deadline - now if waits_for_turn else attempt_s)
         run.node_until = now + left_ms / 1_000
         first, numbers = run.numbers[0], run.numbers
         offsets = [] if isinstance(numbers, range) else [number - first for number in numbers]

@@ -146,7 +146,7 @@ class AsyncDriver:
         self._watches: WeakSet[AsyncWatch] = WeakSet()
         self._beginning: set[asyncio.Task[None]] = set()
         """The watches that begin now."""
-        self._turns = asyncio.Semaphore(BEGINNING_MAX)
+        self._permits = asyncio.Semaphore(BEGINNING_MAX)
         self._ask: Any = getattr(transport, "ask", None)
         in_child(core.renew_identity)
         in_child(self.leave_to_parent)
@@ -224,8 +224,8 @@ class AsyncDriver:
         session = WatchSession(self.core, raw_prefix, check_resume(resume), skips=skips)
         self.deadline(timeout)
         is_wide = len(slots_below(raw_prefix, self.core.table.slot_count)) > 1
-        turns = self._turns if is_wide else None
-        watch = AsyncWatch(session, self.transport, self.deadline, timeout, turns)
+        permits = self._permits if is_wide else None
+        watch = AsyncWatch(session, self.transport, self.deadline, timeout, permits)
         self._watches.add(watch)
         with suppress(RuntimeError):  # no loop is running
             beginning = watch.begin_soon()

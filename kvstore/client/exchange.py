@@ -20,8 +20,6 @@ import msgspec
 from kvstore.wire.protocol import (
     LossQuery,
     LossReply,
-    MomentQuery,
-    MomentReply,
     Refused,
     Report,
     ReportQuery,
@@ -29,6 +27,8 @@ from kvstore.wire.protocol import (
     Response,
     RouteQuery,
     Routes,
+    SnapshotQuery,
+    SnapshotReply,
     Watch,
     Watched,
 )
@@ -72,7 +72,7 @@ class TimedOut(NamedTuple):
     detail: str
 
 
-Question = Request | RouteQuery | ReportQuery | MomentQuery | LossQuery
+Question = Request | RouteQuery | ReportQuery | SnapshotQuery | LossQuery
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -103,7 +103,7 @@ class Pause(msgspec.Struct, frozen=True):
 
 
 Failure = NotSent | Broken | TimedOut
-Answer = Response | Routes | Report | MomentReply | LossReply
+Answer = Response | Routes | Report | SnapshotReply | LossReply
 Reply = Answer | Failure
 Step = Exchange | Pause
 Flow = Generator[Step, list[Reply], T]

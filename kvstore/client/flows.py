@@ -15,12 +15,12 @@ import msgspec
 
 from kvstore.client.arguments import number_of, seconds_of
 from kvstore.client.core import Unsettled
-from kvstore.client.downloads import fetch
 from kvstore.client.exchange import Pause
+from kvstore.client.large_values.downloads import fetch
+from kvstore.client.large_values.uploads import Upload, is_large, put_bytes
 from kvstore.client.operation_id import OF_MANY, OwnId, operation_id_from_text
 from kvstore.client.outcomes import Entry, Key, LargeValue, entry_of, refuse, shown, value_of
 from kvstore.client.runs import REQUEST_BYTES_SOFT_MAX, operation_bytes
-from kvstore.client.uploads import Upload, is_large, put_bytes
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, CONTENT_TYPE_BYTES_MAX, TTL_MS_MAX
 from kvstore.cluster.operations import (
     ABSENT,
@@ -153,7 +153,7 @@ def get(
     outcome: Outcome | None = None,
 ) -> Flow[Any]:
     """Return a key's value, or the default; go on from the outcome of the read if there is one."""
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     while True:
         if outcome is None:
             outcome = yield from _read(core, deadline, key, consistency)
@@ -164,10 +164,10 @@ def get(
         if type(value) is not LargeValue:
             return value
         try:
-            return (yield from fetch(core, key, record, patience))
+            return (yield from fetch(core, key, record, timeout_s))
         except ValueReplaced:  # a replica that is behind would name the same old value for ever
             consistency = LINEARIZABLE
-            deadline = core.now() + patience
+            deadline = core.now() + timeout_s
 
 
 def get_entry(core: ClientCore, deadline: float, key: Key, consistency: str) -> Flow[Entry | None]:

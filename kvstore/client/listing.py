@@ -29,11 +29,11 @@ class Listed(NamedTuple):
 
 def list_all(core: ClientCore, deadline: float, prefix: str) -> Flow[list[Listed]]:
     """Return all keys that begin with a prefix, and are text. The time is for each step."""
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     walk, found = Walk(core, prefix, values=True, heads=True), list[Listed]()
     yield from walk.search(deadline)
     while not walk.ended:
-        keys, records = yield from walk.next_records(core.now() + patience, PAGE_KEYS)
+        keys, records = yield from walk.next_records(core.now() + timeout_s, PAGE_KEYS)
         names = zip(text_keys(keys), records, strict=True)
         found += [_listed(name, record) for name, record in names if isinstance(name, str)]
     return found

@@ -13,16 +13,16 @@ from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT, Target, check_second
 from kvstore.client.arguments import seconds_of
 from kvstore.client.core import Outcome, Unsettled
 from kvstore.client.credentials import ClientCredentials
-from kvstore.client.downloads import Content
 from kvstore.client.drivers import AsyncDriver
 from kvstore.client.exchange import Broken, Flow, NotSent, Reply, Send
 from kvstore.client.flows import Seconds, put_operation
+from kvstore.client.large_values.downloads import Content
+from kvstore.client.large_values.uploads import is_large
 from kvstore.client.many import Prepared
 from kvstore.client.operation_id import OwnId, operation_id_from_text
-from kvstore.client.outcomes import entry_of, moment_of, refuse, shown, text_key
+from kvstore.client.outcomes import datetime_of, entry_of, refuse, shown, text_key
 from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.client.uploads import is_large
 from kvstore.client.watch.key_watch import AsyncKeyWatch, KeyWatch
 
 if TYPE_CHECKING:
@@ -53,9 +53,9 @@ __all__ = [
     "async_run_flow",
     "check_seconds",
     "cluster_id_of",
+    "datetime_of",
     "entry_of",
     "is_large",
-    "moment_of",
     "operation_id_from_text",
     "parse_url",
     "put_operation",

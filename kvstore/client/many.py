@@ -36,9 +36,9 @@ from kvstore.client.flows import (
     put,
     ttl_ms_of,
 )
+from kvstore.client.large_values.uploads import is_large
 from kvstore.client.operation_id import OF_MANY
 from kvstore.client.outcomes import Key, LargeValue, error_of, shown, value_of, values_of
-from kvstore.client.uploads import is_large
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.cluster.operations import (
@@ -118,7 +118,7 @@ def put_many(
             small = {key: items[key] for key in items if key not in large}
         puts = _puts(small, ttl, content_type)
     errors: dict[Key, KVError] = {}
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     if puts:
         slots = yield from _slots(core, deadline, list(puts))
         failures = yield from _put_all(core, deadline, list(puts.values()), slots)
@@ -130,7 +130,7 @@ def put_many(
             }
     for key, value in large.items():
         one = ttl if not isinstance(ttl, Mapping) else ttl.get(key)
-        deadline = core.now() + patience
+        deadline = core.now() + timeout_s
         try:
             yield from put(core, deadline, key, value, ttl=one, content_type=content_type)
         except KVError as error:
@@ -166,7 +166,7 @@ def get_many(
     """Return the values of the keys that exist, in the given order."""
     keys = checked_keys(keys)
     eventual = is_eventual(consistency)
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     raw_keys = check_keys(keys)
     ops: list[Operation] = [Get(raw_key, eventual) for raw_key in raw_keys]
     outcomes = yield from _execute(core, deadline, ops, raw_keys, REQUEST_OPERATIONS_MAX)
@@ -182,7 +182,7 @@ def get_many(
             try:
                 value = value_of(outcome.record, key)
                 if type(value) is LargeValue:
-                    value = yield from get(core, core.now() + patience, key, _ABSENT, consistency)
+                    value = yield from get(core, core.now() + timeout_s, key, _ABSENT, consistency)
                 if value is not _ABSENT:
                     values[key] = value
             except KVError as error:
@@ -233,7 +233,7 @@ def _execute(
     """Carry out operations one by one, in pieces that no node refuses as an overload."""
     if not ops:
         return []
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     slots = yield from _slots(core, deadline, raw_keys)
     outcomes: list[Outcome] = []
     for begin in range(0, len(ops), at_once):
@@ -242,7 +242,7 @@ def _execute(
         results = yield from core.execute(ops[piece], slots[piece], deadline, size_bytes=size)
         outcomes += results
         if _all_done(results):
-            deadline = core.now() + patience
+            deadline = core.now() + timeout_s
     return outcomes
 
 
@@ -279,7 +279,7 @@ def _put_all(
     failures: dict[bytes, Outcome] = {}
     refused: list[Operation] = []
     """Puts that share an operation with one whose condition is not met."""
-    patience = deadline - core.now()
+    timeout_s = deadline - core.now()
     for groups, group_slots in _pieces(of_slot):
         size = sum([len(put.key) + len(put.value) for group in groups for put in group])
         ops: list[Operation] = [
@@ -296,7 +296,7 @@ def _put_all(
                 result = Unsettled(result.operation_id + OF_MANY, result.detail)
             failures |= dict.fromkeys([put.key for put in group], result)
         if _all_done(results):
-            deadline = core.now() + patience
+            deadline = core.now() + timeout_s
     if refused:
         keys = [put.key for put in refused if isinstance(put, Put)]
         results = yield from _execute(core, deadline, refused, keys, PIECE_KEYS_MAX)

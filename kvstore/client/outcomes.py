@@ -132,7 +132,7 @@ def entry_of(record: bytes, key: Key) -> Entry:
         raise CorruptValue(f"key {shown(key)}: {error}") from error
     except CorruptValue as error:
         raise CorruptValue(f"key {shown(key)}: {error}; replace or delete it") from error
-    expires_at = moment_of(expires_at_ms) if expires_at_ms else None
+    expires_at = datetime_of(expires_at_ms) if expires_at_ms else None
     return Entry(value, version_to_text(version), expires_at, content_type)
 
 
@@ -144,7 +144,7 @@ def _large_value(packed: bytes) -> LargeValue:
     return LargeValue(manifest.size, manifest.sha256.hex())
 
 
-def moment_of(unix_ms: int) -> datetime:
+def datetime_of(unix_ms: int) -> datetime:
     """Return a record's expiry in UTC.
 
     A time after the year 9999, which a wrong clock can cause, becomes the last moment of that year.
@@ -155,9 +155,9 @@ def moment_of(unix_ms: int) -> datetime:
         return datetime.max.replace(tzinfo=UTC)
 
 
-def moment_text(moment: datetime) -> str:
+def datetime_text(when: datetime) -> str:
     """Format an expiry as RFC 3339. All outputs use this form."""
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def text_key(key: bytes) -> Key:

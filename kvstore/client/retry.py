@@ -58,7 +58,7 @@ def attempt_seconds(attempt: int, operations: int, size_bytes: int) -> float:
     return base + operations * ATTEMPT_SECONDS_PER_OPERATION + size_bytes * ATTEMPT_SECONDS_PER_BYTE
 
 
-def node_ms(left_seconds: float, patience_seconds: float) -> int:
+def node_ms(left_seconds: float, attempt_s: float) -> int:
     """Return the milliseconds that a node gets for a request.
 
     A request is answered as a whole. If one of its slots has no quorum, the node waits until the
@@ -68,13 +68,13 @@ def node_ms(left_seconds: float, patience_seconds: float) -> int:
 
     Args:
         left_seconds: The time that the caller has left.
-        patience_seconds: See `attempt_seconds`.
+        attempt_s: See `attempt_seconds`.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)
     """
     kept_seconds = min(left_seconds * ANSWER_SHARE, ANSWER_SECONDS_MAX)
-    seconds = min(left_seconds - kept_seconds, patience_seconds)
+    seconds = min(left_seconds - kept_seconds, attempt_s)
     return min(max(1, int(1_000 * seconds)), REQUEST_TIMEOUT_MS_MAX)
 
 

@@ -108,7 +108,7 @@ class RoutingTable:
         """The size of the largest value for which the disks have room, if the node knew it."""
         self._loaded_at = 0.0
         self._wrong_hints = 0
-        self._turn = 0
+        self._rotation = 0
 
     def unusable(self, failures: list[NotSent]) -> KVError:
         """Return the error for a client without a table, with the reasons that the nodes gave."""
@@ -277,16 +277,16 @@ class RoutingTable:
         if primary and primary != not_again and not self._is_avoided(primary, now):
             return primary
         nodes = self.addresses
-        self._turn += 1
-        turn = self._turn % len(nodes)
-        others = [a for a in (*nodes[turn:], *nodes[:turn]) if a != not_again]
+        self._rotation += 1
+        offset = self._rotation % len(nodes)
+        others = [a for a in (*nodes[offset:], *nodes[:offset]) if a != not_again]
         if not_again or all(self._is_avoided(address, now) for address in others):
             # The client may be behind a tunnel or a port mapping, where the addresses that the
             # nodes have for each other lead nowhere. Then those of the URL work.
             others += [seed for seed in self.seeds if seed != not_again and seed not in nodes]
         if not_again:  # of equally likely nodes, take the one that answered last
             others.sort(key=lambda address: -self._answered.get(address, 0))
-        return min(others, key=self._doubts(now, not_again), default=nodes[turn])
+        return min(others, key=self._doubts(now, not_again), default=nodes[offset])
 
     def by_health(self, now: float) -> list[str]:
         """Return all addresses to fetch a table from, those that most likely work first."""

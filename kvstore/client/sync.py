@@ -12,15 +12,15 @@ from kvstore.client import flows, many
 from kvstore.client.address import parse_url
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import Driver
-from kvstore.client.files import open_value, put_stream
 from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
+from kvstore.client.large_values.files import open_value, put_stream
+from kvstore.client.large_values.uploads import is_large
+from kvstore.client.large_values.writing import is_stream
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import LargeValue, value_of
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.sockets import SocketTransport
-from kvstore.client.uploads import is_large
-from kvstore.client.writing import is_stream
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from kvstore.client.exchange import Flow, Transport
-    from kvstore.client.files import ValueFile, ValueReader, ValueWriter
+    from kvstore.client.large_values.files import ValueFile, ValueReader, ValueWriter
     from kvstore.client.outcomes import Entry, Key
     from kvstore.client.watch.watch import Watch
 

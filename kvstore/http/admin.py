@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.http.door import Call, Route, check_key, json_answer
+from kvstore.http.context import Call, Route, check_key, json_answer
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 
@@ -36,7 +36,7 @@ SLOTS_MAX: Final = 1_000
 
 async def cluster(call: Call) -> Answer:
     """Show the report on the whole cluster: its nodes, and what is wrong."""
-    return json_answer(await call.door.overview.report())
+    return json_answer(await call.context.overview.report())
 
 
 async def slots(call: Call) -> Answer:
@@ -47,7 +47,7 @@ async def slots(call: Call) -> Answer:
         raise ProblemError(
             "bad-parameter", "Give one of 'key', 'slot' and 'from'; 'limit' goes with 'from'."
         )
-    count, status = call.slot_count, call.door.node.board.slot_status
+    count, status = call.slot_count, call.context.node.board.slot_status
     key = query.get("key")
     if key is not None or "slot" in query:
         slot = query.integer("slot", 0, least=0, most=count - 1)
@@ -61,7 +61,7 @@ async def slots(call: Call) -> Answer:
 
 async def node_status(call: Call) -> Answer:
     """Show this node's own figures."""
-    return json_answer(call.door.node.board.status())
+    return json_answer(call.context.node.board.status())
 
 
 async def live(call: Call) -> Answer:
@@ -71,7 +71,7 @@ async def live(call: Call) -> Answer:
 
 async def ready(call: Call) -> Answer:
     """Answer 200 if the node knows the primary of each slot that has a quorum, else 503."""
-    reason = call.door.node.board.not_ready_reason()
+    reason = call.context.node.board.not_ready_reason()
     if reason:
         raise ProblemError("not-ready", reason)
     return json_answer({"status": "ready"})
@@ -79,10 +79,10 @@ async def ready(call: Call) -> Answer:
 
 async def metrics(call: Call) -> Answer:
     """Return the metrics for Prometheus."""
-    node = call.door.node
+    node = call.context.node
     age_s = max(METRICS_AGE_S, len(node.topology.nodes) * METRICS_AGE_S_PER_NODE)
-    report = await call.door.overview.report(age_s)
-    return await metrics_answer(call.door.metrics, node.traffic, node.board.status(), report)
+    report = await call.context.overview.report(age_s)
+    return await metrics_answer(call.context.metrics, node.traffic, node.board.status(), report)
 
 
 async def metrics_answer(

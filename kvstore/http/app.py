@@ -20,14 +20,14 @@ from kvstore.http import admin, batch, dashboard, keys, listing, openapi, topolo
 from kvstore.http.access import CALLER, check_site, cors_headers, identify, preflight_headers
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.conditions import refuse_unsupported
-from kvstore.http.door import DOOR_NAME, Call, Door, Route, timeout_of
-from kvstore.http.lobby import LobbyDoor
+from kvstore.http.context import ENTRY_POINT, AppContext, Call, Route, timeout_of
 from kvstore.http.messages import Answer, Request
 from kvstore.http.overview import Overview
 from kvstore.http.problems import ProblemError
+from kvstore.http.startup import StartupContext
 from kvstore.http.targets import KV_PREFIX, NO_QUERY, Query, decode_percent, split_target
 from kvstore.log import get_logger
-from kvstore.node.lobby import Lobby
+from kvstore.node.startup import Startup
 from kvstore.security.access import EVERYTHING
 
 if TYPE_CHECKING:
@@ -103,27 +103,29 @@ class App:
     """Answers the requests of a node's HTTP port. `server.start_http` listens for them.
 
     Args:
-        host: The node, or its lobby until `hand_over` is called.
+        host: The node, or `Startup` until `hand_over` is called.
         metrics: Counts requests and refusals.
         settings: The limits of the port.
     """
 
-    def __init__(self, host: Node | Lobby, metrics: Metrics, settings: HttpSettings) -> None:
+    def __init__(self, host: Node | Startup, metrics: Metrics, settings: HttpSettings) -> None:
         self.metrics = metrics
         self.settings = settings
         self.security = host.security
         self._prefix = secrets.token_hex(6)
         self._numbers = count(1)
         self._has_node = asyncio.Event()
-        self.door: Door | LobbyDoor
-        if isinstance(host, Lobby):
-            self.door = LobbyDoor(host, metrics, settings)
+        self.context: AppContext | StartupContext
+        if isinstance(host, Startup):
+            self.context = StartupContext(host, metrics, settings)
         else:
             self.hand_over(host)
 
     def hand_over(self, node: Node) -> None:
         """Let a node answer from now on, also the requests that wait for it."""
-        self.door = Door(node, ClusterClient(node), self.metrics, self.settings, Overview(node))
+        self.context = AppContext(
+            node, ClusterClient(node), self.metrics, self.settings, Overview(node)
+        )
         node.history.traffic.append(self.metrics.http)
         self._has_node.set()
 
@@ -189,30 +191,30 @@ class App:
 
     def count(self, operation: str, outcome: str, begun: float, count: int = 1) -> None:
         """Count requests that began at this time of `time.perf_counter`."""
-        tally = self.metrics.http.tally(DOOR_NAME, operation)
+        tally = self.metrics.http.tally(ENTRY_POINT, operation)
         tally.add(outcome, time.perf_counter() - begun, count)
 
     async def close(self) -> None:
         """End the watches; their clients go on at another node."""
-        if isinstance(self.door, Door):
-            await self.door.overview.close()
-            await self.door.client.close()
+        if isinstance(self.context, AppContext):
+            await self.context.overview.close()
+            await self.context.client.close()
 
     async def _handle(
         self, request: Request, route: Route, key: bytes, query: Query, request_id: str
     ) -> Answer | web.StreamResponse:
-        """Give a request to the node. Without one, the lobby answers, or the request waits."""
-        while not isinstance(door := self.door, Door):
-            if (answer := await door.answer(route, request)) is not None:
+        """Give a request to the node. Without one, `Startup` answers, or the request waits."""
+        while not isinstance(context := self.context, AppContext):
+            if (answer := await context.answer(route, request)) is not None:
                 return answer
             try:
                 await asyncio.wait_for(self._has_node.wait(), timeout_of(query, self.settings))
             except TimeoutError:
-                raise door.unavailable() from None
+                raise context.unavailable() from None
         try:
-            return await route.handle(Call(request, door, key, query, request_id))
+            return await route.handle(Call(request, context, key, query, request_id))
         finally:
-            door.bodies.pop(id(request), None)
+            context.bodies.pop(id(request), None)
 
     def _admit(self, request: Request, route: Route) -> None:
         """Check the headers, and find out who the caller is.
@@ -233,7 +235,7 @@ class App:
             or "Sec-Fetch-Site" in headers
             or headers.get("User-Agent", "").startswith("Mozilla/")
         ):
-            check_site(request, settings.cors_origins, self.door.members)
+            check_site(request, settings.cors_origins, self.context.members)
         is_anyone = self.security.guard.is_open and "Authorization" not in headers
         CALLER.set(EVERYTHING if is_anyone else identify(request, route.needs, self.security))
         if route.method != "GET":

@@ -41,7 +41,7 @@ from kvstore.cluster.operations import (
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest
 from kvstore.http.bodies import check_room, read_body
-from kvstore.http.door import Call, Route, offload, single_header
+from kvstore.http.context import Call, Route, offload, single_header
 from kvstore.http.forms import dump, load, negotiate, structured_type
 from kvstore.http.listing import described
 from kvstore.http.messages import Answer
@@ -73,7 +73,7 @@ async def batch(call: Call) -> Answer:
             headers={"Accept-Post": "application/json, application/msgpack"},
         )
     check_room(call)
-    body = await read_body(call, call.door.settings.batch_bytes_max)
+    body = await read_body(call, call.context.settings.batch_bytes_max)
     id_ = await offload(len(body), call.idempotency, body)
     try:
         ops, atomic = await offload(len(body), _parse, sent, body)
@@ -84,9 +84,9 @@ async def batch(call: Call) -> Answer:
         encoded = dump(form, {"results": results})
     else:
         _check_id(id_, ops)
-        outcomes = await call.door.client.call(ops, timeout, id_)
+        outcomes = await call.context.client.call(ops, timeout, id_)
         size = sum(len(found.record) for found in outcomes if isinstance(found, Found))
-        budget = call.door.settings.answer_bytes_max
+        budget = call.context.settings.answer_bytes_max
         encoded = await offload(min(size, budget), _encoded, form, ops, outcomes, budget)
     return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
 
@@ -139,7 +139,7 @@ async def _all_or_nothing(
     fault = check_operation(op, count) if count else None
     if fault is not None:  # the size as MessagePack counts, which can exceed that of the body
         raise failure(fault)
-    result = await call.door.client.call_one(op, timeout, id_)
+    result = await call.context.client.call_one(op, timeout, id_)
     if isinstance(result, Conflict):
         raise conflict(result, "A key of the batch")
     if not isinstance(result, Done):

@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.http import HttpVersion11
 
 from kvstore.cluster.large_values import SIZE_BYTES_MAX
-from kvstore.http.door import SHORT_BODY_BYTES_MAX, Call
+from kvstore.http.context import SHORT_BODY_BYTES_MAX, Call
 from kvstore.http.problems import ProblemError, failure
 from kvstore.wire.protocol import Request
 
@@ -43,7 +43,7 @@ def check_room(call: Call) -> None:
     own = call.idempotency()
     if own is not None and own.settles:
         return
-    refusal = call.door.node.overload(_LEAST)
+    refusal = call.context.node.overload(_LEAST)
     if refusal is not None:
         raise failure(refusal)
     _take_room(call)
@@ -51,7 +51,11 @@ def check_room(call: Call) -> None:
 
 def _take_room(call: Call) -> None:
     """Count a large body until its request is answered; `kvstore.http.app` removes it."""
-    declared, bodies, settings = call.request.content_length, call.door.bodies, call.door.settings
+    declared, bodies, settings = (
+        call.request.content_length,
+        call.context.bodies,
+        call.context.settings,
+    )
     size = settings.body_bytes_max if declared is None else declared
     if not SHORT_BODY_BYTES_MAX < size <= settings.batch_bytes_max:
         return  # short bodies do not count; longer ones stream, or are refused unread
@@ -131,7 +135,7 @@ async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int
     Raises:
         ProblemError: this takes too long, or the body is cut off.
     """
-    seconds = call.door.settings.body_seconds_max
+    seconds = call.context.settings.body_seconds_max
     body = bytearray()
     try:
         async with asyncio.timeout(seconds):
@@ -145,7 +149,7 @@ async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int
 
 
 async def _arriving(call: Call) -> AsyncIterator[bytes]:
-    seconds = call.door.settings.body_seconds_max
+    seconds = call.context.settings.body_seconds_max
     while True:
         try:
             async with asyncio.timeout(seconds):

@@ -23,7 +23,7 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http import HttpProcessingError, HttpRequestParser, HttpVersion11, StreamWriter
 from aiohttp.http_exceptions import LineTooLong
 
-from kvstore.http.door import DOOR_NAME
+from kvstore.http.context import ENTRY_POINT
 from kvstore.http.messages import Answer, Request
 from kvstore.http.problems import ProblemError
 from kvstore.log import get_logger
@@ -108,13 +108,13 @@ class HttpConnection(BaseProtocol):
         self.ssl_context, self.peername = about("sslcontext"), about("peername")
         self.sockname = about("sockname")
         self._connections.add(self)
-        self._app.metrics.http.connection_opened(DOOR_NAME)
+        self._app.metrics.http.connection_opened(ENTRY_POINT)
         connections_max = self._settings.connections_max
         if len(self._connections) <= connections_max:
             self._task = self._loop.create_task(self._serve())
             return
         detail = f"{connections_max:,} connections are open; close some, or ask another node."
-        self._turn_away(ProblemError("too-many-connections", detail))
+        self._reject(ProblemError("too-many-connections", detail))
 
     def data_received(self, data: bytes) -> None:
         """Parse what has arrived. Each request waits for its turn."""
@@ -144,7 +144,7 @@ class HttpConnection(BaseProtocol):
             self._since = self._clock()
         self._head_bytes += count
         if self._head_bytes > self._settings.line_bytes_max + self._settings.header_bytes_max:
-            self._turn_away(ProblemError("headers-too-large", "The request's head is endless."))
+            self._reject(ProblemError("headers-too-large", "The request's head is endless."))
 
     def eof_received(self) -> bool:
         """Answer a client that has closed only its sending side (RFC 9112, 9.6).
@@ -161,7 +161,7 @@ class HttpConnection(BaseProtocol):
         """Drop what the client asked for: it has left."""
         super().connection_lost(exc)
         self._connections.discard(self)
-        self._app.metrics.http.connection_closed(DOOR_NAME)
+        self._app.metrics.http.connection_closed(ENTRY_POINT)
         if self._task is not None:
             self._task.cancel()
             self._task = None
@@ -174,7 +174,7 @@ class HttpConnection(BaseProtocol):
             while await self._has_request():
                 head, body = self._waiting.popleft()
                 if isinstance(head, ProblemError):
-                    self._turn_away(head)
+                    self._reject(head)
                     return
                 self._parse.message_consumed()
                 self._is_new = False
@@ -246,7 +246,7 @@ class HttpConnection(BaseProtocol):
         if self.transport is not None:
             self.transport.abort()
 
-    def _turn_away(self, problem: ProblemError) -> None:
+    def _reject(self, problem: ProblemError) -> None:
         """Answer a connection on which no request could be read, and close it."""
         self._app.metrics.refused(problem.kind.slug)
         answer = problem.response()
@@ -280,7 +280,7 @@ class HttpConnection(BaseProtocol):
         elif self._arrival is not None and (self._is_new or self._head_bytes):
             if waited >= settings.head_seconds_max:
                 detail = f"No whole request arrived within {settings.head_seconds_max:g} seconds."
-                self._turn_away(ProblemError("slow-request", detail))
+                self._reject(ProblemError("slow-request", detail))
         elif self._arrival is not None and waited >= settings.keepalive_seconds_max:
             self.transport.close()
 

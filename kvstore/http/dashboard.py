@@ -19,7 +19,7 @@ import msgspec
 from aiohttp_sse import EventSourceResponse
 
 from kvstore.http.access import CALLER, is_still_admitted
-from kvstore.http.door import Call, Route
+from kvstore.http.context import Call, Route
 from kvstore.http.frontpage import FRONT_PAGE
 from kvstore.http.messages import Answer
 from kvstore.http.overview import INTERVAL_S
@@ -56,7 +56,7 @@ def _pages() -> dict[str, bytes]:
 
 async def page(call: Call) -> Answer:
     """Answer with the front page, or with a file of the dashboard."""
-    return page_for(call.request, call.door.settings)
+    return page_for(call.request, call.context.settings)
 
 
 def page_for(request: web.BaseRequest, settings: HttpSettings) -> Answer:
@@ -98,14 +98,14 @@ async def live(call: Call) -> Answer | web.StreamResponse:
     """Send the whole cluster once, and then what changes, each second."""
     if call.request.method == "HEAD":
         return head_of_stream()
-    overview = call.door.overview
+    overview = call.context.overview
     since_s, is_first = 0, True
     response = EventSourceResponse(headers=call.stream_headers, sep="\n")
     response.force_close()
     while True:
         snapshot = await overview.snapshot(since_s)
         caller = CALLER.get()
-        snapshot |= {"complete": is_first, "control": call.door.settings.control_url or None}
+        snapshot |= {"complete": is_first, "control": call.context.settings.control_url or None}
         snapshot["caller"] = {"name": caller.name, "admin": caller.admin}
         if is_first:
             await response.prepare(call.request)
@@ -113,7 +113,7 @@ async def live(call: Call) -> Answer | web.StreamResponse:
         with suppress(ConnectionError):
             await response.send(msgspec.json.encode(snapshot).decode())
         await asyncio.sleep(INTERVAL_S)
-        if call.request.transport is None or not is_still_admitted(call.door.node):
+        if call.request.transport is None or not is_still_admitted(call.context.node):
             return response
 
 

@@ -22,7 +22,7 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector
 
-from kvstore.node.views.judge import KINDS
+from kvstore.node.views.diagnosis import KINDS
 from kvstore.node.views.loop_stalls import STALL_MS
 
 if TYPE_CHECKING:
@@ -89,10 +89,10 @@ def _ports(metrics: Metrics, of_clients: Traffic) -> Iterator[Metric]:
         "Time from a request's head to its answer.",
         labels=["door", "operation"],
     )
-    for (door, operation), tally in sorted(tallies.items()):
+    for (entry_point, operation), tally in sorted(tallies.items()):
         for outcome, count in sorted(tally.outcomes.items()):
-            requests.add_metric((door, operation, outcome), count)
-        seconds.add_metric((door, operation), *tally.histogram())
+            requests.add_metric((entry_point, operation, outcome), count)
+        seconds.add_metric((entry_point, operation), *tally.histogram())
     yield requests
     yield seconds
     total, now = CounterMetricFamily, GaugeMetricFamily
@@ -125,7 +125,7 @@ def _node(status: NodeStatus) -> Iterator[Metric]:
         ("watches", "Open watches.", status.watches),
         (
             "loop_stall_longest_seconds",
-            "The longest event loop turn of the last one to two minutes.",
+            "The longest event loop iteration of the last one to two minutes.",
             status.loop_stall_longest_ms / 1000,
         ),
     ):
@@ -156,7 +156,7 @@ def _node(status: NodeStatus) -> Iterator[Metric]:
         ),
         (
             "loop_stalls",
-            f"Event loop turns of {STALL_MS} ms or more, for which all requests had to wait.",
+            f"Event loop iterations of {STALL_MS} ms or more, for which all requests had to wait.",
             status.loop_stalls_total,
         ),
     ):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
-from kvstore.client.outcomes import moment_of, moment_text
+from kvstore.client.outcomes import datetime_of, datetime_text
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import TTL_MS_MAX
 from kvstore.cluster.operations import (
@@ -56,7 +56,7 @@ from kvstore.http.bodies import (
     refuse_arguments,
 )
 from kvstore.http.conditions import EntityTags, etag_of, parse_range, parse_tags
-from kvstore.http.door import (
+from kvstore.http.context import (
     Call,
     Route,
     check_key,
@@ -113,7 +113,7 @@ async def get(call: Call) -> Answer | web.StreamResponse:
     if call.query:
         consistency = call.query.choice("consistency", consistency, (consistency, "eventual"))
     operation = Get(key, consistency == "eventual")
-    result = await call.door.client.call_one(operation, call.timeout_seconds)
+    result = await call.context.client.call_one(operation, call.timeout_seconds)
     if not isinstance(result, Found):
         raise absent(key) if isinstance(result, Absent) else failure(result)
     is_large = is_manifest(result.record)
@@ -153,7 +153,7 @@ def _headers(record: Record, form: str | None, primary: dict[str, str]) -> dict[
         headers["Vary"] = "Accept"
     headers["ETag"] = etag_of(record.version, as_msgpack=form == MSGPACK)
     if record.expires_at_ms:
-        headers["X-KV-Expires-At"] = moment_text(moment_of(record.expires_at_ms))
+        headers["X-KV-Expires-At"] = datetime_text(datetime_of(record.expires_at_ms))
     headers |= primary
     given = record.content_type if record.content_type.isprintable() else ""  # no second header
     headers["Content-Type"] = form or given or RAW
@@ -179,7 +179,7 @@ async def put(call: Call) -> Answer:
             about = content_type or RAW, ttl
             return await _put_large(call, body, pieces, match, about, if_absent=if_absent)
     else:
-        body = await read_body(call, call.door.settings.body_bytes_max)
+        body = await read_body(call, call.context.settings.body_bytes_max)
     if wanted := digest_of(call):
         check_digest(wanted, await offload(len(body), _sha256, body))
     id_ = None
@@ -197,7 +197,7 @@ async def put(call: Call) -> Answer:
         result = await _write_matching(call, write, match, timeout, id_)
     else:
         expect = ABSENT if if_absent else None
-        result = await call.door.client.call_one(write(expect), timeout, id_)
+        result = await call.context.client.call_one(write(expect), timeout, id_)
     return put_answer(result, key, call.primary_headers())
 
 
@@ -265,7 +265,7 @@ async def delete(call: Call) -> Answer:
         return Delete(key, expect)
 
     if match is None:
-        result = await call.door.client.call_one(remove(None), timeout, id_)
+        result = await call.context.client.call_one(remove(None), timeout, id_)
     else:
         result = await _write_matching(call, remove, match, timeout, id_)
     if isinstance(result, Conflict) and not result.current:
@@ -281,7 +281,7 @@ async def incr(call: Call) -> Answer:
     await refuse_arguments(call)
     by = call.query.integer("by", 1, least=-(2**63), most=2**63 - 1)
     ttl = ttl_ms(call)
-    result = await call.door.client.call_one(
+    result = await call.context.client.call_one(
         incr_with_ttl(key, by, ttl), call.timeout_seconds, call.idempotency(b"%d" % by)
     )
     number = _committed(result, Number, key)
@@ -297,7 +297,7 @@ async def touch(call: Call) -> Answer:
     match = _tags(call, "If-Match")
     id_, timeout = call.idempotency(b"touch"), call.timeout_seconds
     if match is None or match.anything:  # only an existing key can be touched
-        result = await call.door.client.call_one(Touch(key, ttl), timeout, id_)
+        result = await call.context.client.call_one(Touch(key, ttl), timeout, id_)
     else:
         write = partial(touch_if, key, ttl)
         result = await _write_matching(call, write, match, timeout, id_)
@@ -384,7 +384,7 @@ async def _write_matching(
     id_: OwnId | None,
 ) -> Outcome:
     """Write under `If-Match`. Each attempt is an operation of its own."""
-    client = call.door.client
+    client = call.context.client
     if match.anything:
         return await client.call_one(write(PRESENT), timeout, id_)
     versions = match.versions()

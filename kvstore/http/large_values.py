@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from kvstore.client.downloads import Content
+from kvstore.client.large_values.downloads import Content
+from kvstore.client.large_values.uploads import ABANDON_SECONDS, WINDOW_BYTES, Upload, cut
 from kvstore.client.outcomes import text_key
-from kvstore.client.uploads import ABANDON_SECONDS, WINDOW_BYTES, Upload, cut
 from kvstore.cluster.operations import ABSENT, PRESENT, Absent, Conflict, Found, Get
 from kvstore.cluster.records import record_version
 from kvstore.errors import CorruptValue, KVError, OutcomeUnknown, ValueTooLarge, VersionConflict
-from kvstore.http.door import single_header
+from kvstore.http.context import single_header
 from kvstore.http.problems import ProblemError, conflict, failure
 from kvstore.values import version_from_text
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from kvstore.http.conditions import EntityTags
-    from kvstore.http.door import Call
+    from kvstore.http.context import Call
 
 DIGEST: Final = "Repr-Digest"
 _SHA256: Final = re.compile(r"(?:^|,)\s*sha-256=:([A-Za-z0-9+/=]+):")
@@ -43,7 +43,7 @@ _SHA256: Final = re.compile(r"(?:^|,)\s*sha-256=:([A-Za-z0-9+/=]+):")
 def content_of(call: Call, record: bytes) -> Content:
     """Return the content of a large value that was found."""
     try:
-        return Content(call.door.client.core, call.key, record)
+        return Content(call.context.client.core, call.key, record)
     except CorruptValue as error:
         raise ProblemError("corrupt-value", f"{error}.") from error
 
@@ -64,7 +64,7 @@ async def send(
     await response.prepare(call.request)
     if call.request.method == "HEAD":
         return response
-    client, at = call.door.client, part.start
+    client, at = call.context.client, part.start
 
     def read_on(begin: int) -> asyncio.Task[list[memoryview]]:
         deadline = client.core.now() + call.timeout_seconds
@@ -115,7 +115,7 @@ async def receive(
     """
     wanted = digest_of(call)
     expect, existed = await _expected(call, condition, if_absent=if_absent)
-    client, seconds = call.door.client, call.timeout_seconds
+    client, seconds = call.context.client, call.timeout_seconds
     now, run = client.core.now, client.run
     upload = Upload(client.core, text_key(call.key), call.key, expect, ttl_ms, content_type)
     digest = sha256()
@@ -149,7 +149,7 @@ async def receive(
 
 
 async def _abandon(call: Call, upload: Upload) -> None:
-    client = call.door.client
+    client = call.context.client
     with suppress(KVError, ProblemError):
         await client.run(upload.abandon(client.core.now() + ABANDON_SECONDS))
 
@@ -176,7 +176,7 @@ async def _expected(
     Raises:
         ProblemError: no tag is the present version.
     """
-    found = await call.door.client.call_one(Get(call.key), call.timeout_seconds)
+    found = await call.context.client.call_one(Get(call.key), call.timeout_seconds)
     if not isinstance(found, Found | Absent):
         raise failure(found)
     current = record_version(found.record) if isinstance(found, Found) else b""

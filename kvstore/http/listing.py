@@ -15,14 +15,14 @@ from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.cursors import ScanPlace, encode_cursor
-from kvstore.client.outcomes import moment_of, moment_text, text_key, text_keys
+from kvstore.client.outcomes import datetime_of, datetime_text, text_key, text_keys
 from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue
-from kvstore.http.door import Call, Route, offload
+from kvstore.http.context import Call, Route, offload
 from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
 from kvstore.http.messages import Answer
@@ -66,7 +66,7 @@ async def list_keys(call: Call) -> Answer:
     them, and the next one asks again.
     """
     form = negotiate(call.request.headers)
-    query, client = call.query, call.door.client
+    query, client = call.query, call.context.client
     prefix = query.get("prefix") or b""
     if len(prefix) > KEY_BYTES_MAX:
         raise ProblemError("bad-parameter", f"'prefix' has over {KEY_BYTES_MAX:,} bytes.")
@@ -77,14 +77,14 @@ async def list_keys(call: Call) -> Answer:
     deadline = client.core.now() + call.timeout_seconds
     try:
         cursor_text = query.text("cursor") or None
-        skips = may_skip and bool(call.door.node.board.down())
+        skips = may_skip and bool(call.context.node.board.down())
         walk = Walk(client.core, prefix, values=values, cursor=cursor_text, skips=skips)
         found = walk.next_records(deadline, limit, slots_max=SLOTS_PER_PAGE_MAX)
         keys, records = await client.run(found)
     except BadRequest as error:
         raise ProblemError("bad-cursor", f"{error}.") from None
     cursor = walk.cursor
-    bytes_max = call.door.settings.answer_bytes_max
+    bytes_max = call.context.settings.answer_bytes_max
     sizes = accumulate(map(len, records))
     fits = 1 + sum(1 for _ in takewhile(lambda size: size < bytes_max, sizes))
     if fits < len(records):
@@ -131,7 +131,7 @@ def described(stored: bytes) -> dict[str, Any]:
     if record.content_type:
         entry["content_type"] = record.content_type
     if record.expires_at_ms:
-        entry["expires_at"] = moment_text(moment_of(record.expires_at_ms))
+        entry["expires_at"] = datetime_text(datetime_of(record.expires_at_ms))
     return entry
 
 

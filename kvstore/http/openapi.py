@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from kvstore.http.door import Call, Route
+from kvstore.http.context import Call, Route
 from kvstore.http.forms import JSON
 from kvstore.http.messages import Answer
 from kvstore.node.views.cluster_report import ClusterReport

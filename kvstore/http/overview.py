@@ -18,9 +18,9 @@ import msgspec
 from kvstore.client.exchange import Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.node.views.cluster_report import ClusterReport, combine
+from kvstore.node.views.diagnosis import diagnosed
 from kvstore.node.views.events import EVENTS_MAX, story_of
 from kvstore.node.views.history import SAMPLES_MAX
-from kvstore.node.views.judge import judged
 from kvstore.node.views.report import NodeReport
 from kvstore.wire.protocol import Report, ReportQuery
 
@@ -91,7 +91,7 @@ class Overview:
         node, topology = self._node, self._node.topology
         reports, offsets_ms = await self._collect()
         members = node.board.members()
-        return judged(combine(node.name, topology, members, reports, offsets_ms, node.leader_of))
+        return diagnosed(combine(node.name, topology, members, reports, offsets_ms, node.leader_of))
 
     async def _collect(self) -> tuple[dict[str, NodeReport], dict[str, int]]:
         """Ask all nodes; return the reports of those that answer, and how their clocks differ."""

@@ -19,7 +19,7 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvstore.client.outcomes import LargeValue, moment_text, shown
+from kvstore.client.outcomes import LargeValue, datetime_text, shown
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import CorruptValue, KVError
 from kvstore.http.access import CALLER
@@ -29,7 +29,7 @@ from kvstore.security.access import EVERYTHING
 
 if TYPE_CHECKING:
     from kvstore.client.watch.watch import AsyncWatch, WatchEvent
-    from kvstore.http.door import Door
+    from kvstore.http.context import AppContext
 
 LATE_SECONDS: Final = 0.1
 """How long a change may wait for others to share its token."""
@@ -59,13 +59,13 @@ class SharedWatch:
     """A watch with its newest messages, which are numbered from 0.
 
     Args:
-        door: Has the client, and the shared watches of this node.
+        context: Has the client, and the shared watches of this node.
         prefix: What the keys begin with. All readers may read all of these keys.
         resume: The token to begin after; None begins now.
     """
 
-    def __init__(self, door: Door, prefix: bytes, resume: str | None) -> None:
-        self._door = door
+    def __init__(self, context: AppContext, prefix: bytes, resume: str | None) -> None:
+        self._context = context
         self.prefix = prefix
         self._resume = resume
         self.end = ""
@@ -133,15 +133,15 @@ class SharedWatch:
 
     def _retire(self) -> None:
         """Let nobody join any more."""
-        if self in self._door.watches:
-            self._door.watches.remove(self)
+        if self in self._context.watches:
+            self._context.watches.remove(self)
 
     async def _run(self) -> None:
         CALLER.set(EVERYTHING)  # what each reader may read was checked
         opened: AsyncWatch | None = None
         try:
-            seconds = self._door.settings.timeout_seconds_default
-            opened = await self._door.client.watch(self.prefix, self._resume, seconds)
+            seconds = self._context.settings.timeout_seconds_default
+            opened = await self._context.client.watch(self.prefix, self._resume, seconds)
             await opened.begin()
             if opened.closed:
                 raise ProblemError("unavailable", "This node is stopping: ask another one.")
@@ -201,7 +201,7 @@ class SharedWatch:
                 until = now() + LATE_SECONDS
             if event.type == "reset":
                 self._first_reset = min(self._first_reset, self.first + len(self._kept))
-            batch.append(_encoded(event, self._door.node.topology.slot_count))
+            batch.append(_encoded(event, self._context.node.topology.slot_count))
             size += len(batch[-1])
         return batch
 
@@ -220,19 +220,19 @@ def _look_at(begun: asyncio.Future[None]) -> None:
 class Reader:
     """The place of one stream in a shared watch."""
 
-    def __init__(self, door: Door, prefix: bytes, resume: str | None) -> None:
-        self._door = door
+    def __init__(self, context: AppContext, prefix: bytes, resume: str | None) -> None:
+        self._context = context
         self._prefix = prefix
         self._join(resume)
 
     def _join(self, token: str | None) -> None:
-        for shared in self._door.watches:
+        for shared in self._context.watches:
             if shared.prefix == self._prefix and (place := shared.place_to_join(token)) is not None:
                 self._shared, self._number = shared, place
                 break
         else:
-            self._shared, self._number = SharedWatch(self._door, self._prefix, token), 0
-            self._door.watches.append(self._shared)
+            self._shared, self._number = SharedWatch(self._context, self._prefix, token), 0
+            self._context.watches.append(self._shared)
         self._shared.readers += 1
         if token is None and self._shared.begun.done():
             token = self._shared.token_at(self._number)
@@ -300,5 +300,5 @@ def _described(event: WatchEvent, slot_count: int) -> dict[str, Any]:
         if event.content_type:
             about["content_type"] = event.content_type
         if event.expires_at is not None:
-            about["expires_at"] = moment_text(event.expires_at)
+            about["expires_at"] = datetime_text(event.expires_at)
     return about

@@ -16,7 +16,7 @@ from kvstore.cluster.topology.document import TopologyError
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.http.access import CALLER
 from kvstore.http.bodies import read_body
-from kvstore.http.door import Call, Route, json_answer
+from kvstore.http.context import Call, Route, json_answer
 from kvstore.http.problems import ProblemError
 from kvstore.node.views.operator_status import OperatorChange, PlannedChange
 
@@ -35,7 +35,7 @@ _planned: msgspec.json.Decoder[PlannedChange] = msgspec.json.Decoder(PlannedChan
 
 async def topology(call: Call) -> Answer:
     """Return the newest topology that this node knows."""
-    return json_answer(call.door.node.operator.topology())
+    return json_answer(call.context.node.operator.topology())
 
 
 async def change(call: Call) -> Answer:
@@ -43,28 +43,28 @@ async def change(call: Call) -> Answer:
     wanted = await _body(call, _changes)
     timeout_ms = int(1_000 * call.timeout_seconds)
     by = CALLER.get().name or call.request.remote or "?"
-    call.door.node.security.audit.write("topology", by=by, change=repr(wanted))
+    call.context.node.security.audit.write("topology", by=by, change=repr(wanted))
     with _refusals():
-        return json_answer(await call.door.node.operator.change(wanted, timeout_ms))
+        return json_answer(await call.context.node.operator.change(wanted, timeout_ms))
 
 
 async def plan(call: Call) -> Answer:
     """Return what a change would move."""
     wanted = await _body(call, _planned)
     with _refusals():
-        return json_answer(await call.door.node.operator.plan(wanted))
+        return json_answer(await call.context.node.operator.plan(wanted))
 
 
 async def moves(call: Call) -> Answer:
     """Return the slots that this node is moving."""
     with _refusals():
-        return json_answer(await call.door.node.operator.moves())
+        return json_answer(await call.context.node.operator.moves())
 
 
 async def quorums(call: Call) -> Answer:
     """Return the nodes that the quorums of this node's slots need."""
     with _refusals():
-        return json_answer(call.door.node.operator.quorums())
+        return json_answer(call.context.node.operator.quorums())
 
 
 ROUTES: Final = (

@@ -29,7 +29,7 @@ from aiohttp_sse import EventSourceResponse
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.errors import BadRequest, KVError
 from kvstore.http.access import is_still_admitted, watchable_prefix
-from kvstore.http.door import Call, Route, single_header
+from kvstore.http.context import Call, Route, single_header
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 from kvstore.http.shared_watch import Reader
@@ -70,7 +70,7 @@ async def watch(call: Call) -> Answer | web.StreamResponse:
     resume = single_header(call.request, "Last-Event-ID") or None
     if call.request.method == "HEAD":
         return head_of_stream()
-    reader = Reader(call.door, prefix, resume)
+    reader = Reader(call.context, prefix, resume)
     try:
         try:
             token = await reader.begin()
@@ -102,7 +102,7 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
     await response.send("{}", id=token, event="started", retry=1_000)
     try:
         while not detail and response.is_connected() and call.request.transport is not None:
-            if not is_still_admitted(call.door.node):
+            if not is_still_admitted(call.context.node):
                 detail = "the access token was revoked or has expired"
                 break
             message = await reader.next()
@@ -112,7 +112,7 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
             async with asyncio.timeout(SEND_SECONDS):
                 await response.write(message)
     except TimeoutError:  # the client does not read, so it cannot be told
-        call.door.metrics.refused("slow_watcher")
+        call.context.metrics.refused("slow_watcher")
         if call.request.transport is not None:
             call.request.transport.abort()
         return

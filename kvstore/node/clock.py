@@ -19,8 +19,8 @@ class Clock(Protocol):
     def unix_ms(self) -> int:
         """Time since 1970, according to this machine."""
 
-    def processor_ms(self) -> int:
-        """Processor time that this process has used or waited for; called on the event loop."""
+    def cpu_ms(self) -> int:
+        """CPU time that this process has used or waited for; called on the event loop."""
 
 
 class SystemClock:
@@ -32,12 +32,12 @@ class SystemClock:
     def unix_ms(self) -> int:
         return time_ns() // 1_000_000
 
-    def processor_ms(self) -> int:
+    def cpu_ms(self) -> int:
         return (process_time_ns() + _queued_ns()) // 1_000_000
 
 
 def _queued_ns() -> int:
-    """How long this thread was ready to run while others had the processors.
+    """How long this thread was ready to run while others had the CPUs.
 
     It is 0 on kernels that do not count it.
     """

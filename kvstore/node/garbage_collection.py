@@ -21,7 +21,7 @@ import msgspec
 
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import AsyncDriver
-from kvstore.client.removal import delete_orphans, delete_upload
+from kvstore.client.large_values.removal import delete_orphans, delete_upload
 from kvstore.client.transport.in_process import IN_PROCESS, InProcessTransport
 from kvstore.cluster.large_values import (
     PARTS,
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.large_values import Upload
     from kvstore.cluster.replication.slot import Slot
     from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.parts import Parts
+    from kvstore.node.dependencies import Dependencies
 
 log = get_logger(__name__)
 
@@ -87,7 +87,7 @@ class GarbageCollection:
 
     Args:
         me: This node.
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         node: Carries out operations.
         table: The core.
         is_needed: Whether a backup still needs replaced content.
@@ -96,7 +96,7 @@ class GarbageCollection:
     def __init__(
         self,
         me: NodeId,
-        parts: Parts,
+        deps: Dependencies,
         node: NodeInProcess,
         table: SlotTable,
         is_needed: Callable[[], bool],
@@ -104,14 +104,14 @@ class GarbageCollection:
         now = asyncio.get_running_loop().time
         self._me = me
         self._table = table
-        self._store = parts.store
-        self._engine = parts.engine
-        self._commit = parts.commit
-        self._offload = parts.offload
+        self._store = deps.store
+        self._engine = deps.engine
+        self._commit = deps.commit
+        self._offload = deps.offload
         self._is_needed = is_needed
         self._now = now
-        self._core = ClientCore([IN_PROCESS], token_aware=False, now=now, chance=parts.rng)
-        self._core.client_id = parts.rng.getrandbits(64)
+        self._core = ClientCore([IN_PROCESS], token_aware=False, now=now, chance=deps.rng)
+        self._core.client_id = deps.rng.getrandbits(64)
         self._driver = AsyncDriver(self._core, InProcessTransport(node), TIMEOUT_S)
         self._since: dict[bytes, tuple[bytes, float]] = {}
         """Upload -> the version of its record, and since when its key has not referred to it."""

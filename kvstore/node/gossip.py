@@ -1,8 +1,8 @@
 """Runs the failure detector on a real clock and real links.
 
 `gossip.swim` makes the decisions. This module calls it when something is due, sends its messages
-over the gossip links, and reports changes. A probe is answered in the event loop turn in which it
-arrives, before any data. Gossip influences routing and warnings, never safety. Each message also
+over the gossip links, and reports changes. A probe is answered in the event loop iteration in which
+it arrives, before any data. Gossip influences routing and warnings, never safety. Each message also
 names the epoch of its sender's topology (`membership.topology_sync`).
 """
 

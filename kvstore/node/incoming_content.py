@@ -157,7 +157,7 @@ class IncomingContent:
                 arrival.then(True)
                 for key in arrival.contents:
                     self._store.end_offer(key)
-                await asyncio.sleep(0)  # one large write in each event loop turn
+                await asyncio.sleep(0)  # one large write in each event loop iteration
         self._task = None
 
 

@@ -1,4 +1,4 @@
-"""The core loop: collect the input of one event loop turn, run the core, carry out its outputs.
+"""The core loop: collect the input of an event loop iteration, run the core, carry out outputs.
 
 ::
 
@@ -9,9 +9,9 @@
         4. after_fsync acknowledgements and promises, once the sync thread has finished
 
 Every input calls `wake`, which ends the tick once, after all other input of the same event loop
-turn. So the work of many requests shares one batch, one frame per peer and one fsync. If only one
-request is in flight there is nothing to share, and the tick ends at once: that saves a single
-operation one event loop turn at each step.
+iteration. So the work of many requests shares one batch, one frame per peer and one fsync. If only
+one request is in flight there is nothing to share, and the tick ends at once: that saves a single
+operation one event loop iteration at each step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.messages import SlotMessage
     from kvstore.cluster.replication.outputs import Finding, Outputs, Records
     from kvstore.cluster.slot_table import SlotTable
-    from kvstore.node.parts import Parts
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.routing.pending_request import PendingRequest
     from kvstore.node.routing.router import Router
     from kvstore.node.ticker import Ticker
@@ -40,10 +40,10 @@ FREEZE_MS: Final = 1_000
 declared the node dead by then."""
 
 BUSY_SHARE: Final = 0.1
-"""A process that used more processor time than this share of the pause was busy instead."""
+"""A process that used more CPU time than this share of the pause was busy instead."""
 
 SAMPLE_MS: Final = 50
-"""How often the processor time and the wall clock are read."""
+"""How often the CPU time and the wall clock are read."""
 
 REST_MS: Final = int(1_000 * REST_INTERVAL_S)
 
@@ -63,7 +63,7 @@ class CoreLoop:
 
     Args:
         me: This node.
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         table: The core.
         router: Receives results and operations that lost their primary.
         ticker: The node's timer; it fires soon again if work appears while it rests.
@@ -77,7 +77,7 @@ class CoreLoop:
     def __init__(
         self,
         me: NodeId,
-        parts: Parts,
+        deps: Dependencies,
         table: SlotTable,
         router: Router,
         ticker: Ticker,
@@ -91,9 +91,9 @@ class CoreLoop:
         self._me = me
         self._table = table
         self._router = router
-        self._store = parts.store
-        self._commit = parts.commit
-        self._clock = parts.clock
+        self._store = deps.store
+        self._commit = deps.commit
+        self._clock = deps.clock
         self._ticker = ticker
         self._links = links
         self._watching = watching
@@ -108,8 +108,8 @@ class CoreLoop:
         self._began_ms = self._clock.now_ms()
         """When the newest tick began."""
         self._sampled_ms = self._began_ms
-        self._processor_ms = self._clock.processor_ms()
-        """The processor time used until `_sampled_ms`."""
+        self._cpu_ms = self._clock.cpu_ms()
+        """The CPU time used until `_sampled_ms`."""
         self._unix_offset_ms = self._clock.unix_ms() - self._began_ms
         """The difference between the two clocks at `_sampled_ms`."""
         self._longest_ms = 0
@@ -117,7 +117,7 @@ class CoreLoop:
         self._is_closed = False
 
     def wake(self) -> None:
-        """Note that the core has new input: the tick ends in this event loop turn."""
+        """Note that the core has new input: the tick ends in this event loop iteration."""
         if not self._has_begun:
             self._begin()
         if not self._is_scheduled:
@@ -157,8 +157,8 @@ class CoreLoop:
         """Read the other clocks, and notice a freeze before this tick."""
         self._sampled_ms = now_ms
         self._unix_offset_ms = self._clock.unix_ms() - now_ms
-        processor_ms = self._clock.processor_ms()
-        used_ms, self._processor_ms = processor_ms - self._processor_ms, processor_ms
+        cpu_ms = self._clock.cpu_ms()
+        used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
         if self._ticker.is_resting:
             pause_ms -= REST_MS  # the planned part of the pause
         if pause_ms > FREEZE_MS and used_ms < BUSY_SHARE * pause_ms:

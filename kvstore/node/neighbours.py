@@ -109,7 +109,7 @@ class Neighbours:
         """What the core knows of each peer; no entry while this node still waits for its start."""
         self._expected: set[NodeId] = set()
         """Peers that may still be starting."""
-        self._turn = 0
+        self._rotation = 0
         self.adopt(members)
         for other in self._others():
             table.assume_reachable(other)
@@ -252,8 +252,8 @@ class Neighbours:
         if self.gossip_members()[leader].state is not MemberState.ALIVE:
             return None
         helpers = [other for other, reachable in self._reachable.items() if reachable]
-        self._turn += 1
-        return helpers[self._turn % len(helpers)] if helpers else None
+        self._rotation += 1
+        return helpers[self._rotation % len(helpers)] if helpers else None
 
     # -- leaders ---------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""One node: creates all parts and connects them.
+"""One node: creates all components and connects them.
 
 ::
 
@@ -6,9 +6,10 @@
     HTTP ────────┼─> router ─> SlotTable ─┼─> storage ─> sync thread
     peers ───────┘      tick (loop.py)    └─> answers
 
-A node is made whole, once its lobby has found the cluster (`kvstore.node.lobby`). `Node.__init__`
-goes from the disk and the slots to the other nodes, the clients and the reports. Each part receives
-only the parts that it uses. Where a part reports to one that is made later, it gets a function.
+A node is made whole, once `Startup` has found the cluster (`kvstore.node.startup`). `Node.__init__`
+goes from the disk and the slots to the other nodes, the clients and the reports. Each component
+receives only the components that it uses. Where one reports to one that is made later, it gets a
+function.
 """
 
 from __future__ import annotations
@@ -32,9 +33,8 @@ from kvstore.node.incoming_content import IncomingContent
 from kvstore.node.loop import CoreLoop
 from kvstore.node.membership.automatic_changes import AutomaticChanges
 from kvstore.node.membership.membership import Membership
-from kvstore.node.moments import Moments
 from kvstore.node.neighbours import Neighbours
-from kvstore.node.ports.desk import Desk
+from kvstore.node.ports.dispatcher import Dispatcher
 from kvstore.node.ports.gets import Gets
 from kvstore.node.ports.peers import Peers
 from kvstore.node.ports.server import Server
@@ -45,6 +45,7 @@ from kvstore.node.routing.pending_request import LocalCall
 from kvstore.node.routing.route_table import RouteTable
 from kvstore.node.routing.router import Router
 from kvstore.node.security_updates import SecurityUpdates
+from kvstore.node.snapshots import Snapshots
 from kvstore.node.tasks import Tasks, endless, report_fault
 from kvstore.node.ticker import Ticker
 from kvstore.node.views.health import Health
@@ -66,7 +67,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Failed
     from kvstore.cluster.replication.messages import SlotMessage
     from kvstore.cluster.topology.document import Topology
-    from kvstore.node.lobby import Lobby
+    from kvstore.node.startup import Startup
     from kvstore.security.access import Access
     from kvstore.storage.disk_space import DiskSpace
     from kvstore.wire.protocol import Request, Response, Routes
@@ -91,19 +92,19 @@ class Node:
     `Node.start` makes one.
 
     Args:
-        lobby: Has found the cluster. The node takes over its port and its disk.
+        startup: Has found the cluster. The node takes over its port and its disk.
         topology: The first one.
         founding: Whether this node founds the cluster with it; else its slots are on the disk.
         space: The free space of the data directory; None without one.
     """
 
     def __init__(
-        self, lobby: Lobby, topology: Topology, *, founding: bool, space: DiskSpace | None
+        self, startup: Startup, topology: Topology, *, founding: bool, space: DiskSpace | None
     ) -> None:
-        self._parts = parts = lobby.parts
-        self.id = me = lobby.me.id
-        self.clock, self.dialler = parts.clock, parts.dialler
-        self.port, self.security = lobby.port, lobby.security
+        self._deps = deps = startup.deps
+        self.id = me = startup.me.id
+        self.clock, self.dialler = deps.clock, deps.dialler
+        self.port, self.security = startup.port, startup.security
         self.traffic = self.port.traffic
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks()
@@ -111,14 +112,14 @@ class Node:
         now_ms, wake, slot_count = self.clock.now_ms, self._wake, topology.slot_count
 
         # The disk and the slots
-        self.engine, self.commit, self.store = parts.engine, parts.commit, parts.store
+        self.engine, self.commit, self.store = deps.engine, deps.commit, deps.store
         self.disk_backlog = DiskBacklog(self.engine, self.commit)
         self.disk_room = DiskRoom(
             me,
             lambda: space.room_bytes if space is not None else None,
             space.disk if space is not None else 0,
         )
-        self.table = table = SlotTable(me, topology.system_slot + 1, self.store, parts.rng)
+        self.table = table = SlotTable(me, topology.system_slot + 1, self.store, deps.rng)
         self.health = Health(
             table, space, self.engine, lambda node: self.neighbours.name_of(node), self.clock
         )
@@ -131,7 +132,7 @@ class Node:
             lambda node: self.neighbours.caught_up(node),
             self._on_response,
             lambda document: self.membership.on_document(document),
-            parts.rng,
+            deps.rng,
             lambda welcome: self.membership.may_take_part(welcome),
             self.dialler,
             lambda node: self.membership.is_given_up(node),
@@ -152,7 +153,7 @@ class Node:
         self.watching = Watching(table, slot_count, now_ms, wake)
         self.core = CoreLoop(
             me,
-            parts,
+            deps,
             table,
             self.router,
             self.ticker,
@@ -163,17 +164,17 @@ class Node:
             on_freeze=self._on_freeze,
         )
         files = self.engine.files if self.commit.waits_for_disk else None
-        self.content = IncomingContent(self.store, files, parts.offload, self.core.receive)
+        self.content = IncomingContent(self.store, files, deps.offload, self.core.receive)
         self.router.write_first = self.content.write_first
         self.core.wake()  # gives the table the time
 
         # The other nodes
         self.gossip = GossipDriver(
-            Swim(me, SwimSettings(), parts.rng, now_ms()),
+            Swim(me, SwimSettings(), deps.rng, now_ms()),
             peers,
             lambda node, state: self.neighbours.member_state(node, state),
             lambda: self.topology.epoch,
-            lambda: lobby.old_copies.present,
+            lambda: startup.old_copies.present,
             now_ms,
             self.disk_room.own,
             self.disk_room.disk,
@@ -190,11 +191,11 @@ class Node:
             wake,
         )
         self.membership: Membership = Membership(
-            lobby.me,
+            startup.me,
             topology,
-            lobby.arrival,
-            lobby.old_copies,
-            parts,
+            startup.arrival,
+            startup.old_copies,
+            deps,
             table,
             peers,
             self.neighbours,
@@ -210,7 +211,7 @@ class Node:
         # Clients
         process_id = (me * MIX + self.clock.unix_ms()) % 2**63
         self.route_table = RouteTable(me, table.leaders, table.led_of, process_id)
-        self._desk = Desk(
+        self._dispatcher = Dispatcher(
             self.core,
             self.admission,
             self.neighbours,
@@ -219,8 +220,8 @@ class Node:
             slot_count,
             self.port.on_refusal,
         )
-        self.router.answer_callers = self._desk.answer
-        self._desk.gets = self.gets = Gets(
+        self.router.answer_callers = self._dispatcher.answer
+        self._dispatcher.gets = self.gets = Gets(
             table,
             self.router,
             wake,
@@ -229,20 +230,20 @@ class Node:
             peers,
             self.neighbours,
             self.traffic,
-            self._desk.carry_out,
+            self._dispatcher.carry_out,
         )
         self.core.answer_gets = self.gets.answer
-        self.moments = Moments(parts, table, self.router, wake, lambda: self.topology)
+        self.snapshots = Snapshots(deps, table, self.router, wake, lambda: self.topology)
         self._relay = WatchRelay(self._leader_address, self.dialler.connect)
         self._server = Server(
             self.port,
             self.core,
-            self._desk,
+            self._dispatcher,
             self.gets,
             table.reads,
             self.content,
             self.gossip,
-            self.moments,
+            self.snapshots,
             self.admission,
             self.neighbours,
             peers,
@@ -254,18 +255,18 @@ class Node:
             self._report_bytes,
             self.security,
         )
-        lobby.old_copies.on_give_up = self._server.shut_out_given_up
+        startup.old_copies.on_give_up = self._server.shut_out_given_up
 
         # Reports
         self.stalls = LoopStalls(now_ms)
         self.key_count = KeyCount(self.store, table.slots, slot_count, now_ms)
         self.board = board = StatusBoard(
             me,
-            parts,
+            deps,
             table,
             self.router,
             self.key_count,
-            self.moments,
+            self.snapshots,
             self.membership,
             self.neighbours,
             peers,
@@ -274,7 +275,7 @@ class Node:
             self.health,
             self.security,
         )
-        self.operator = OperatorBoard(me, parts, table, self.membership, self.neighbours)
+        self.operator = OperatorBoard(me, deps, table, self.membership, self.neighbours)
         self.history = History(self.clock, board.totals, board.states, board.members)
         self.history.traffic.append(self.traffic)
 
@@ -295,25 +296,25 @@ class Node:
     @classmethod
     async def start(
         cls,
-        lobby: Lobby,
+        startup: Startup,
         *,
         space: DiskSpace | None = None,
         scrub_bytes_per_s: int = BYTES_PER_S_DEFAULT,
     ) -> Node:
         """Take part in the cluster: from the disk, by founding it, or by joining it.
 
-        The caller closes the node that this returns. If it raises, the caller closes the lobby.
+        The caller closes the node that this returns. If it raises, the caller closes ``startup``.
 
         Args:
-            lobby: Finds the cluster.
+            startup: Finds the cluster.
             space: The free space of the data directory; None without one.
             scrub_bytes_per_s: How fast copies are compared.
 
         Raises:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
         """
-        topology, founding = await lobby.arrive()
-        node = cls(lobby, topology, founding=founding, space=space)
+        topology, founding = await startup.arrive()
+        node = cls(startup, topology, founding=founding, space=space)
         node.table.scrub.bytes_per_s = scrub_bytes_per_s
         node._run()
         return node
@@ -329,11 +330,11 @@ class Node:
 
     def _run(self) -> None:
         """Serve the port, and start the timers and the work in the background."""
-        parts = self._parts
+        deps = self._deps
         garbage = GarbageCollection(
-            self.id, parts, self, self.table, lambda: self.moments.needs_content
+            self.id, deps, self, self.table, lambda: self.snapshots.needs_content
         )
-        security_updates = SecurityUpdates(parts, self.security, self.port, self.submit)
+        security_updates = SecurityUpdates(deps, self.security, self.port, self.submit)
         self.port.hand_over(self._server)
         self.gossip.start()
         self.ticker.run()
@@ -383,7 +384,7 @@ class Node:
         self.table.tick()
         distance_ms = self.admission.distance_ms = self.gossip.swim.distance_ms
         self.gets.tick(self.clock.now_ms(), distance_ms)
-        self.moments.tick()
+        self.snapshots.tick()
         self.router.tick(late_ms)
         self.watching.tick()
         self.route_table.check_positions(self.commit.batches)
@@ -438,7 +439,7 @@ class Node:
         await self._relay.close()
         await self.port.close()
         await self.peers.close()
-        await self.moments.close()
+        await self.snapshots.close()
         await self.content.close()
         await self.commit.close()
         self.engine.close()
@@ -458,7 +459,7 @@ class Node:
         """Carry out operations on any keys; errors are in the results, never raised."""
         call = LocalCall(self._loop, access)
         try:
-            self._desk.take(call, [request])
+            self._dispatcher.take(call, [request])
         except Exception as error:  # an error in the core ends the node, not only this request
             report_fault(error)
             raise
@@ -467,7 +468,7 @@ class Node:
     def submit_together(self, request: Request, access: Access = EVERYTHING) -> Awaitable[Response]:
         """Do the same a moment later, with other requests."""
         call = LocalCall(self._loop, access)
-        self._desk.take_soon(call, request)
+        self._dispatcher.take_soon(call, request)
         return call.response
 
     def overload(self, request: Request) -> Failed | None:

@@ -23,7 +23,7 @@ from kvstore.storage.engine import Table
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from kvstore.node.parts import Parts
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.ports.port import Port
     from kvstore.security.node_security import NodeSecurity
     from kvstore.wire.protocol import Request, Response
@@ -40,7 +40,7 @@ class SecurityUpdates:
     """Runs beside a node that has a certificate.
 
     Args:
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         security: Has the certificate and the tokens that are kept up to date.
         port: Closes connections.
         submit: Carries out a request (`Node.submit`).
@@ -48,17 +48,17 @@ class SecurityUpdates:
 
     def __init__(
         self,
-        parts: Parts,
+        deps: Dependencies,
         security: NodeSecurity,
         port: Port,
         submit: Callable[[Request], Awaitable[Response]],
     ) -> None:
         self._security = security
         self._port = port
-        self._record = TokenRecord(SystemSlot(submit, parts.clock.now_ms, parts.rng))
+        self._record = TokenRecord(SystemSlot(submit, deps.clock.now_ms, deps.rng))
         self._version: bytes | None = None
-        self._engine = parts.engine
-        self._commit = parts.commit
+        self._engine = deps.engine
+        self._commit = deps.commit
         known = self._engine.get(Table.META, keyspace.TOKENS)
         if security.credentials and known is not None:
             with _reported():

@@ -7,7 +7,7 @@ import time
 from math import inf
 
 
-def awake_or_not() -> float:
+def boot_time() -> float:
     """Return seconds that also pass while the machine is suspended.
 
     `time.monotonic` stands still then on Linux and macOS, so a laptop or a virtual machine would
@@ -23,9 +23,9 @@ def awake_or_not() -> float:
 
 def end_of(timeout: float | None) -> float:
     """Return when a timeout that begins now is over; None is for ever."""
-    return inf if timeout is None else awake_or_not() + timeout
+    return inf if timeout is None else boot_time() + timeout
 
 
 def left_until(end: float) -> float:
     """Return the seconds left until then; 0 once it is over."""
-    return max(0.0, end - awake_or_not())
+    return max(0.0, end - boot_time())

@@ -249,7 +249,7 @@ class Partition:
     # -- groups ----------------------------------------------------------------------------
 
     def _begin_group(self) -> None:
-        """Begin a group, which takes all that arrives in this turn of the event loop."""
+        """Begin a group, which takes all that arrives in this iteration of the event loop."""
         if self._worker is None:
             self._worker = asyncio.create_task(self._work())
         elif len(self._queue) >= self._expected:

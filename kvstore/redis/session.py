@@ -51,7 +51,7 @@ PROBE_SECONDS: Final = 100
 PROBES_MAX: Final = 2
 """A worker whose machine has vanished is not given jobs for ever: after 300 seconds it is gone."""
 
-STRANGER_BYTES_MAX: Final = 65_536
+UNAUTHENTICATED_BYTES_MAX: Final = 65_536
 """What a client may send before the cluster has let it in."""
 
 UNSENT_BYTES_MAX: Final = 32 * 1_048_576
@@ -140,10 +140,12 @@ class Session(asyncio.Protocol):
             return
         if self._more is not None:
             self._more.set()
-        if self._is_stranger or (self._requests and self._unserved_bytes > UNSERVED_BYTES_MAX):
+        if self._is_unauthenticated or (
+            self._requests and self._unserved_bytes > UNSERVED_BYTES_MAX
+        ):
             self._transport.pause_reading()
             self._is_paused = True
-        if (self._requests or self._is_stranger) and self._worker is None:
+        if (self._requests or self._is_unauthenticated) and self._worker is None:
             self._worker = asyncio.get_running_loop().create_task(self._serve())
 
     async def pause(self, seconds: float) -> None:
@@ -182,7 +184,7 @@ class Session(asyncio.Protocol):
     async def _serve(self) -> None:
         answers: list[Any] = []
         try:
-            while self._requests or self._is_stranger:
+            while self._requests or self._is_unauthenticated:
                 if self._transport.is_closing():
                     return
                 if not self._requests:
@@ -211,9 +213,9 @@ class Session(asyncio.Protocol):
             self._worker = None
 
     @property
-    def _is_stranger(self) -> bool:
+    def _is_unauthenticated(self) -> bool:
         """Whether the client sends a long command before the cluster has let it in."""
-        return self.realm is None and self._reader.unread_bytes > STRANGER_BYTES_MAX
+        return self.realm is None and self._reader.unread_bytes > UNAUTHENTICATED_BYTES_MAX
 
     async def _admit(self) -> None:
         """Ask whether the cluster lets a client in that has shown no token."""

@@ -28,7 +28,7 @@ SILENT_SECONDS_MAX: Final = 5.0
 """The time from accepting a connection to its first byte."""
 
 HANDSHAKE_SECONDS_MAX: Final = 5.0
-"""The time for a handshake, without the wait for its turn. A client that has no patience for this
+"""The time for a handshake, without the wait for its turn. A client that cannot wait so long
 wait leaves, and then its handshake does not begin."""
 
 ARRIVING_MAX: Final = 1_024

@@ -101,7 +101,7 @@ def create_token(
 ) -> tuple[TokenList, str]:
     """Add a token; returns the new list, and the token's text, which the list does not contain.
 
-    With ``backup`` it may read all keys, also as they are at one moment. With ``metrics`` it may
+    With ``backup`` it may read all keys, also in a snapshot. With ``metrics`` it may
     have no prefixes: every token may read the status and the metrics.
 
     Raises:

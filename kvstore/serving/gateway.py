@@ -1,6 +1,6 @@
 """A gateway: finds a replica for each request, and another one if that fails.
 
-`http_door` and `grpc_door` are its two ports. Both give it requests with the fields of OpenAI's
+`http_api` and `grpc_api` are its two ports. Both give it requests with the fields of OpenAI's
 interface, and pass on answers with the same fields.
 """
 

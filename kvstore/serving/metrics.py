@@ -31,14 +31,14 @@ class GatewayMetrics:
         )
         self._first_text = Histogram(
             "kvstore_models_first_text_seconds",
-            "Time to the first text of a streamed answer.",
+            "Time to the first token of a streamed answer.",
             ["model"],
             registry=registry,
             buckets=_SECONDS,
         )
         self._failures = Counter(
             "kvstore_models_replica_failures",
-            "Attempts that failed at a replica. Before the first text, another replica was asked.",
+            "Attempts that failed at a replica. Before the first token, another replica was asked.",
             ["model", "replica"],
             registry=registry,
         )

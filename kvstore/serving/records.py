@@ -81,7 +81,7 @@ def limits_key(token: str) -> str:
     return f"{PREFIX}limits:{token}"
 
 
-def turn_key(model: str) -> str:
+def rollout_lock_key(model: str) -> str:
     """Return the key that a replica holds while it changes its revision."""
     return f"model-turn:{{{model}}}"
 

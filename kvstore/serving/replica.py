@@ -27,7 +27,7 @@ from kvstore.errors import BadRequest, KVError, Unavailable
 from kvstore.log import get_logger
 from kvstore.models import AsyncRegistry
 from kvstore.serving.engine import Engine, EngineFailed
-from kvstore.serving.records import ReplicaRecord, replica_key, trial_key, turn_key
+from kvstore.serving.records import ReplicaRecord, replica_key, rollout_lock_key, trial_key
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Sequence
@@ -176,9 +176,9 @@ class Replica:
             await self._retire()
         if wanted is None or (self.engine is not None and self.engine.revision == wanted.number):
             return
-        takes_turns = self._room == 1 and self.engine is not None
-        turn = recipes.lease(self._db, turn_key(self._model), self._name, ttl=2 * TTL_S)
-        async with turn if takes_turns else nullcontext():
+        needs_lock = self._room == 1 and self.engine is not None
+        lock = recipes.lease(self._db, rollout_lock_key(self._model), self._name, ttl=2 * TTL_S)
+        async with lock if needs_lock else nullcontext():
             trial = await self._trial(wanted)
             if isinstance(trial, str) and self.engine is not None:
                 raise EngineFailed(trial)  # do not give up a good engine for it

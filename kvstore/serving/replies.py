@@ -1,10 +1,10 @@
 """One attempt of a gateway: ask a replica, and read its answer.
 
-Until the first text of an answer has arrived, the client has seen nothing, and another replica can
-be asked. So an attempt succeeds with the first text. There are three time limits: for connecting,
-for the first text, which includes reading a long prompt, and for the silence between two pieces.
+Until the first token of an answer has arrived, the client has seen nothing, and another replica can
+be asked. So an attempt succeeds with the first token. There are three time limits: for connecting,
+for the first token, which includes reading a long prompt, and for the silence between two pieces.
 
-The first text may take minutes, and a machine that has died closes no connection. So while an
+The first token may take minutes, and a machine that has died closes no connection. So while an
 attempt waits, the gateway asks the replica every few seconds whether it is still there.
 """
 
@@ -41,7 +41,7 @@ class TimeLimits(NamedTuple):
 
 
 class TryAnother(Exception):
-    """The replica failed before its first text.
+    """The replica failed before its first token.
 
     Attributes:
         had_request: Whether the engine may have failed because of the request.
@@ -79,7 +79,7 @@ class Reply:
         return self.document is None
 
     async def begin(self) -> None:
-        """Read the whole answer, or the events up to the first text."""
+        """Read the whole answer, or the events up to the first token."""
         if self._response.content_type != "text/event-stream":
             text = await self._response.read()
             try:
@@ -127,7 +127,7 @@ async def ask(
     body: Mapping[str, Any],
     limits: TimeLimits,
 ) -> Reply:
-    """Ask a replica; returns with the first text of its answer.
+    """Ask a replica; returns with the first token of its answer.
 
     Raises:
         TryAnother: it failed before that.

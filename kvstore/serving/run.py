@@ -17,7 +17,7 @@ from kvstore.errors import SetupError, Unavailable
 from kvstore.log import get_logger
 from kvstore.serving.callers import Callers
 from kvstore.serving.gateway import Gateway
-from kvstore.serving.http_door import HttpDoor
+from kvstore.serving.http_api import HttpApi
 from kvstore.serving.ports import Port, background, listening
 from kvstore.serving.records import PREFIX, GatewayRecord, Limits, gateway_key
 from kvstore.serving.replica import TTL_S, Replica
@@ -47,10 +47,10 @@ async def run_replica(
     **options: Any,
 ) -> None:
     """Run a replica until SIGTERM or Ctrl-C; ``options`` are those of `Replica`."""
-    patience = aiohttp.ClientTimeout(total=None, sock_connect=5)
+    timeouts = aiohttp.ClientTimeout(total=None, sock_connect=5)
     async with (
         kvstore.connect_async(cluster, timeout=timeout) as db,
-        aiohttp.ClientSession(timeout=patience, connector=aiohttp.TCPConnector(limit=0)) as http,
+        aiohttp.ClientSession(timeout=timeouts, connector=aiohttp.TCPConnector(limit=0)) as http,
     ):
         replica = Replica(db, http, model, command, grace_s=port.grace_s, **options)
         app = replica_app(replica, http)
@@ -77,12 +77,12 @@ async def run_gateway(
 ) -> None:
     """Run a gateway until SIGTERM or Ctrl-C."""
     callers = Callers(cluster)
-    patience = aiohttp.ClientTimeout(total=None, sock_connect=times.connect)
+    timeouts = aiohttp.ClientTimeout(total=None, sock_connect=times.connect)
     trust = parse_url(cluster).credentials.context or True  # replicas have the same authority
     async with (
         kvstore.connect_async(cluster, timeout=timeout) as db,
         aiohttp.ClientSession(
-            timeout=patience, connector=aiohttp.TCPConnector(limit=0, ssl=trust)
+            timeout=timeouts, connector=aiohttp.TCPConnector(limit=0, ssl=trust)
         ) as http,
     ):
         replicas = Replicas()
@@ -91,7 +91,7 @@ async def run_gateway(
         )
         usage = Usage(db, known, limits)
         gateway = Gateway(db, http, replicas, callers, usage, times, wait_s=wait_s)
-        app = HttpDoor(gateway, Sites(origins, has_keys=not callers.is_open)).app()
+        app = HttpApi(gateway, Sites(origins, has_keys=not callers.is_open)).app()
         await _reach(db)
         async with (
             known,
@@ -99,9 +99,9 @@ async def run_gateway(
             listening(app, port) as url,
         ):
             record = to_builtins(GatewayRecord(url))
-            grpc_door = _grpc_door(gateway, port, grpc_port)
+            grpc_api = _grpc_api(gateway, port, grpc_port)
             async with (
-                grpc_door as grpc_address,
+                grpc_api as grpc_address,
                 recipes.announce(db, gateway_key(_name(url)), record, ttl=TTL_S),
             ):
                 log.info("gateway runs", url=url, grpc=grpc_address)
@@ -121,7 +121,7 @@ async def _reach(db: kvstore.AsyncClient) -> None:
             return
 
 
-def _grpc_door(
+def _grpc_api(
     gateway: Gateway, port: Port, number: int | None
 ) -> AbstractAsyncContextManager[str | None]:
     """Return the gRPC port, if one is wanted.
@@ -132,7 +132,7 @@ def _grpc_door(
     if number is None:
         return nullcontext()
     try:
-        from kvstore.serving.grpc_door import listening_for_grpc
+        from kvstore.serving.grpc_api import listening_for_grpc
     except ModuleNotFoundError as error:
         raise SetupError(f"{error.name} is not installed: pip install grpcio protobuf") from error
     return listening_for_grpc(gateway, port._replace(number=number))

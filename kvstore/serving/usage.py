@@ -48,7 +48,7 @@ class Use(NamedTuple):
     Attributes:
         prompt: Tokens of the prompt, as the engine counts them.
         answer: Tokens of the answer.
-        first_text_s: How long the client waited for the first text; None if it was not streamed.
+        first_text_s: How long the client waited for the first token; None if it was not streamed.
     """
 
     prompt: int = 0

@@ -168,14 +168,14 @@ class Engine(Protocol):
     def write(self, batch: Batch) -> None:
         """Apply a batch atomically and make it visible, without waiting for the disk.
 
-        Once a write has failed, all later ones fail too. Otherwise the rest of the event loop turn
-        could reach the disk without the writes before it.
+        Once a write has failed, all later ones fail too. Otherwise the rest of the event loop
+        iteration could reach the disk without the writes before it.
         """
 
     def sync(self) -> None:
         """Make every batch durable whose `write` returned before this call.
 
-        It may be called on another thread, one call at a time, and releases Python's lock while it
+        It may be called on another thread, one call at a time, and releases the GIL while it
         waits. After an error nothing is known about what is durable, and another attempt proves
         nothing, because the kernel forgets a failed page once it has reported it. So the process
         has to end.

@@ -235,7 +235,7 @@ class ImmediateCommit:
         self._closing = False
 
     def write(self, batch: Batch, done: Done) -> None:
-        """Write at once; ``done`` runs in the next event loop turn, or never after an error."""
+        """Write at once; ``done`` runs in the next event loop iteration, never after an error."""
         assert not self._closing, "written to after close"
         if self._failed:
             return

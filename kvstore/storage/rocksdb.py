@@ -5,7 +5,7 @@ atomic across tables, and one fsync covers everything. Properties of `rocksdict`
 here, each observed in a run:
 
 - It pickles unless every `Options` and `WriteBatch` says ``raw_mode=True``.
-- ``write`` holds Python's lock, even during its fsync; ``flush_wal(True)`` does not. So `write`
+- ``write`` holds the GIL, even during its fsync; ``flush_wal(True)`` does not. So `write`
   never syncs, and `sync` does nothing else (see `kvstore.storage.group_commit`).
 - A range whose end is below its begin fails *after* it reached the WAL, and then every later write
   fails too. Here an assertion catches such a range before.
@@ -96,7 +96,7 @@ SKIPPED_KEYS_MAX = 1_000
 """Deleted keys that `unused` passes before it gives up."""
 
 _BACKGROUND_NICE = 5
-"""RocksDB's threads get a third of the processor time of the event loop if time is short. With less
+"""RocksDB's threads get a third of the CPU time of the event loop if time is short. With less
 they might fall behind for good."""
 
 _NO_DESCRIPTOR = os.strerror(errno.EMFILE)
@@ -375,7 +375,7 @@ class RocksEngine:
             raise self._failed_write from exc
 
     def sync(self) -> None:
-        """Fsync the write-ahead log, without holding Python's lock."""
+        """Fsync the write-ahead log, without holding the GIL."""
         if self._mark is None:  # opened for reading
             return
         try:

@@ -19,7 +19,7 @@ _WRITE_BUFFERS_SHARE = 3
 """Up to a third of the cache may be write buffers before the largest one is flushed."""
 
 _WRITE_BUFFER_BYTES = 8 * 1_048_576
-"""Small enough for the processor's cache: writing a row takes half as long as with 32 MiB
+"""Small enough for the CPU's cache: writing a row takes half as long as with 32 MiB
 (`docs/internals/decisions.md`)."""
 
 _CONTENT_BUFFER_BYTES = 64 * 1_048_576

@@ -56,7 +56,7 @@ class SyncedMark:
         """Return the size of each log, which a sync that begins now covers.
 
         Usually the newest log has grown, and there is no other news. Only if it has not, the whole
-        directory is read, which takes Python's lock from the event loop many times.
+        directory is read, which takes the GIL from the event loop many times.
         """
         newest = max(self._sizes, default="")
         with suppress(OSError):

@@ -105,16 +105,16 @@ class JobStore(Store):  # type: ignore[misc] # torch is not there when types are
         super().__init__()
         self._client = client
         self._prefix = f"torchrun:{{{run_id}}}:store/"
-        self._patience = timedelta(minutes=5)
+        self._default_timeout = timedelta(minutes=5)
 
     @property
     def timeout(self) -> timedelta:
         """How long `get` and `wait` wait."""
-        return self._patience
+        return self._default_timeout
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Set how long `get` and `wait` wait."""
-        self._patience = timeout
+        self._default_timeout = timeout
 
     def set(self, key: str, value: str | bytes) -> None:
         """Store a value."""
@@ -166,12 +166,12 @@ class JobStore(Store):  # type: ignore[misc] # torch is not there when types are
         Raises:
             LookupError: they did not within the timeout.
         """
-        patience = self._patience if timeout is None else timeout
-        until = time.monotonic() + patience.total_seconds()
+        limit = self._default_timeout if timeout is None else timeout
+        until = time.monotonic() + limit.total_seconds()
         pause = _PAUSE_SECONDS[0]
         while not self.check(keys):
             if time.monotonic() >= until:
-                raise LookupError(f"not within {patience}: {', '.join(keys):.200}")
+                raise LookupError(f"not within {limit}: {', '.join(keys):.200}")
             time.sleep(pause)
             pause = min(2 * pause, _PAUSE_SECONDS[1])
 

@@ -149,7 +149,7 @@ class FrameDecoder:
         self, *, expect_magic: bool = False, frame_bytes_max: int = FRAME_BYTES_MAX
     ) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self.turn_away: Callable[[bytes], bool] | None = None
+        self.reject: Callable[[bytes], bool] | None = None
         """Called with each body before it is decoded, while ``load`` is at its limit. It returns
         True if it has dealt with the frame."""
         self.load: Load
@@ -179,7 +179,7 @@ class FrameDecoder:
             not (self.buffer or self._expect_magic)
             and LENGTH_BYTES < size <= self.frame_bytes_max
             and _LENGTH(data)[0] == size - LENGTH_BYTES
-            and (self.turn_away is None or self.load.requests < self.load.limit)
+            and (self.reject is None or self.load.requests < self.load.limit)
         ):  # the usual case: exactly one frame
             if size in TAKEN_SIZES and self._is_taken(bytes(data)):
                 return []
@@ -202,7 +202,7 @@ class FrameDecoder:
             return []
         frames: list[Frame] = []
         at, end = 0, len(buffer)
-        is_full = self.turn_away is not None and self.load.requests >= self.load.limit
+        is_full = self.reject is not None and self.load.requests >= self.load.limit
         view = memoryview(buffer)
         try:
             while end - at >= LENGTH_BYTES:
@@ -236,7 +236,7 @@ class FrameDecoder:
                     continue
                 body = bytes(view[begin : begin + size])
                 at = begin + size
-                if not (is_full and self._is_turned_away(body)):
+                if not (is_full and self._is_rejected(body)):
                     is_large = size > LARGE_BYTES
                     frames.append(_decode_large(body) if is_large else _decoder.decode(body))
         except _MALFORMED as error:
@@ -265,15 +265,15 @@ class FrameDecoder:
         size = len(body)
         if size in TAKEN_SIZES and self._is_taken(size.to_bytes(LENGTH_BYTES, "big") + body):
             return []
-        return [] if self._is_turned_away(body) else [_decode_large(body)]
+        return [] if self._is_rejected(body) else [_decode_large(body)]
 
     def _is_taken(self, frame: bytes) -> bool:
         return self.take is not None and self.take(frame)
 
-    def _is_turned_away(self, body: bytes) -> bool:
-        if self.turn_away is None or self.load.requests < self.load.limit:
+    def _is_rejected(self, body: bytes) -> bool:
+        if self.reject is None or self.load.requests < self.load.limit:
             return False
-        return self.turn_away(body)
+        return self.reject(body)
 
     @property
     def buffered_bytes(self) -> int:

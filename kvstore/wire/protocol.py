@@ -153,50 +153,50 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=75):
 
 
 class HoldWrites(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Let the writes of clients wait until the node keeps this moment, or for 50 ms at most."""
+    """Let the writes of clients wait until the node keeps this snapshot, or for 50 ms at most."""
 
-    moment: int
+    snapshot: int
 
 
-class KeepMoment(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class KeepSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Keep the present state of all slots under this id, and carry out writes again."""
 
-    moment: int
+    snapshot: int
 
 
-class TakeMoment(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Let all nodes keep their state at one moment (`kvstore.node.moments`)."""
+class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """Let all nodes keep a consistent snapshot (`kvstore.node.snapshots`)."""
 
     partial: bool = False
     """Whether slots without a leader may be missing: they have no holders then."""
 
 
-class ReadMoment(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Return records of a slot as they were at a moment, from behind a key on."""
+class ReadSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Return records of a slot as they are in a snapshot, from behind a key on."""
 
-    moment: int
+    snapshot: int
     slot: int
     after: bytes = b""
 
 
-class RenewMoment(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Say that a moment is still needed, and with it the content of replaced large values."""
+class RenewSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """Say that a snapshot is still needed, and with it the content of replaced large values."""
 
-    moment: int
+    snapshot: int
 
 
-class EndMoment(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Forget a moment. If the backup is complete, ``taken_ms`` is the time of its moment."""
+class EndSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """Forget a snapshot. If the backup is complete, ``taken_ms`` is the time of its snapshot."""
 
-    moment: int
+    snapshot: int
     taken_ms: int = 0
 
 
-class MomentQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
+class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
     """A question of a backup."""
 
     id: int
-    ask: HoldWrites | KeepMoment | TakeMoment | ReadMoment | RenewMoment | EndMoment
+    ask: HoldWrites | KeepSnapshot | TakeSnapshot | ReadSnapshot | RenewSnapshot | EndSnapshot
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -212,15 +212,15 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     held_ms: int = 0
 
 
-class Moment(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A moment that all slots have in common.
+class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """A consistent point-in-time snapshot of all slots.
 
     ``positions`` has 20 bytes for each slot. ``holders[i]`` are the nodes, by their place in
     ``nodes`` (addresses), that keep slot ``i`` in this position. ``held_ms`` is the longest time
     for which writes have waited on any node.
     """
 
-    moment: int
+    snapshot: int
     taken_ms: int
     cluster_id: str
     cluster_name: str
@@ -237,17 +237,17 @@ class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):
     more: bool
 
 
-class NoMoment(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class NoSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Why there is no answer; an empty text is the answer to a request that has none."""
 
     why: str = ""
 
 
-class MomentReply(msgspec.Struct, frozen=True, array_like=True, tag=77):
-    """The answer to the `MomentQuery` with this id."""
+class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=77):
+    """The answer to the `SnapshotQuery` with this id."""
 
     id: int
-    answer: Kept | Moment | Rows | NoMoment
+    answer: Kept | Snapshot | Rows | NoSnapshot
 
 
 class RouteNode(msgspec.Struct, frozen=True, array_like=True):
@@ -478,8 +478,8 @@ Frame = (
     | Routes
     | ReportQuery
     | Report
-    | MomentQuery
-    | MomentReply
+    | SnapshotQuery
+    | SnapshotReply
     | Leads
     | SlotMessages
     | Packed

@@ -1,7 +1,7 @@
-"""The arithmetic of a benchmark: percentiles, and the processor time of each process.
+"""The arithmetic of a benchmark: percentiles, and the CPU time of each process.
 
 A phase returns a `Timing`. A `Meter` that was started before the phase turns it into a `Row`, with
-the processor time per operation and the memory of each process. The kernel counts processor time in
+the CPU time per operation and the memory of each process. The kernel counts CPU time in
 ticks of 10 ms, so a phase of some seconds is accurate to about one percent.
 """
 
@@ -39,7 +39,7 @@ class Row:
     p50_ms: float
     p99_ms: float
     nodes_cpu_us: list[float]
-    """Processor time per operation, for each node."""
+    """CPU time per operation, for each node."""
     client_cpu_us: float
     nodes_rss_mib: list[float]
 
@@ -63,7 +63,7 @@ def timing_of(latencies_s: list[float], seconds: float, keys_per_call: int = 1) 
 
 
 class Meter:
-    """Measures processor time from its creation on, for the nodes and for this process.
+    """Measures CPU time from its creation on, for the nodes and for this process.
 
     The time of this process includes its children that have ended, such as wrk.
     """
@@ -91,7 +91,7 @@ class Meter:
         )
 
     def _cpu_s(self) -> list[float]:
-        """Return the processor time of each node, and last that of the client."""
+        """Return the CPU time of each node, and last that of the client."""
         nodes = [(times := node.cpu_times()).user + times.system for node in self._nodes]
         mine = self._client.cpu_times()
         children = mine.children_user + mine.children_system

@@ -58,7 +58,7 @@ class Machine:
         """Describe the machine in text."""
         append, trip = self.fsync, self.round_trip
         return [
-            f"processor    {self.cpu}, {self.cpu_count} logical; load average "
+            f"CPU          {self.cpu}, {self.cpu_count} logical; load average "
             f"{self.load_average:.2f} before",
             f"software     Python {self.python}, {self.kernel}",
             f"data on      {self.file_system}",
@@ -88,7 +88,7 @@ def examine(directory: Path) -> Machine:
 
 
 def cpu_model() -> str:
-    """Return the processor's name, or what comes closest."""
+    """Return the CPU's name, or what comes closest."""
     try:
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             name, _, value = line.partition(":")

@@ -142,9 +142,9 @@ def compare(
         with console.status("examining the machine") as status:
             stores = make_stores(wanted, directory, found)
             if cases and stores:
-                samples, troubles = run_rounds(stores, cases, keys, rounds, seconds, status.update)
+                samples, problems = run_rounds(stores, cases, keys, rounds, seconds, status.update)
                 found.samples += samples
-                found.notes += troubles
+                found.notes += problems
             if "bulk" in chosen:
                 found.bulk += many_keys(
                     [store.name for store in stores if store.name in BULK_STORES],

@@ -40,9 +40,9 @@ class GrowthRow:
     p50_ms: float
     p99_ms: float
     cpu_us: float
-    """Processor time of all nodes per operation."""
+    """CPU time of all nodes per operation."""
     idle_share: float
-    """Number of processors that all nodes together use without load."""
+    """Number of CPUs that all nodes together use without load."""
 
 
 def half_and_half(target: Target, client: AsyncClient) -> Awaitable[object]:

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from kvstore.client.files import ValueReader, ValueWriter
+    from kvstore.client.large_values.files import ValueReader, ValueWriter
 
 HOST: Final = "127.0.0.1"
 KILLED_MIB_MAX: Final = 512

@@ -2,7 +2,7 @@
 
 Many workers, each a process of its own, take jobs that do nothing from a long queue. Then the queue
 is emptied, and they wait for jobs that never come. Both stores run all the time, and the rounds
-alternate between them, so that a ratio compares figures of the same minutes. The processor time is
+alternate between them, so that a ratio compares figures of the same minutes. The CPU time is
 that of the workers and of the servers; the start of the workers does not count.
 
 Redis syncs each write to the disk of its one machine. ringkv has it on two of three disks.
@@ -48,7 +48,7 @@ FILL_TASKS: Final = 64
 
 
 class Result(NamedTuple):
-    """What a round has measured. The last two are milliseconds of processor time."""
+    """What a round has measured. The last two are milliseconds of CPU time."""
 
     jobs_per_s: float
     cpu_per_job: float
@@ -164,7 +164,7 @@ def workers(count: int, kind: str, url: str) -> Iterator[list[int]]:
 
 
 def cpu_ms(pids: list[int]) -> float:
-    """Return the processor time that processes have used."""
+    """Return the CPU time that processes have used."""
     times = [psutil.Process(pid).cpu_times() for pid in pids]
     return 1_000 * sum(each.user + each.system for each in times)
 

@@ -22,7 +22,7 @@ INTRODUCTION: Final = """\
 # Compared with Redis Cluster, etcd and memcached
 
 Written by `make bench`. [benchmarks.md](../benchmarks.md) has more figures of ringkv alone. All
-processes of a store and its client share the processors and the disk of one machine. In each round,
+processes of a store and its client share the CPUs and the disk of one machine. In each round,
 every store runs alone, with the data of its last round, and the order of the stores changes. A
 figure is the median of the rounds. A ratio compares figures of the same round, and has the least
 and the greatest value of all rounds beside it. *ringkv is* says how many times better ringkv is:
@@ -38,8 +38,8 @@ HEADINGS: Final = [
     "ringkv is", "aim",
 ]  # fmt: skip
 LEGEND: Final = """\
-*servers' µs*: processor time of all processes of the store per operation, which is one key.
-*client's µs*: processor time of the client (for HTTP: wrk). A *half-peak* case finds the highest
+*servers' µs*: CPU time of all processes of the store per operation, which is one key.
+*client's µs*: CPU time of the client (for HTTP: wrk). A *half-peak* case finds the highest
 rate of 64 tasks, then measures the latency at half of this store's highest rate, which is the rate
 shown. In an *a-second* case, all stores get the same small load. *aim*: the ratio that we want to
 reach, with a ✓ if the median does. A store has no line for operations that it does not offer."""
@@ -187,7 +187,7 @@ def bulk_text(found: Sequence[BulkRow]) -> str:
 
 
 def growth_text(found: Sequence[GrowthRow]) -> str:
-    """Format the processor time per operation by the number of nodes."""
+    """Format the CPU time per operation by the number of nodes."""
     lines = [
         [str(one.nodes), f"{one.per_second:,.0f}"]
         + [f"{figure:,.2f}" for figure in (one.p50_ms, one.p99_ms)]
@@ -199,9 +199,9 @@ def growth_text(found: Sequence[GrowthRow]) -> str:
     headings = ["nodes", "offered/s", "p50 ms", "p99 ms", "all nodes' µs", "above idle", "idle"]
     return (
         table(headings, lines) + "\nThe same load for both sizes, half puts and half gets. "
-        f"{many.nodes} nodes use {many.cpu_us / few.cpu_us:.2f} times as much processor time per "
+        f"{many.nodes} nodes use {many.cpu_us / few.cpu_us:.2f} times as much CPU time per "
         f"operation as {few.nodes}, background work included (aim: at most 1.3). idle: what all "
-        "nodes together use of a processor without load. above idle: processor time per operation "
+        "nodes together use of a CPU without load. above idle: CPU time per operation "
         "without this background work.\n"
     )
 

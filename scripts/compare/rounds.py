@@ -34,7 +34,7 @@ class Sample:
     p50_ms: float
     p99_ms: float
     servers_cpu_us: float
-    """Processor time of all processes of the store, per operation."""
+    """CPU time of all processes of the store, per operation."""
     client_cpu_us: float
 
 

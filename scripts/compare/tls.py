@@ -6,7 +6,7 @@ out.
 
 Then a thousand clients connect at once, each with a handshake and one get. Meanwhile an older
 client goes on with its own gets: the slowest of them says how long the newcomers delay others. The
-newcomers have a low priority, because their own work on the same processors is not the nodes'.
+newcomers have a low priority, because their own work on the same CPUs is not the nodes'.
 """
 
 from __future__ import annotations

@@ -194,7 +194,7 @@ def measure(cluster: LocalCluster, seconds: float, parts: tuple[str, ...]) -> bo
     for node in cluster.nodes:
         status = node.fetch("/v1/cluster/node") or {}
         stall = status.get("loop_stall_longest_ms", -1)
-        click.echo(f"{node.name:<8} longest event loop turn {stall:.0f} ms")
+        click.echo(f"{node.name:<8} longest event loop iteration {stall:.0f} ms")
     fair = busy.p99_ms <= TIMES_MAX * quiet.p99_ms and busy.longest_ms <= WAIT_MS_MAX
     return fair and not (busy.errors or moved or wrong or any(failed))
 

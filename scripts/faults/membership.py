@@ -56,7 +56,7 @@ JOINING: Final = 5
 LEGEND: Final = (
     "Latencies are in milliseconds, from the time when an operation was due. Copied is what all\n"
     "primaries together sent to new members. Planned is what `rebalance --plan` predicted, at the\n"
-    "configured rate. A node that starts loads its libraries, which takes processor time from the\n"
+    "configured rate. A node that starts loads its libraries, which takes CPU time from the\n"
     "other nodes here."
 )
 

@@ -11,9 +11,9 @@ the puts that were carried out, the number of refused puts, and the memory of ea
 reports whether gossip took running nodes for dead, and how long the slots of the killed node took
 no writes.
 
-The load (`scripts.faults.overload_load`) runs on the same machine. It takes processor time from the
+The load (`scripts.faults.overload_load`) runs on the same machine. It takes CPU time from the
 nodes, and more of it at five times the rate, so the share of the peak is a lower bound. The puts
-per second of the nodes' own processor time do not have this problem, and stand beside it.
+per second of the nodes' own CPU time do not have this problem, and stand beside it.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ WINDOWS: Final = (64, 256, 1_024)
 WARM_UP_S: Final = 1.0
 SAMPLE_S: Final = 0.1
 SAMPLES_PER_LOOK: Final = 10
-"""Samples of the processor time between two requests for the nodes' views, which cost them time."""
+"""Samples of the CPU time between two requests for the nodes' views, which cost them time."""
 
 
 @dataclass
@@ -57,9 +57,9 @@ class Figures:
 
     seconds: float
     load_s: float
-    """Processor time of the load."""
+    """CPU time of the load."""
     nodes_s: float
-    """Processor time of the nodes."""
+    """CPU time of the nodes."""
     counts: Counter[str] = field(default_factory=Counter)
     latencies_ms: list[int] = field(default_factory=list)
     done_at: dict[int, list[float]] = field(default_factory=dict)
@@ -71,8 +71,8 @@ class Figures:
         return self.counts["done"] / self.seconds
 
     @property
-    def per_processor_second(self) -> float:
-        """Puts that were completed in time, per second of the nodes' processor time."""
+    def per_cpu_second(self) -> float:
+        """Puts that were completed in time, per second of the nodes' CPU time."""
         return self.counts["done"] / self.nodes_s
 
     def percentile_ms(self, percent: float) -> float:
@@ -81,7 +81,7 @@ class Figures:
 
 
 class Watcher(threading.Thread):
-    """A thread that records the nodes' processor time, memory, and views of each other."""
+    """A thread that records the nodes' CPU time, memory, and views of each other."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         super().__init__(daemon=True)
@@ -112,7 +112,7 @@ class Watcher(threading.Thread):
         self._samples.append((time.monotonic(), sum(self._used_s.values())))
 
     def used_s(self, begin: float, end: float) -> float:
-        """Return the processor time of the nodes between two moments."""
+        """Return the CPU time of the nodes between two moments."""
         at = [min(self._samples, key=lambda s: abs(s[0] - moment)) for moment in (begin, end)]
         return (at[1][1] - at[0][1]) * (end - begin) / (at[1][0] - at[0][0])
 
@@ -152,7 +152,7 @@ def gather(process: subprocess.Popen[str], skip_s: float, watcher: Watcher) -> F
     lines = [json.loads(line) for line in output.splitlines()]
     first, end = lines[0]["at"], lines[-1]["at"]
     begin = first + skip_s
-    used_s = [line.pop("processor_s") for line in lines]
+    used_s = [line.pop("cpu_s") for line in lines]
     load_s = (used_s[-1] - used_s[0]) * (end - begin) / (end - first)
     figures = Figures(end - begin, load_s, watcher.used_s(begin, end))
     for line in lines:
@@ -185,7 +185,7 @@ def describe(figures: Figures) -> str:
     )
     return (
         f"{figures.per_second:>8,.0f} puts/s  p50 {figures.percentile_ms(50):>5,.0f} ms  "
-        f"p99 {figures.percentile_ms(99):>5,.0f} ms  processors: nodes "
+        f"p99 {figures.percentile_ms(99):>5,.0f} ms  CPUs: nodes "
         f"{figures.nodes_s / figures.seconds:.2f}, load {figures.load_s / figures.seconds:.2f}  "
         f"{refused}"
     )
@@ -220,11 +220,11 @@ def measure(cluster: LocalCluster, seconds: float, times: float) -> None:
     click.echo(f"peak {peak:,.0f} puts/s; offering {rate:,.0f}")
     overload = gather(load(cluster.url, seconds + WARM_UP_S, rate=rate), WARM_UP_S, watcher)
     share = overload.per_second / peak
-    node_share = overload.per_processor_second / best.per_processor_second
+    node_share = overload.per_cpu_second / best.per_cpu_second
     click.echo(f"overload      {describe(overload)}")
     click.echo(
         f"completed     {share:.0%} of the peak; {node_share:.0%} of it per second of the nodes' "
-        f"processor time ({best.per_processor_second:,.0f} puts at the peak)"
+        f"CPU time ({best.per_cpu_second:,.0f} puts at the peak)"
     )
     victim, led = busiest_node(cluster)
     process = load(cluster.url, 2 * seconds + WARM_UP_S, rate=rate)

@@ -5,14 +5,14 @@ from very many independent callers. A closed loop would slow down with the clust
 overload. With ``--window`` it is a closed loop, which finds the peak.
 
 The process speaks the client protocol itself and prepares all frames except their numbers. A client
-library needs as much processor time for a put as a node does, and here the load and the nodes share
+library needs as much CPU time for a put as a node does, and here the load and the nodes share
 one machine; at five times the peak, most requests are refused anyway. Requests go to the primary of
 their slot, as from every client. An answer counts only if it arrives within one second. When a
 connection takes no more data, a request counts as *withheld*; a real client would not send it
 either.
 
 At its end, the process prints one line of JSON for each tenth of a second, with what happened since
-the line before and its processor time so far.
+the line before and its CPU time so far.
 """
 
 from __future__ import annotations
@@ -279,7 +279,7 @@ class Load:
         """Add a line for `scripts.faults.overload`."""
         self.forget_late()
         document = {"at": time.monotonic(), "latencies_ms": self.latencies_ms} | self.counts
-        document["processor_s"] = time.process_time()
+        document["cpu_s"] = time.process_time()
         self.reports.append(json.dumps(document | {"slots": sorted(self.done_slots)}))
         self.counts = dict.fromkeys(self.counts, 0)
         self.latencies_ms = []

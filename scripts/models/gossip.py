@@ -156,8 +156,8 @@ def bad_weather_ms(count: int) -> int:
     return max(5_000, min(30_000, 10_000_000 // count))
 
 
-def processor_seconds() -> float:
-    """Return the processor time of this process so far."""
+def cpu_seconds() -> float:
+    """Return the CPU time of this process so far."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return usage.ru_utime + usage.ru_stime
 
@@ -173,9 +173,9 @@ def calm_table(sizes: list[int]) -> None:
     row(*["---"] * 8)
     for count in sizes:
         bench = Bench(count)
-        before = processor_seconds()
+        before = cpu_seconds()
         messages, sent = bench.cost(CALM_MS)
-        us = (processor_seconds() - before) / (messages * count * CALM_MS / 1_000) * 1e6
+        us = (cpu_seconds() - before) / (messages * count * CALM_MS / 1_000) * 1e6
         deaths = [bench.death() for _ in range(DEATHS)]
         middle = [f"{sorted(times)[DEATHS // 2]:.1f}" for times in zip(*deaths, strict=True)]
         worst = max(known for _, _, known in deaths)
@@ -220,7 +220,7 @@ def main() -> None:
     calm_table(sizes)
     print()
     stormy_table(sizes)
-    print(f"\n{processor_seconds():.0f} s of processor time")
+    print(f"\n{cpu_seconds():.0f} s of CPU time")
 
 
 if __name__ == "__main__":

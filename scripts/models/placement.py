@@ -7,7 +7,7 @@ weights.
 
 Movement is shown for the worst of the three changes, as a multiple of the least possible: the fair
 share of the new node, the slots of the leaving node, or the growth of the heavier node's share. All
-randomness is seeded; only the processor times (of one join) differ from run to run.
+randomness is seeded; only the CPU times (of one join) differ from run to run.
 """
 
 from __future__ import annotations

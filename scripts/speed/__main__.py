@@ -1,7 +1,7 @@
 """Measure a real cluster of three nodes on this machine: `make bench-own`.
 
 The nodes are separate processes on loopback with temporary data directories. The client is this
-process, or wrk for HTTP. All of them share the processors of one machine, so the figures are those
+process, or wrk for HTTP. All of them share the CPUs of one machine, so the figures are those
 of one small computer and not of three. `docs/benchmarks.md` explains them.
 
 Values have 100 bytes, and an operation is one key. Each phase runs for a moment before it is
@@ -33,7 +33,7 @@ KEYS_MIN: Final = 1_000
 KEYS_MAX: Final = 1_000_000
 """The keys' names have six digits."""
 LEGEND: Final = """
-An operation is one key; P50 and P99 are latencies of a call. US: processor time per operation, for
+An operation is one key; P50 and P99 are latencies of a call. US: CPU time per operation, for
 each node and the client. MIB: resident memory of a node. The client is this process (with asyncio's
 own event loop for the tasks), or wrk with one node for HTTP."""
 

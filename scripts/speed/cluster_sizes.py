@@ -1,7 +1,7 @@
 """Measure what grows with the number of nodes: `make bench-sizes`.
 
-Real clusters of several sizes run on this machine, one after the other. They share its processors,
-so rates and latencies would say nothing. The figures are the processor time of all nodes together
+Real clusters of several sizes run on this machine, one after the other. They share its CPUs,
+so rates and latencies would say nothing. The figures are the CPU time of all nodes together
 for one call, less what they use at rest in the same time.
 """
 
@@ -38,8 +38,8 @@ PARTNERS: Final = "partners of a node"
 PAIRS: Final = "pairs that stop slots, %"
 
 
-def processor_ms(cluster: LocalCluster) -> float:
-    """Return the processor time that all nodes have used so far."""
+def cpu_ms(cluster: LocalCluster) -> float:
+    """Return the CPU time that all nodes have used so far."""
     pids = [node.process.pid for node in cluster.nodes if node.process is not None]
     return 1_000 * sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
 
@@ -47,13 +47,13 @@ def processor_ms(cluster: LocalCluster) -> float:
 def repeat(
     cluster: LocalCluster, call: Callable[[], object], seconds: float
 ) -> tuple[float, float]:
-    """Repeat a call; return the nodes' processor time for one, and its duration, in ms."""
+    """Repeat a call; return the nodes' CPU time for one, and its duration, in ms."""
     call()
-    before_ms, begun, calls = processor_ms(cluster), time.monotonic(), 0
+    before_ms, begun, calls = cpu_ms(cluster), time.monotonic(), 0
     while time.monotonic() - begun < seconds:
         call()
         calls += 1
-    return (processor_ms(cluster) - before_ms) / calls, 1_000 * (time.monotonic() - begun) / calls
+    return (cpu_ms(cluster) - before_ms) / calls, 1_000 * (time.monotonic() - begun) / calls
 
 
 def scrape(cluster: LocalCluster) -> None:
@@ -110,7 +110,7 @@ def table(figures: Figures) -> str:
 
 
 def draw(figures: Figures, path: Path) -> None:
-    """Draw the processor times over the number of nodes."""
+    """Draw the CPU times over the number of nodes."""
     import matplotlib.figure
 
     matplotlib.rcParams["svg.hashsalt"] = "ringkv"  # equal figures give equal files
@@ -123,7 +123,7 @@ def draw(figures: Figures, path: Path) -> None:
             axes.plot(list(figures), times_ms, "o-", label=name.removesuffix(", ms"))
     axes.set_xticks(list(figures), list(map(str, figures)))
     axes.minorticks_off()
-    axes.set(xlabel="nodes", ylabel="processor time of all nodes, ms")
+    axes.set(xlabel="nodes", ylabel="CPU time of all nodes, ms")
     axes.grid(alpha=0.25)
     figure.legend(loc="outside right upper", frameon=False)
     figure.savefig(path, metadata={"Date": None})

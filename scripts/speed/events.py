@@ -1,6 +1,6 @@
 """Single events in the life of a cluster: an import, the death of a node, and a node that joins.
 
-An event is timed from its beginning to its end, and its processor time is counted per key or slot.
+An event is timed from its beginning to its end, and its CPU time is counted per key or slot.
 One cluster goes through all events: `load` fills it, `takeover` kills node 3 and reads a key of
 every slot, and `join` adds a fourth node.
 """

@@ -2,7 +2,7 @@
 
 An operation cannot be faster than what it waits for: round trips over loopback, fsyncs, and bytes
 written to the disk. This module adds up the least that our design needs, at the raw speed of the
-same machine in the same run, and puts the measured time beside it. Processor time is not part of
+same machine in the same run, and puts the measured time beside it. CPU time is not part of
 the limit, because it is what we can save; `speed.stages` shows where it goes.
 """
 

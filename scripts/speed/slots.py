@@ -86,7 +86,7 @@ def measure(
         before_s = _cpu_s(cluster)
         time.sleep(IDLE_S)
         idle = (_cpu_s(cluster) - before_s) / IDLE_S / NODES
-        yield "idle, percent of a processor per node", 100 * idle
+        yield "idle, percent of a CPU per node", 100 * idle
         cluster.stop()
         yield from _start(cluster, "start")
     finally:
@@ -98,7 +98,7 @@ def _start(cluster: LocalCluster, what: str) -> Iterator[tuple[str, float]]:
     cluster.start()
     cluster.wait_ready(READY_TIMEOUT_S)
     yield f"{what}, seconds", time.monotonic() - begun
-    yield f"{what}, processor seconds per node", _cpu_s(cluster) / NODES
+    yield f"{what}, CPU seconds per node", _cpu_s(cluster) / NODES
 
 
 def _cpu_s(cluster: LocalCluster) -> float:

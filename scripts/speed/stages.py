@@ -1,4 +1,4 @@
-"""Show where the nodes' processor time goes, and the limits of the machine: `make bench-stages`.
+"""Show where the nodes' CPU time goes, and the limits of the machine: `make bench-stages`.
 
 py-spy samples the stacks of all nodes from outside, while a phase of the benchmark or an event
 runs, so the nodes run unchanged. A sample counts for the innermost frame of our own code, which
@@ -52,9 +52,9 @@ LOOP: Final = "event loop"
 STAGES: Final = {
     "kvstore/wire/": "frames",
     "kvstore/node/ports/connection.py": "frames",
-    "kvstore/node/ports/server.py": "door",
-    "kvstore/node/ports/desk.py": "door",
-    "kvstore/node/ports/checks.py": "door",
+    "kvstore/node/ports/server.py": "checks",
+    "kvstore/node/ports/dispatcher.py": "checks",
+    "kvstore/node/ports/checks.py": "checks",
     "kvstore/node/routing/router.py": "router",
     "kvstore/node/": "tick and links",
     "kvstore/storage/": "storage",
@@ -71,8 +71,8 @@ ALONE: Final[dict[str, Callable[[Target, float], Timing]]] = {
 """The latency of HTTP without other requests in a queue; only for the table of limits."""
 
 LEGEND: Final = """
-Microseconds of processor time of all nodes together, per key; for TAKEOVER and JOIN per slot.
-frames: sockets, decoding and encoding. door: checks of requests. router: finding the slot's primary
+Microseconds of CPU time of all nodes together, per key; for TAKEOVER and JOIN per slot.
+frames: sockets, decoding and encoding. checks: of requests. router: finding the slot's primary
 and collecting answers. core: the rules of the protocol, records and key log. storage: writing the
 batch into RocksDB, and reading. http: requests and answers over HTTP. tick and links: the order of
 a tick, and frames to other nodes. sync thread: fsync and other work in the background. compaction:
@@ -98,7 +98,7 @@ only a limited number of slots is taken over at a time. join is limited to 32 Mi
 @click.option("--keys", type=click.IntRange(min=1_000), default=100_000, show_default=True)
 @page_option
 def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -> None:
-    """Show where the processor time of three nodes goes, and compare with the machine's limits."""
+    """Show where the CPU time of three nodes goes, and compare with the machine's limits."""
     spy = shutil.which("py-spy") or shutil.which("py-spy", path=str(Path(sys.executable).parent))
     if spy is None:
         raise click.ClickException("py-spy is not installed: make bench-stages installs it")
@@ -236,7 +236,7 @@ def time_by_stage(used_us: dict[str, float], counts: Counter[str]) -> dict[str, 
 
 
 def thread_seconds(pids: list[int]) -> dict[str, float]:
-    """Return the processor time of the nodes' event loops, sync threads and RocksDB threads."""
+    """Return the CPU time of the nodes' event loops, sync threads and RocksDB threads."""
     seconds = dict.fromkeys((LOOP, SYNC, COMPACTION), 0.0)
     for pid in pids:
         for thread in psutil.Process(pid).threads():

@@ -549,7 +549,7 @@ def test_r7_a_condition_that_finds_a_key_expired_deletes_it_too() -> None:
 
 
 def test_r7_a_page_that_deletes_expired_keys_counts_like_results() -> None:
-    """Otherwise one turn of the event loop would delete those of a thousand slots."""
+    """Otherwise one iteration of the event loop would delete those of a thousand slots."""
     c = Cluster()
     c.put(1, b"k", 5, ttl_ms=100)
     c.settle()

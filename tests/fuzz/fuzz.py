@@ -2,7 +2,7 @@
 
 Each target and block of inputs has its own random generator, so a crash can be repeated with
 ``TARGET --seed SEED --block BLOCK``. Besides crashes, the fuzzer finds inputs that take seconds of
-processor time, and inputs that make the process use much more memory.
+CPU time, and inputs that make the process use much more memory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 BLOCK: Final = 1_000
 HANG_SECONDS: Final = 2.0
-"""The limit of processor time for one input of up to 64 KiB; most take some microseconds."""
+"""The limit of CPU time for one input of up to 64 KiB; most take some microseconds."""
 
 GROWTH_BYTES_MAX: Final = 192 << 20
 """The limit for a target's additional memory. A frame of 16 MiB may become lists of objects, but a
@@ -96,7 +96,7 @@ def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> 
 
 
 def _hang(number: int, frame: FrameType | None) -> None:
-    raise Hang(f"{HANG_SECONDS:g} s of processor time on one input")
+    raise Hang(f"{HANG_SECONDS:g} s of CPU time on one input")
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})

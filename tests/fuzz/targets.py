@@ -64,7 +64,7 @@ from kvstore.values import pack_value, unpack_value, version_from_text, version_
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.packing import unpack
 from kvstore.wire.protocol import MAGIC, Packed, Routes
-from tests.fuzz import doors, examples
+from tests.fuzz import entry_points, examples
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -368,7 +368,14 @@ TARGETS: Final[dict[str, Target]] = {
         *(frames, packed_frames, greetings, values, json_bodies, tokens, targets, headers),
         *(cursors, watch_tokens, batches, changes, topologies, records, rows, load_files),
         *(request_heads, routes, config_files),
-        *(settings_files, urls, node_files, doors.client_port, doors.peer_port, doors.http_port),
+        *(
+            settings_files,
+            urls,
+            node_files,
+            entry_points.client_port,
+            entry_points.peer_port,
+            entry_points.http_port,
+        ),
     )
 }
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvstore.cli.files.bulk import SavedPosition
-from kvstore.client.outcomes import entry_of, moment_of, moment_text
+from kvstore.client.outcomes import datetime_of, datetime_text, entry_of
 from kvstore.client.routing import RoutingTable
 from kvstore.cluster.records import RecordError, decode_record, encode_record
 from kvstore.errors import BadRequest
@@ -20,7 +20,7 @@ from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query
 from kvstore.json_values import load_json
 from kvstore.storage.datadir import DataDirError, _parsed
-from tests.fuzz import doors
+from tests.fuzz import entry_points
 from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
 from tests.fuzz.fuzz import Found, run_block
 from tests.fuzz.mutation import Mutator
@@ -34,10 +34,10 @@ INPUTS = 250
 
 
 @pytest.fixture(autouse=True)
-def doors_closed() -> Iterator[None]:
+def entry_points_closed() -> Iterator[None]:
     """Stop the nodes that the port targets started."""
     yield
-    doors.close()
+    entry_points.close()
 
 
 @pytest.mark.parametrize("target", TARGETS)
@@ -88,7 +88,7 @@ def test_an_expiry_beyond_the_calendar() -> None:
     """A primary with a wrong clock can store one."""
     entry = entry_of(encode_record(VERSION, b"\xc0", "", 2**63), "k")
     assert entry.expires_at == datetime.max.replace(tzinfo=UTC)
-    assert moment_text(moment_of(2**63)).startswith("9999-12-31T")
+    assert datetime_text(datetime_of(2**63)).startswith("9999-12-31T")
 
 
 def test_a_number_beside_a_control_character_that_str_strips() -> None:

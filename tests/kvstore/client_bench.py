@@ -75,8 +75,8 @@ class Bench:
         self.sent.append(send)
         given = replies.pop(0)
         if isinstance(given, TimedOut):
-            patience = answer_seconds(send.frame, way_seconds(0))
-            self.time = min(step.deadline, self.time + patience)
+            limit = answer_seconds(send.frame, way_seconds(0))
+            self.time = min(step.deadline, self.time + limit)
         if isinstance(given, NotSent | Broken | TimedOut):
             return given
         results: list[Result] = given if isinstance(given, list) else [given]

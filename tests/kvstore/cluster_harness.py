@@ -7,9 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.topology.document import Node as Member
-from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
+from kvstore.node.startup import Startup
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.opening import open_store
 from tests.kvstore.node_harness import CACHE_BYTES, CLUSTER_NAME, HOST, reserved_port
@@ -69,17 +69,17 @@ class Site:
             rejoin=rejoin,
             restored=restored,
         )
-        self._running = self.lobby = Lobby(
+        self._running = self.startup = Startup(
             *(self.member, entry, store.engine, store.commit, lambda _: None),
             security=self.security,
         )
-        await self.lobby.port.bind(HOST, self.port, "--port")
-        await self.lobby.port.serve()
+        await self.startup.port.bind(HOST, self.port, "--port")
+        await self.startup.port.serve()
         self.up = True
 
     async def enter(self) -> None:
         """Find the cluster, and start the node."""
-        self._running = self.node = await Node.start(self.lobby)
+        self._running = self.node = await Node.start(self.startup)
 
     async def start(self, founders: tuple[str, ...] = (), *, restored: bool = False) -> None:
         """Start a node on the existing disk."""

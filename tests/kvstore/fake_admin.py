@@ -18,8 +18,8 @@ from kvstore.cluster.topology.codec import found_topology
 from kvstore.cluster.topology.document import Node
 from kvstore.http import App, HttpSettings, start_http
 from kvstore.node.views.cluster_report import ClusterReport, combine
+from kvstore.node.views.diagnosis import diagnosed
 from kvstore.node.views.held_slots import HeldSlots, slot_bits
-from kvstore.node.views.judge import judged
 from kvstore.node.views.node_status import MemberStatus, NodeStatus, SlotStatus
 from kvstore.traffic import Metrics
 from kvstore.wire.protocol import RouteNode, Routes
@@ -113,7 +113,7 @@ class FakeOverview:
             epoch=routes.epoch,
         )
         node = self.node
-        return judged(
+        return diagnosed(
             combine(
                 node.name, topology, node.members(), reports, cluster.offsets_ms, lambda _: None
             )

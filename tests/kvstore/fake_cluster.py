@@ -69,7 +69,7 @@ class FakeCluster(DictStore):
         self.connections = 0
         self.route_queries = 0
         self._doors: list[asyncio.Server] = []
-        self._open: list[set[_Door]] = [set() for _ in range(nodes)]
+        self._open: list[set[_Service]] = [set() for _ in range(nodes)]
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self.addresses: list[str] = []
@@ -92,7 +92,7 @@ class FakeCluster(DictStore):
 
     async def _listen(self) -> None:
         for node in range(self.node_count):
-            server = await self._loop.create_server(partial(_Door, self, node), "127.0.0.1", 0)
+            server = await self._loop.create_server(partial(_Service, self, node), "127.0.0.1", 0)
             self._doors.append(server)
             self.addresses.append(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
 
@@ -152,7 +152,7 @@ class FakeCluster(DictStore):
         return "drop" if verdict == "serve-drop" else Response(request.id, results, {})
 
 
-class _Door(asyncio.Protocol):
+class _Service(asyncio.Protocol):
     def __init__(self, cluster: FakeCluster, node: int) -> None:
         self.cluster = cluster
         self.node = node

@@ -23,9 +23,9 @@ from kvstore.cluster.topology.document import Node as Member
 from kvstore.http.app import App
 from kvstore.http.server import start_http
 from kvstore.http.settings import HttpSettings
-from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.node import Node
+from kvstore.node.startup import Startup
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.group_commit import ImmediateCommit
 from kvstore.storage.memory import MemoryEngine
@@ -158,7 +158,7 @@ class Wire:
 class Harness:
     """The node and its ports."""
 
-    lobby: Lobby
+    startup: Startup
     port: int
     http_port: int
     metrics: Metrics
@@ -206,21 +206,21 @@ async def running(data_dir: Path | None = None, *, founded: bool = True) -> Asyn
     with reserved_port() as port, reserved_port() as http_port, _opened(data_dir) as store:
         member = Member(MEMBER_ID, "n1", f"{HOST}:{port}", f"{HOST}:{http_port}")
         entry = ClusterEntry(CLUSTER_NAME, SLOT_COUNT, replicas=1)
-        running = lobby = Lobby(member, entry, store.engine, store.commit, on_refused)
-        harness = Harness(lobby, port, http_port, metrics, refused)
+        running = startup = Startup(member, entry, store.engine, store.commit, on_refused)
+        harness = Harness(startup, port, http_port, metrics, refused)
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: harness.raised.append(context.get("exception") or context["message"])
         )
         try:
-            await lobby.port.bind(HOST, port, "--port")
-            await lobby.port.serve()
-            app = App(lobby, metrics, HttpSettings())
+            await startup.port.bind(HOST, port, "--port")
+            await startup.port.serve()
+            app = App(startup, metrics, HttpSettings())
             http = await start_http(app, HOST, http_port)
 
             async def found() -> None:
                 nonlocal running
                 async with asyncio.timeout(WAIT_S):
-                    running = harness.node = await Node.start(lobby)
+                    running = harness.node = await Node.start(startup)
                     app.hand_over(running)
                     harness.end_watches = app.door.client.end_watches
                     await running.wait_ready()

@@ -9,10 +9,10 @@ from kvstore.client.core import Unsettled
 from kvstore.client.outcomes import error_of
 from kvstore.cluster.operations import Atomic, Code, Get, Operation, Put
 from kvstore.node.routing.admission import (
+    BAD_INTERVALS_MAX,
     BYTES_MAX,
     INTERVAL_MS,
     OPERATIONS_MAX,
-    PATIENCE,
     REQUESTS_DEFAULT,
     REQUESTS_MIN,
     RETRY_MS_MAX,
@@ -32,7 +32,7 @@ def request(*ops: Operation, timeout_ms: int = 5_000, system: bool = False) -> R
     return Request(1, 1, 1, False, timeout_ms, 0, list(ops) or [Get(b"k")], [], [], system)
 
 
-class Desk:
+class Site:
     """An admission with a simulated clock."""
 
     def __init__(self) -> None:
@@ -69,111 +69,111 @@ class Desk:
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def site() -> Site:
+    return Site()
 
 
-def test_a_refusal_reports_the_requests_that_are_in_flight_now(desk: Desk) -> None:
+def test_a_refusal_reports_the_requests_that_are_in_flight_now(site: Site) -> None:
     """Regression: the first refusals reported the state of the node's start: "0 requests with 0
     operations"."""
-    while desk.arrive():
+    while site.arrive():
         pass
-    refusal = desk.admission.refusal(request())
+    refusal = site.admission.refusal(request())
     assert refusal is not None
     assert f"{REQUESTS_DEFAULT:,} requests with {REQUESTS_DEFAULT:,} operations" in refusal.detail
 
 
-def test_requests_are_limited_until_others_end(desk: Desk) -> None:
-    assert sum(desk.arrive() for _ in range(REQUESTS_DEFAULT + 100)) == REQUESTS_DEFAULT
-    desk.leave(1)
-    assert desk.arrive()
-    assert not desk.arrive()
+def test_requests_are_limited_until_others_end(site: Site) -> None:
+    assert sum(site.arrive() for _ in range(REQUESTS_DEFAULT + 100)) == REQUESTS_DEFAULT
+    site.leave(1)
+    assert site.arrive()
+    assert not site.arrive()
 
 
-def test_operations_and_bytes_are_bounded(desk: Desk) -> None:
+def test_operations_and_bytes_are_bounded(site: Site) -> None:
     many = [Get(b"k")] * (SMALL_OPERATIONS + 1)
-    assert desk.arrive(*[Get(b"k")] * (OPERATIONS_MAX - 1))
-    assert not desk.arrive(*many)
-    assert desk.arrive(), "a small request does not wait for a client with large ones"
-    desk.admission.end(OPERATIONS_MAX - 1, 0, 1, served=True)
+    assert site.arrive(*[Get(b"k")] * (OPERATIONS_MAX - 1))
+    assert not site.arrive(*many)
+    assert site.arrive(), "a small request does not wait for a client with large ones"
+    site.admission.end(OPERATIONS_MAX - 1, 0, 1, served=True)
     big = Put(b"k", msgspec.Raw(msgspec.msgpack.encode(b"x" * (BYTES_MAX // 4))))
-    assert [desk.arrive(big) for _ in range(6)] == [True] * 4 + [False] * 2
-    assert desk.arrive(Put(b"k", msgspec.Raw(b"\x01")))
+    assert [site.arrive(big) for _ in range(6)] == [True] * 4 + [False] * 2
+    assert site.arrive(Put(b"k", msgspec.Raw(b"\x01")))
 
 
-def test_a_node_at_rest_takes_any_request(desk: Desk) -> None:
-    desk.admission.limit = REQUESTS_MIN
-    desk.admission.wait_ms = 3_000
-    assert desk.arrive(*[Get(b"k")] * (OPERATIONS_MAX + 1), timeout_ms=1)
-    assert not desk.arrive(*[Get(b"k")] * (SMALL_OPERATIONS + 1))
+def test_a_node_at_rest_takes_any_request(site: Site) -> None:
+    site.admission.limit = REQUESTS_MIN
+    site.admission.wait_ms = 3_000
+    assert site.arrive(*[Get(b"k")] * (OPERATIONS_MAX + 1), timeout_ms=1)
+    assert not site.arrive(*[Get(b"k")] * (SMALL_OPERATIONS + 1))
 
 
-def test_a_lasting_queue_lowers_the_limit_and_its_end_restores_it(desk: Desk) -> None:
-    desk.saturate(1 + PATIENCE, [3 * TARGET_MS] * 50)
-    assert desk.admission.limit < REQUESTS_DEFAULT
-    desk.saturate(30, [3 * TARGET_MS] * 50)
-    assert desk.admission.limit == REQUESTS_MIN
+def test_a_lasting_queue_lowers_the_limit_and_its_end_restores_it(site: Site) -> None:
+    site.saturate(1 + BAD_INTERVALS_MAX, [3 * TARGET_MS] * 50)
+    assert site.admission.limit < REQUESTS_DEFAULT
+    site.saturate(30, [3 * TARGET_MS] * 50)
+    assert site.admission.limit == REQUESTS_MIN
     for _ in range(60):
-        desk.interval([TARGET_MS // 4])
-    assert desk.admission.limit >= REQUESTS_DEFAULT
+        site.interval([TARGET_MS // 4])
+    assert site.admission.limit >= REQUESTS_DEFAULT
 
 
-def test_a_short_burst_does_not_lower_the_limit(desk: Desk) -> None:
+def test_a_short_burst_does_not_lower_the_limit(site: Site) -> None:
     for _ in range(50):
-        desk.interval([1, *[4 * TARGET_MS] * 99])
-    assert desk.admission.limit >= REQUESTS_DEFAULT
+        site.interval([1, *[4 * TARGET_MS] * 99])
+    assert site.admission.limit >= REQUESTS_DEFAULT
 
 
-def test_a_takeover_does_not_lower_the_limit(desk: Desk) -> None:
+def test_a_takeover_does_not_lower_the_limit(site: Site) -> None:
     """All requests that waited for the slot end late at the same time."""
-    desk.interval([2] * 50)
-    desk.ms += 900
-    desk.interval([900] * 500)
-    assert desk.interval([2] * 500) == 500
-    assert desk.admission.limit >= REQUESTS_DEFAULT
+    site.interval([2] * 50)
+    site.ms += 900
+    site.interval([900] * 500)
+    assert site.interval([2] * 500) == 500
+    assert site.admission.limit >= REQUESTS_DEFAULT
 
 
-def test_failed_and_forwarded_requests_do_not_lower_the_limit(desk: Desk) -> None:
+def test_failed_and_forwarded_requests_do_not_lower_the_limit(site: Site) -> None:
     for _ in range(20):
-        assert desk.arrive()
-        desk.leave(5_000, served=False)
-        desk.ms += INTERVAL_MS
-    assert desk.admission.limit >= REQUESTS_DEFAULT
-    assert desk.admission.wait_ms == 0
+        assert site.arrive()
+        site.leave(5_000, served=False)
+        site.ms += INTERVAL_MS
+    assert site.admission.limit >= REQUESTS_DEFAULT
+    assert site.admission.wait_ms == 0
 
 
-def test_a_request_with_less_time_than_the_wait_is_refused_at_once(desk: Desk) -> None:
-    desk.saturate(1, [2 * TARGET_MS] * 50)
+def test_a_request_with_less_time_than_the_wait_is_refused_at_once(site: Site) -> None:
+    site.saturate(1, [2 * TARGET_MS] * 50)
     for _ in range(60):
-        desk.leave(2 * TARGET_MS)
-    assert not desk.arrive(timeout_ms=TARGET_MS)
-    assert desk.arrive(timeout_ms=3 * TARGET_MS)
+        site.leave(2 * TARGET_MS)
+    assert not site.arrive(timeout_ms=TARGET_MS)
+    assert site.arrive(timeout_ms=3 * TARGET_MS)
 
 
-def test_more_refusals_bring_a_longer_retry_delay(desk: Desk) -> None:
+def test_more_refusals_bring_a_longer_retry_delay(site: Site) -> None:
     delays_ms = []
     for refused in (10, 1_000, 1_000_000):
-        desk = Desk()
-        while desk.arrive():
+        site = Site()
+        while site.arrive():
             pass
-        desk.admission._refused = refused
+        site.admission._refused = refused
         for _ in range(100):
-            desk.leave(1)
-        desk.ms += INTERVAL_MS
-        desk.leave(1)
-        while desk.arrive():
+            site.leave(1)
+        site.ms += INTERVAL_MS
+        site.leave(1)
+        while site.arrive():
             pass
-        failed = desk.admission.refusal(request())
+        failed = site.admission.refusal(request())
         assert failed is not None
         assert failed.code is Code.OVERLOADED
         delays_ms.append(failed.retry_after_ms)
     assert RETRY_MS_MIN <= delays_ms[0] < delays_ms[1] < delays_ms[2] == RETRY_MS_MAX
 
 
-def test_a_full_node_still_takes_requests_for_the_topology(desk: Desk) -> None:
-    while desk.arrive():
+def test_a_full_node_still_takes_requests_for_the_topology(site: Site) -> None:
+    while site.arrive():
         pass
-    assert desk.admission.refusal(request(system=True)) is None
+    assert site.admission.refusal(request(system=True)) is None
 
 
 def test_payload_bytes_counts_puts_inside_and_outside_of_batches() -> None:
@@ -183,10 +183,10 @@ def test_payload_bytes_counts_puts_inside_and_outside_of_batches() -> None:
 
 def test_a_node_does_not_say_whether_a_refused_call_wrote_nothing() -> None:
     """Only the client knows whether an earlier attempt may have been carried out."""
-    desk = Desk()
-    while desk.arrive():
+    site = Site()
+    while site.arrive():
         pass
-    refused = desk.admission.refusal(request())
+    refused = site.admission.refusal(request())
     for failed in (refused, NO_PRIMARY):
         assert failed is not None
         assert str(error_of(failed, "put of 'k'")).count("nothing") == 1

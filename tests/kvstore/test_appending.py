@@ -8,8 +8,8 @@ import pytest
 
 import kvstore
 from kvstore.cli.files.salvage import StoppedNodes
-from kvstore.client import appending
-from kvstore.client.appending import NEW_BYTES_MAX, SHORT_BYTES, Appending
+from kvstore.client.large_values import appending
+from kvstore.client.large_values.appending import NEW_BYTES_MAX, SHORT_BYTES, Appending
 from kvstore.cluster.large_values import PART_BYTES, Appended, Manifest, decode_manifest, encode
 from kvstore.cluster.operations import Put
 from kvstore.cluster.records import RecordError

@@ -1,6 +1,6 @@
 """How many Python calls one request takes in the blocking client and at the HTTP port.
 
-A call costs microseconds where the processors do other work too, as its code is no longer in their
+A call costs microseconds where the CPUs do other work too, as its code is no longer in their
 caches. The number of calls is the same on every machine. `tests/simulation/test_calls.py` counts
 those of the nodes and of the asyncio client.
 """

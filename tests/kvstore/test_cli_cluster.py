@@ -341,7 +341,7 @@ def test_without_http_there_is_no_report(admin: FakeAdmin) -> None:
 def test_a_frozen_node_does_not_hold_up_the_report(
     admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.cli.admin.TURN_S", 0.01)
+    monkeypatch.setattr("kvstore.cli.admin.NEXT_NODE_AFTER_S", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:  # accepts connections, but never answers
         admin.http_addresses[0] = f"127.0.0.1:{silent.getsockname()[1]}"
         assert json.loads(run(commands.status, admin.url, "-o", "json"))["node"] in ("n2", "n3")

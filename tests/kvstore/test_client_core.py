@@ -349,7 +349,7 @@ def test_overload_is_retried_only_with_retry_credit(bench: Bench) -> None:
     full = Failed(Code.OVERLOADED, "full", 50)
     bench.put(full, Done(NEWER))
     assert bench.pauses == [pytest.approx(0.05)]
-    assert not bench.requests()[1].retry, "refused at the door: no attempt of it was ever made"
+    assert not bench.requests()[1].retry, "refused at once: no attempt of it was ever made"
     bench.core._budget.credits = -10.0
     with pytest.raises(Overloaded) as caught:
         bench.put(full)

@@ -1,4 +1,4 @@
-"""The clocks of a node on a machine with too little processor time."""
+"""The clocks of a node on a machine with too little CPU time."""
 
 from __future__ import annotations
 
@@ -10,25 +10,23 @@ import time
 from kvstore.node.clock import SystemClock
 
 
-def test_waiting_for_a_processor_does_not_count_as_a_freeze() -> None:
-    """The node shares one processor with a process that also wants all of it."""
-    clock, processors = SystemClock(), os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {min(processors)})
+def test_waiting_for_a_cpu_does_not_count_as_a_freeze() -> None:
+    """The node shares one CPU with a process that also wants all of it."""
+    clock, cpus = SystemClock(), os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cpus)})
     other = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
-        begin_ms, used_ms = clock.now_ms(), clock.processor_ms()
+        begin_ms, used_ms = clock.now_ms(), clock.cpu_ms()
         own_s = time.process_time()
         while time.process_time() - own_s < 0.2:
             pass
         elapsed_ms = clock.now_ms() - begin_ms
-        assert clock.processor_ms() - used_ms > 0.8 * elapsed_ms
-        begin_ms, used_ms = clock.now_ms(), clock.processor_ms()
+        assert clock.cpu_ms() - used_ms > 0.8 * elapsed_ms
+        begin_ms, used_ms = clock.now_ms(), clock.cpu_ms()
         time.sleep(0.5)
         elapsed_ms = clock.now_ms() - begin_ms
-        assert clock.processor_ms() - used_ms < 0.5 * elapsed_ms, (
-            "a sleeping process wants no processor"
-        )
+        assert clock.cpu_ms() - used_ms < 0.5 * elapsed_ms, "a sleeping process wants no CPU"
     finally:
-        os.sched_setaffinity(0, processors)
+        os.sched_setaffinity(0, cpus)
         other.kill()
         other.wait()

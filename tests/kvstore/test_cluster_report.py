@@ -11,8 +11,8 @@ from kvstore.cluster.topology.codec import found_topology
 from kvstore.cluster.topology.document import Node
 from kvstore.cluster.topology.owners import owners_of
 from kvstore.node.views.cluster_report import ClusterReport, combine
+from kvstore.node.views.diagnosis import KINDS, diagnosed
 from kvstore.node.views.held_slots import HeldSlots, WaitingSlots, slot_bits
-from kvstore.node.views.judge import KINDS, judged
 from kvstore.node.views.node_status import MemberStatus
 from kvstore.node.views.report import NodeReport
 from tests.kvstore.fake_node import FakeNode
@@ -80,7 +80,7 @@ class Site:
         found = combine(
             asked, self.topology, members, self.reports, self.offsets_ms, lambda _: None
         )
-        return judged(found)
+        return diagnosed(found)
 
 
 def test_a_healthy_cluster() -> None:

@@ -72,7 +72,7 @@ async def test_single_frames_are_written_at_once(opened: tuple[Connection, Socke
     assert socket.writes == BYTES[:2]
 
 
-async def test_several_frames_are_written_together_at_the_end_of_the_turn(
+async def test_several_frames_are_written_together_at_the_end_of_the_iteration(
     opened: tuple[Connection, Socket],
 ) -> None:
     connection, socket = opened

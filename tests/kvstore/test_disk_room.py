@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore import DiskFull
 from kvstore.cli.files.transfer import TransferBar, upload
-from kvstore.client.uploads import WINDOW_BYTES
+from kvstore.client.large_values.uploads import WINDOW_BYTES
 from kvstore.node.routing.disk_room import DiskRoom
 from tests.kvstore.cluster_harness import running_cluster
 from tests.kvstore.node_harness import running

@@ -21,7 +21,7 @@ class Cluster:
     def now_ms(self) -> int:
         return self.time_ms
 
-    unix_ms = processor_ms = now_ms
+    unix_ms = cpu_ms = now_ms
 
     def states(self) -> dict[int, str]:
         return {1: "alive", 2: self.state}

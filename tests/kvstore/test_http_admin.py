@@ -30,7 +30,7 @@ async def test_the_dashboard_begins_with_a_sentence_on_the_cluster(
     http: Harness, count: int, shown: str
 ) -> None:
     http.node.records.update((b"%d" % number, b"") for number in range(count))
-    headline = (await http.app.door.overview.snapshot(0))["headline"]
+    headline = (await http.app.context.overview.snapshot(0))["headline"]
     assert headline == f"Healthy: 1 node, {shown}, one copy of each"
     assert (await http.ask("GET", "/v1/cluster")).json["headline"] == headline
 

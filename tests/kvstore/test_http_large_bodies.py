@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 import pytest
 
-from kvstore.client.uploads import Upload
+from kvstore.client.large_values.uploads import Upload
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import OutcomeUnknown
 from tests.kvstore.node_harness import running

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 from kvstore.http import forms, keys
-from kvstore.http.door import OFFLOAD_BYTES_MIN
+from kvstore.http.context import OFFLOAD_BYTES_MIN
 from tests.kvstore.http_harness import Harness, serving
 
 if TYPE_CHECKING:

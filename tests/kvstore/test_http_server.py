@@ -216,7 +216,7 @@ async def test_large_bodies_at_once_are_bounded() -> None:
         async with http.connect() as connection:
             head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\n"
             await connection.send(head + large[1:])
-            await until(lambda: bool(http.app.door.bodies), "it is being read")
+            await until(lambda: bool(http.app.context.bodies), "it is being read")
             refused = await http.ask("PUT", "/v1/kv/b", large)
             assert (refused.status, refused.problem) == (429, "overloaded")
             assert (await http.ask("PUT", "/v1/kv/b", b"small")).status == 201
@@ -225,9 +225,9 @@ async def test_large_bodies_at_once_are_bounded() -> None:
         assert (await http.ask("PUT", "/v1/kv/b", large)).status == 200
         async with http.connect() as connection:
             await connection.send(head)
-            await until(lambda: bool(http.app.door.bodies), "it is being read")
+            await until(lambda: bool(http.app.context.bodies), "it is being read")
         await until(
-            lambda: not http.app.door.bodies, "the body of the disconnected client is released"
+            lambda: not http.app.context.bodies, "the body of the disconnected client is released"
         )
 
 

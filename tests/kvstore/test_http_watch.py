@@ -162,10 +162,10 @@ async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -
         return found, token
 
     async with running() as harness, harness.client() as good, AsyncExitStack() as stack:
-        door = App(harness.node, harness.metrics, HttpSettings()).door
+        context = App(harness.node, harness.metrics, HttpSettings()).context
 
         def join(token):
-            stack.callback((reader := Reader(door, prefix, token)).close)
+            stack.callback((reader := Reader(context, prefix, token)).close)
             return reader
 
         async with stream(harness, prefix.decode()) as events:
@@ -269,8 +269,8 @@ async def test_a_stream_that_falls_behind_catches_up_with_a_watch_of_its_own(
     monkeypatch.setattr(shared_watch, "KEPT_BYTES_MAX", 1_000)
     monkeypatch.setattr(shared_watch, "_SMALL_TOKEN_CHARACTERS", 1_000_000)
     async with running() as harness, harness.client() as good:
-        door = App(harness.node, harness.metrics, HttpSettings()).door
-        slow, quick = (Reader(door, b"k", None) for _ in range(2))
+        context = App(harness.node, harness.metrics, HttpSettings()).context
+        slow, quick = (Reader(context, b"k", None) for _ in range(2))
         await slow.begin()
         await quick.begin()
         for _ in range(50):

@@ -14,10 +14,11 @@ import pytest
 
 import kvstore
 from kvstore import LargeValue, VersionConflict
-from kvstore.client import ClientCore, InProcessTransport, flows, uploads
+from kvstore.client import ClientCore, InProcessTransport, flows
 from kvstore.client.drivers import AsyncDriver
+from kvstore.client.large_values import uploads
+from kvstore.client.large_values.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.client.transport.in_process import IN_PROCESS
-from kvstore.client.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.cluster.large_values import HIDDEN, PART_BYTES, manifest_of, part_key
 from kvstore.cluster.operations import Delete, Found
 from kvstore.cluster.placement.slots import slot_of
@@ -269,7 +270,7 @@ def test_a_file_with_a_gap_never_becomes_a_value(
 ) -> None:
     file = db.open("gap", "wb")
     with monkeypatch.context() as patch:
-        patch.setattr("kvstore.client.uploads.Upload.store", _fails)
+        patch.setattr("kvstore.client.large_values.uploads.Upload.store", _fails)
         with pytest.raises(Unavailable, match="a node is gone"):
             file.write(DATA * 5)
     with pytest.raises(Unavailable, match="earlier write"):

@@ -14,7 +14,7 @@ async def test_http_says_what_the_process_waits_for():
         running(founded=False) as harness,
         aiohttp.ClientSession(f"http://{HOST}:{harness.http_port}") as http,
     ):
-        harness.lobby.arrival.missing = {"n2:7401": "connection refused"}
+        harness.startup.arrival.missing = {"n2:7401": "connection refused"}
         for path, status, text in [
             ("/health/live", 200, "live"),
             ("/health/ready", 503, "n2:7401: connection refused"),

@@ -16,7 +16,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.slot import Primary
 from kvstore.node.ports import connection
 from kvstore.node.ports.connection import Connection
-from kvstore.node.ports.server import TURN_BYTES_MAX, TURN_FRAMES_MAX
+from kvstore.node.ports.server import ITERATION_BYTES_MAX, ITERATION_FRAMES_MAX
 from kvstore.node.routing.admission import REQUESTS_MAX
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import MAGIC, PROTOCOL_VERSION, Hello, Request, Response
@@ -94,7 +94,7 @@ async def test_a_full_node_refuses_http_requests_before_their_body() -> None:
         writer.close()
 
 
-async def test_answers_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_answers_of_one_iteration_leave_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a system call for each refusal, refusing would cost several times as much."""
     written: list[int] = []
     write = Connection._write
@@ -103,12 +103,12 @@ async def test_answers_of_one_turn_leave_in_one_write(monkeypatch: pytest.Monkey
         written.append(len(data))
         write(connection, data)
 
-    numbers = range(TURN_FRAMES_MAX)
+    numbers = range(ITERATION_FRAMES_MAX)
     puts = [Request(n, 0xC, n, False, 2_000, 0, [Put(b"k", RAW)], []) for n in numbers]
     async with running() as harness, harness.client() as wire:
         await wire.ask([Put(b"k", RAW)])
         monkeypatch.setattr(Connection, "_write", counted)
-        for limit in (TURN_FRAMES_MAX * 2, 1):  # the node first serves all, then refuses all
+        for limit in (ITERATION_FRAMES_MAX * 2, 1):  # the node first serves all, then refuses all
             harness.node.admission.begin(1, 0)
             harness.node.admission.limit = limit
             written.clear()
@@ -116,13 +116,13 @@ async def test_answers_of_one_turn_leave_in_one_write(monkeypatch: pytest.Monkey
             for _ in puts:
                 assert isinstance(await wire.receive(), Response)
             harness.node.admission.end(1, 0, 1, served=True)
-            assert len(written) < TURN_FRAMES_MAX / 4, "it depends on how the bytes arrive"
+            assert len(written) < ITERATION_FRAMES_MAX / 4, "it depends on how the bytes arrive"
 
 
 async def test_a_client_that_reads_its_large_answers_stays_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(connection, "CONNECTION_UNSENT_BYTES_MAX", 2 * TURN_BYTES_MAX)
+    monkeypatch.setattr(connection, "CONNECTION_UNSENT_BYTES_MAX", 2 * ITERATION_BYTES_MAX)
     value = msgspec.Raw(msgspec.msgpack.encode(bytes(VALUE_BYTES_MAX // 2)))
     async with running() as harness, harness.client() as wire:
         await wire.ask([Put(b"large", value)])
@@ -255,7 +255,7 @@ async def test_a_flood_on_one_connection_does_not_block_other_connections() -> N
             take(requests)
 
         harness.node.core.submit = note  # type: ignore[method-assign]
-        count = 8 * TURN_FRAMES_MAX
+        count = 8 * ITERATION_FRAMES_MAX
         requests = [Request(i, 0xA, i, False, 5_000, 0, [Incr(b"n", 1)], []) for i in range(count)]
         await flood.send(*requests)
         responses = [await flood.receive() for _ in requests]

@@ -113,7 +113,7 @@ async def test_a_returning_node_catches_up_although_all_others_were_replaced(
         old = assign_owners(
             msgspec.structs.replace(changed, epoch=1, nodes=(*gone, member_of(away)))
         )
-        store_arrival(away.lobby.parts.engine, old)
+        store_arrival(away.startup.deps.engine, old)
         await away.enter()
         assert away.topology == old
         await all_at(cluster, changed)
@@ -134,7 +134,7 @@ async def test_a_returning_node_asks_new_members_at_the_old_addresses(tmp_path: 
         old = assign_owners(
             msgspec.structs.replace(changed, epoch=1, nodes=(*gone, member_of(away)))
         )
-        store_arrival(away.lobby.parts.engine, old)
+        store_arrival(away.startup.deps.engine, old)
         await away.enter()
         assert away.topology == old
         await all_at(cluster, changed)

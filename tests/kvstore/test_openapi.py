@@ -13,7 +13,7 @@ import pytest
 from openapi_schema_validator import OAS31Validator
 from openapi_spec_validator import validate
 
-from kvstore.client.uploads import WINDOW_BYTES
+from kvstore.client.large_values.uploads import WINDOW_BYTES
 from kvstore.cluster.limits import HTTP_HEADER_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from kvstore.cluster.operations import Code, Failed
 from kvstore.http import HttpSettings
@@ -82,8 +82,8 @@ class BrokenNode(FakeNode):
     """A node that raises an unexpected error for each request."""
 
     def __getattribute__(self, name: str) -> Any:
-        doors = ("submit", "routes", "members", "not_ready_reason", "status", "slot_status")
-        if name in (*doors, "leader_of", "operator"):
+        methods = ("submit", "routes", "members", "not_ready_reason", "status", "slot_status")
+        if name in (*methods, "leader_of", "operator"):
             raise RuntimeError(name)
         return super().__getattribute__(name)
 

@@ -157,7 +157,7 @@ async def test_memory_for_a_peer_that_does_not_read_is_bounded(site: Site) -> No
     assert site.downs == 0, "it may only be slow; gossip decides whether it is dead"
 
 
-async def test_one_turn_of_the_loop_cannot_exceed_the_bound(site: Site) -> None:
+async def test_one_iteration_of_the_loop_cannot_exceed_the_bound(site: Site) -> None:
     for sequence in range(1_000):
         site.accept(sequence)
     assert site.unsent_bytes <= PEER_UNSENT_BYTES_MAX + 2 * MIB

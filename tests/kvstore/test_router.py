@@ -158,7 +158,7 @@ class Site:
             pending.caller.responses.append(response)
 
     def turn(self, times: int = 100) -> None:
-        """Let turns of the event loop pass, in which large requests are carried out."""
+        """Let iterations of the event loop pass, in which large requests are carried out."""
         for _ in range(times):
             self.router.end_tick()
 
@@ -443,7 +443,7 @@ LARGE = Put(b"large", msgspec.Raw(msgspec.msgpack.encode(bytes(1_000_000))))
 def test_a_small_request_does_not_wait_for_a_large_one(site: Site) -> None:
     site.table.leader = ME
     large = site.ask(*[LARGE] * 100)
-    assert len(site.table.calls) < 10, "a part of it in each turn of the event loop"
+    assert len(site.table.calls) < 10, "a part of it in each iteration of the event loop"
     small = site.ask(Put(b"k", RAW))
     (mine,) = (call for call in site.table.calls if call.operation is not LARGE)
     site.router.answer(mine.ticket, DONE)
@@ -525,7 +525,7 @@ def test_a_late_event_loop_gives_bulk_work_few_slices_a_tick(site: Site) -> None
     assert slices == [1 + LATE_SLICES, 1 + 2 * LATE_SLICES, 4 * LATE_SLICES]
 
 
-def test_each_event_loop_turn_carries_out_one_slice(site: Site) -> None:
+def test_each_event_loop_iteration_carries_out_one_slice(site: Site) -> None:
     """Also the turn in which the request arrives, and one in which the timer fires."""
     site.table.leader = ME
     site.ask(*(Delete(b"%d" % n) for n in range(3 * SLICE_OPERATIONS)))

@@ -14,7 +14,7 @@ class Clock:
         return self.ms
 
 
-def test_long_turns_are_counted_and_short_ones_are_not() -> None:
+def test_long_iterations_are_counted_and_short_ones_are_not() -> None:
     stalls = LoopStalls(Clock().now_ms)
     for ms in (0.5, STALL_MS - 1, STALL_MS, 10 * STALL_MS):
         stalls.record(ms)
@@ -36,7 +36,7 @@ def test_the_longest_stall_is_shown_for_one_window_and_gone_after_two() -> None:
     assert stalls.longest_ms == 0
 
 
-async def test_a_node_measures_its_own_long_turns() -> None:
+async def test_a_node_measures_its_own_long_iterations() -> None:
     async with running() as harness:
         stalls = harness.node.stalls
         before = stalls.total

@@ -30,7 +30,7 @@ class FakeClock:
         self.ms += 1
         return self.ms
 
-    def processor_ms(self) -> int:
+    def cpu_ms(self) -> int:
         return 0
 
     def unix_ms(self) -> int:

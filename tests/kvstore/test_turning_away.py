@@ -64,7 +64,9 @@ async def test_a_full_node_refuses_requests_without_decoding_them(
         node.admission.begin(1, 0)
         node.admission.limit = 1
         decoded: list[int] = []
-        monkeypatch.setattr("kvstore.node.ports.desk.Desk.take", lambda *_: decoded.append(1))
+        monkeypatch.setattr(
+            "kvstore.node.ports.dispatcher.Dispatcher.take", lambda *_: decoded.append(1)
+        )
         requests = [
             Request(n, 0xC, n, False, 2_000, 0, [Put(b"k", RAW)] * (n + 1), []) for n in range(3)
         ]

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from tests.kvstore.cluster_harness import Cluster
 
 
-def outside(cluster: Cluster, doors: int) -> AsyncClient:
+def outside(cluster: Cluster, tunnels: int) -> AsyncClient:
     """Return a client behind a port mapping to this many of the nodes."""
-    mapped = {f"tunnel:{n + 1}": cluster.sites[n].address for n in range(doors)}
+    mapped = {f"tunnel:{n + 1}": cluster.sites[n].address for n in range(tunnels)}
 
     async def dial(make: Callable[[], Any], address: str) -> Any:
         if address not in mapped:
@@ -39,11 +39,11 @@ async def values(watch: AsyncWatch, count: int) -> set[int]:
     return {(await anext(watch)).value for _ in range(count)}
 
 
-@pytest.mark.parametrize("doors", [1, 3])
-async def test_a_watch_goes_through_the_nodes_of_the_url(tmp_path: Path, doors: int) -> None:
+@pytest.mark.parametrize("tunnels", [1, 3])
+async def test_a_watch_goes_through_the_nodes_of_the_url(tmp_path: Path, tunnels: int) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, _, last = (site.node for site in cluster.sites)
-        async with outside(cluster, doors) as db, db.watch("k", timeout=30) as watch:
+        async with outside(cluster, tunnels) as db, db.watch("k", timeout=30) as watch:
             await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
             assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
             led = {slot for slot in range(SLOT_COUNT) if first.leader_of(slot) == last.id}

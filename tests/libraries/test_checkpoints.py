@@ -106,8 +106,8 @@ def _save_as_one_of_two(rank, port):
 
     from kvstore.torch.checkpoints import Checkpoints
 
-    address, patience = f"tcp://127.0.0.1:{port}", timedelta(seconds=60)
-    dist.init_process_group("gloo", address, rank=rank, world_size=2, timeout=patience)
+    address, limit = f"tcp://127.0.0.1:{port}", timedelta(seconds=60)
+    dist.init_process_group("gloo", address, rank=rank, world_size=2, timeout=limit)
     try:
         checkpoints = Checkpoints(PATH)
         for step in (1, 2):

@@ -11,7 +11,7 @@ import fsspec
 import pytest
 
 import kvstore
-from kvstore.client.downloads import Content
+from kvstore.client.large_values.downloads import Content
 from kvstore.cluster.large_values import PART_BYTES
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]

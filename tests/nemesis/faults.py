@@ -54,7 +54,7 @@ LOST_DISK: Final = 74
 SKEW_MS_MAX: Final = 1_000
 
 
-class Trouble(Exception):
+class Diagnosis(Exception):
     """The cluster did not recover as it must."""
 
 
@@ -128,7 +128,7 @@ class Nemesis:
     def _run_guarded(self, work: Callable[[Random], None], rng: Random) -> None:
         try:
             work(rng)
-        except (Trouble, KVError, OSError) as error:
+        except (Diagnosis, KVError, OSError) as error:
             self.troubles.append(f"{type(error).__name__}: {error}")
             self._say(f"TROUBLE {error}")
 
@@ -164,7 +164,7 @@ class Nemesis:
             with self._light_lock:
                 wrong = self._arena.wait_for(self._arena.unwell, WHOLE_SECONDS)
                 if wrong:
-                    raise Trouble(f"the cluster is not whole after {WHOLE_SECONDS:g} s: {wrong}")
+                    raise Diagnosis(f"the cluster is not whole after {WHOLE_SECONDS:g} s: {wrong}")
                 borrowed = self._borrow(rng, small=kind in DISK)
                 node = borrowed.__enter__()
             try:
@@ -172,7 +172,7 @@ class Nemesis:
                     self._do[kind](node, rng.choice((1.0, 3.0)))
                     wrong = self._arena.wait_for(self._unwell_around, WHOLE_SECONDS)
                     if wrong:
-                        raise Trouble(f"not whole {WHOLE_SECONDS:g} s after {kind}: {wrong}")
+                        raise Diagnosis(f"not whole {WHOLE_SECONDS:g} s after {kind}: {wrong}")
             finally:
                 borrowed.__exit__(None, None, None)
 
@@ -183,13 +183,13 @@ class Nemesis:
             return self._arena.wait_for(self._arena.unwell, 2.0)
 
     def _watch_exits(self, rng: Random) -> None:
-        """Raise `Trouble` if a node exits by itself."""
+        """Raise `Diagnosis` if a node exits by itself."""
         while not self._stopping.wait(POLL_SECONDS):
             with self._lock:
                 for node in list(self._arena.nodes):
                     ended = node.process is not None and node.process.poll() is not None
                     if ended and node not in self._busy:
-                        raise Trouble(f"{node.name} {node.state} by itself:\n{node.log_tail()}")
+                        raise Diagnosis(f"{node.name} {node.state} by itself:\n{node.log_tail()}")
 
     @contextmanager
     def _borrow(self, rng: Random, *, small: bool = False) -> Iterator[LocalNode]:
@@ -219,7 +219,7 @@ class Nemesis:
     def _wait_ready(self, node: LocalNode) -> None:
         if not self._arena.wait_ready(node, HEAL_SECONDS):
             why = fetch(node, "/v1/cluster/node") or {}
-            raise Trouble(
+            raise Diagnosis(
                 f"{node.name} ({node.state}) does not serve after {HEAL_SECONDS:g} s: "
                 f"{why.get('not_ready_reason')}\n{node.log_tail()}"
             )
@@ -301,7 +301,9 @@ class Nemesis:
             if self._arena.wait_ready(node, deadline - time.monotonic()):
                 return
             if time.monotonic() > deadline:
-                raise Trouble(f"{node.name} cannot be replaced ({node.state}):\n{node.log_tail()}")
+                raise Diagnosis(
+                    f"{node.name} cannot be replaced ({node.state}):\n{node.log_tail()}"
+                )
 
     def _rot(self, node: LocalNode, seconds: float) -> None:
         self._corrupt(node, "*.log", seconds)
@@ -322,7 +324,7 @@ class Nemesis:
         if serves:
             time.sleep(2 * seconds)
         elif node.process is None or node.process.poll() is None:
-            raise Trouble(f"{node.name} with a bad byte in {pattern} neither serves nor ends")
+            raise Diagnosis(f"{node.name} with a bad byte in {pattern} neither serves nor ends")
         self._say(f"{node.name} with bad bytes in {pattern} {'serves' if serves else 'refuses'}")
         self._replace_disk(node)
 
@@ -344,7 +346,7 @@ class Nemesis:
         if node.process.poll() is None:
             return  # it had nothing to write
         if node.process.returncode != LOST_DISK:
-            raise Trouble(f"{node.name} {node.state} on a full disk:\n{node.log_tail()}")
+            raise Diagnosis(f"{node.name} {node.state} on a full disk:\n{node.log_tail()}")
         self._replace_disk(node)
 
     def _join(self, node: LocalNode, seconds: float) -> None:
@@ -359,7 +361,7 @@ class Nemesis:
             deadline = time.monotonic() + WHOLE_SECONDS
             while any(self._knows(other, new.name) for other in self._arena.nodes[:FOUNDERS]):
                 if time.monotonic() > deadline:
-                    raise Trouble(f"{new.name} has not left after {WHOLE_SECONDS:g} s")
+                    raise Diagnosis(f"{new.name} has not left after {WHOLE_SECONDS:g} s")
                 time.sleep(POLL_SECONDS)
         finally:
             with self._lock:

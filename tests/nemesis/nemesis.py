@@ -54,7 +54,7 @@ SERVING_SECONDS: Final = 10.0
 EQUAL_SECONDS: Final = 60.0
 """Goals: the time after the last fault until all slots serve, and until all replicas are equal."""
 
-PATIENCE: Final = 6
+TIMEOUT_FACTOR: Final = 6
 """Wait this many times longer than the goals, to tell a late recovery from none."""
 
 END_SECONDS: Final = 180.0
@@ -214,7 +214,7 @@ def run(plan: Plan, directory: Path) -> Outcome:
             outcome.violations += nemesis.troubles + load.stop_clients()
             outcome.spans = nemesis.spans
             healed = time.monotonic()
-            wrong = arena.wait_for(arena.difference, PATIENCE * EQUAL_SECONDS)
+            wrong = arena.wait_for(arena.difference, TIMEOUT_FACTOR * EQUAL_SECONDS)
             outcome.equal_seconds = time.monotonic() - healed + outcome.serving_seconds
             if wrong:
                 outcome.violations.append(f"replicas differ: {wrong}")
@@ -254,7 +254,7 @@ def _heal(arena: Arena, outcome: Outcome) -> None:
     waiting: list[Any] = list(one_key_per_slot(SLOT_COUNT, "nothing/"))
     last_error = ""
     with kvstore.connect(arena.cluster.url, timeout=SERVING_SECONDS) as client:
-        while waiting and time.monotonic() - begin < PATIENCE * SERVING_SECONDS:
+        while waiting and time.monotonic() - begin < TIMEOUT_FACTOR * SERVING_SECONDS:
             try:
                 client.delete_many(waiting)
                 waiting = []
@@ -289,7 +289,7 @@ def _compare(arena: Arena) -> list[str]:
     """Let the nodes compare the digests of all copies (rule 18), and return any difference."""
     say("comparing copies")
     before = arena.scrubs()
-    wrong = arena.wait_for(lambda: arena.uncompared(before), PATIENCE * EQUAL_SECONDS)
+    wrong = arena.wait_for(lambda: arena.uncompared(before), TIMEOUT_FACTOR * EQUAL_SECONDS)
     if wrong:
         return [wrong]
     after = arena.scrubs()

@@ -43,7 +43,7 @@ class Proxies:
     def __init__(self, ports: list[int], *, refuse: bool = False) -> None:
         self._refuse = refuse
         self._ports = dict(enumerate(ports, 1))
-        self._doors: dict[Pair, int] = {}
+        self._listeners: dict[Pair, int] = {}
         self._lost: Counter[Pair] = Counter()
         self._slow: Counter[int] = Counter()
         self._changed = asyncio.Condition()
@@ -65,7 +65,7 @@ class Proxies:
     def write_map(self, file: Path, number: int) -> None:
         """Write the file that maps the ports of other nodes to this node's proxies."""
         handle = {
-            str(self._ports[to]): port for (by, to), port in self._doors.items() if by == number
+            str(self._ports[to]): port for (by, to), port in self._listeners.items() if by == number
         }
         file.write_text(json.dumps(handle))
 
@@ -133,8 +133,8 @@ class Proxies:
         for by in self._ports:
             for to in self._ports:
                 if by != to:
-                    server = await asyncio.start_server(self._door((by, to)), HOST, 0)
-                    self._doors[by, to] = server.sockets[0].getsockname()[1]
+                    server = await asyncio.start_server(self._handler((by, to)), HOST, 0)
+                    self._listeners[by, to] = server.sockets[0].getsockname()[1]
                     servers.append(server)
         self._ready.set()
         await self._end.wait()
@@ -147,7 +147,7 @@ class Proxies:
             task.cancel()
         await asyncio.gather(*rest, return_exceptions=True)
 
-    def _door(
+    def _handler(
         self, pair: Pair
     ) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Coroutine[object, object, None]]:
         by, to = pair

@@ -29,29 +29,29 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="session")
-def patient(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("patient")) as found:
+def faulty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path_factory.mktemp("faulty")) as found:
         yield found
 
 
 @pytest.fixture
-def fresh(patient: LocalCluster) -> LocalCluster:
+def fresh(faulty: LocalCluster) -> LocalCluster:
     """Three nodes for a test with faults: they see each other alive and have no keys.
 
     A test may leave nodes killed or frozen, but may not damage their data.
     """
-    for node in patient.nodes:
+    for node in faulty.nodes:
         node.signal(signal.SIGCONT)
         assert node.process is not None
         if node.state != "running":
             node.process.wait()
-            patient.start_node(node)
-    patient.wait_ready(WAIT_S)
-    for viewer in range(len(patient.nodes)):
-        wait_for(partial(sees_all_alive, patient, viewer), "all nodes see each other alive")
-    with kvstore.connect(patient.url, timeout=60) as db:
+            faulty.start_node(node)
+    faulty.wait_ready(WAIT_S)
+    for viewer in range(len(faulty.nodes)):
+        wait_for(partial(sees_all_alive, faulty, viewer), "all nodes see each other alive")
+    with kvstore.connect(faulty.url, timeout=60) as db:
         db.delete_many([key for key, _ in db.scan()])
-    return patient
+    return faulty
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def db(cluster: LocalCluster) -> Iterator[Client]:
 def pytest_collection_modifyitems(items):
     """Run tests that share a cluster in one worker, and all tests of real processes first.
 
-    These mostly wait, so the other worker has the processor meanwhile.
+    These mostly wait, so the other worker has the CPU meanwhile.
     """
 
     def has_processes(item):
@@ -72,5 +72,5 @@ def pytest_collection_modifyitems(items):
 
     items.sort(key=lambda item: not has_processes(item))
     for item in filter(has_processes, items):
-        shared = [name for name in ("patient", "cluster") if name in item.fixturenames]
+        shared = [name for name in ("faulty", "cluster") if name in item.fixturenames]
         item.add_marker(pytest.mark.xdist_group(shared[0] if shared else item.path.stem))

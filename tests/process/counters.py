@@ -10,7 +10,7 @@ KEYS = 512
 """Of each thread: a few in every slot."""
 
 PAUSE_S = 0.01
-"""Between two writes while no test waits for more; nodes that start need the processor."""
+"""Between two writes while no test waits for more; nodes that start need the CPU."""
 
 
 class Counters:

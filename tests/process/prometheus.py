@@ -1,4 +1,4 @@
-"""A real Prometheus with the rules of `deploy/prometheus`; only their patience is cut."""
+"""A real Prometheus with the rules of `deploy/prometheus`; only their waiting times are cut."""
 
 from __future__ import annotations
 

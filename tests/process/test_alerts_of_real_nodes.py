@@ -153,7 +153,7 @@ def test_a_damaged_record(watched):
     watched.wait_for(alert)
 
 
-def test_a_node_that_gets_no_processor_for_two_seconds(watched):
+def test_a_node_that_gets_no_cpu_for_two_seconds(watched):
     node = watched.nodes[1]
     node.signal(signal.SIGSTOP)
     time.sleep(2)  # an idle node looks at its clock once a second

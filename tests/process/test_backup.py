@@ -1,4 +1,4 @@
-"""Backups of one moment, taken from real nodes while others write, and what becomes of them."""
+"""Point-in-time backups, taken from real nodes while others write, and what becomes of them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvstore.errors import (
     SetupError,
     VersionConflict,
 )
-from kvstore.node.moments import HOLD_MS
+from kvstore.node.snapshots import HOLD_MS
 from tests.process.cluster_processes import command_here, kill, running_cluster
 from tests.process.disks import BrittleDisk
 from tests.waiting import WAIT_S, wait_for
@@ -78,7 +78,7 @@ def take(url, folder, show=lambda _: None):
     return asyncio.run(back_up(parse_url(url), LocalFolder(folder), show))
 
 
-def test_a_backup_is_of_one_moment(fresh, tmp_path):
+def test_a_backup_is_a_consistent_snapshot(fresh, tmp_path):
     """A second key of a pair is never there without the first one that was written before."""
     held_ms = []
     with writing_pairs(fresh.url) as rounds:
@@ -340,16 +340,16 @@ def test_a_backup_that_the_disk_does_not_keep_fails_and_deletes_none(fresh, tmp_
 
 def test_the_order_of_backups_counts_and_not_their_dates(fresh, tmp_path, monkeypatch):
     """A clock was wrong when the first one was taken."""
-    take_moment = Nodes.take_moment
+    take_snapshot = Nodes.take_snapshot
 
     async def taken_ahead(self, say):
-        moment = await take_moment(self, say)
-        return msgspec.structs.replace(moment, taken_ms=moment.taken_ms + 400 * 86_400_000)
+        snapshot = await take_snapshot(self, say)
+        return msgspec.structs.replace(snapshot, taken_ms=snapshot.taken_ms + 400 * 86_400_000)
 
     folder = str(tmp_path)
     with kvstore.connect(fresh.url, timeout=60) as db:
         db.put("color", "old")
-        monkeypatch.setattr(Nodes, "take_moment", taken_ahead)
+        monkeypatch.setattr(Nodes, "take_snapshot", taken_ahead)
         first = command_here("backup", folder, url=fresh.url)
         ahead = first.stdout.split()[0]
         assert f"{ahead} has a date in the future" in first.stderr

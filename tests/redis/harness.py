@@ -38,8 +38,8 @@ class Gateways:
 
     async def client(self, port: int, **options) -> Redis:
         """Return a client of a gateway."""
-        patient = {"socket_timeout": WAIT_S, "socket_connect_timeout": WAIT_S}
-        client = Redis(host="127.0.0.1", port=port, **{"protocol": 3, **patient, **options})
+        timeouts = {"socket_timeout": WAIT_S, "socket_connect_timeout": WAIT_S}
+        client = Redis(host="127.0.0.1", port=port, **{"protocol": 3, **timeouts, **options})
         self._stack.push_async_callback(client.aclose)
         return client
 

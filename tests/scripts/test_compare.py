@@ -27,7 +27,7 @@ from scripts.speed.stages import count_stages, time_by_stage
 
 RAW = Timing(operations=1, seconds=1.0, p50_ms=0.1, p99_ms=0.2)
 MACHINE = Machine(
-    "some processor",
+    "some CPU",
     2,
     0.0,
     "3.11",

@@ -1,6 +1,7 @@
-"""Every door of a node gets what no client may send: the node refuses it, and serves all others.
+"""Each entry point of a node gets what no client may send: the node refuses it, and serves others.
 
-The doors are the port for clients, HTTP, and the calls of programs that run in the node's process.
+The entry points are the port for clients, HTTP, and the calls of programs that run in the node's
+process.
 """
 
 from __future__ import annotations

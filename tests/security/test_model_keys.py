@@ -61,14 +61,14 @@ def serve(run, certs, url):
     return run.replica("atlas", *tls), run.gateway(*tls, "--grpc-port", "0")
 
 
-def check_access(door, replica, ada, bob):
-    """Check what each key may do; ``door`` asks the gateway."""
-    assert door(ada)[0] == 200
-    assert door(bob)[0] == 404
-    assert door(f"{ada}x")[0] == door("")[0] == door("sk-1")[0] == 401
-    assert [model["id"] for model in door(ada, "models")[1]["data"]] == ["atlas"]
-    assert door(bob, "models") == (200, {"object": "list", "data": []})
-    assert door("", "models")[0] == 401
+def check_access(call, replica, ada, bob):
+    """Check what each key may do; ``call`` asks the gateway."""
+    assert call(ada)[0] == 200
+    assert call(bob)[0] == 404
+    assert call(f"{ada}x")[0] == call("")[0] == call("sk-1")[0] == 401
+    assert [model["id"] for model in call(ada, "models")[1]["data"]] == ["atlas"]
+    assert call(bob, "models") == (200, {"object": "list", "data": []})
+    assert call("", "models")[0] == 401
     assert replica(ada)[0] == 403
 
 
@@ -105,20 +105,20 @@ async def test_a_key_may_use_the_models_that_it_may_read(certs, tmp_path):
             file.write_text(service)
             with services(url(quote(f"@{file}", safe="")), tmp_path) as run:
                 replica, gateway = await blocking(serve, run, certs, url(service))
-                door = partial(ask, gateway.url, trusted)
-                await blocking(check_access, door, partial(ask, replica.url, trusted), ada, bob)
+                call = partial(ask, gateway.url, trusted)
+                await blocking(check_access, call, partial(ask, replica.url, trusted), ada, bob)
                 await blocking(check_use, url(admin))
                 for key in (f"@{file}", f"@{file}.missing"):
-                    assert (await blocking(door, key))[0] == 401
+                    assert (await blocking(call, key))[0] == 401
                     status = await blocking(grpc_status, gateway, certs, key)
                     assert status is grpc.StatusCode.UNAUTHENTICATED
                 assert await blocking(grpc_status, gateway, certs, ada) is grpc.StatusCode.OK
                 await record.change(lambda known: (revoke_token(known, "bob"), None), 5_000)
-                await blocking(wait_for, lambda: door(bob)[0] == 401, "the gateway hears of it")
+                await blocking(wait_for, lambda: call(bob)[0] == 401, "the gateway hears of it")
                 await site.stop()
-                assert (await blocking(door, ada))[0] == 200
+                assert (await blocking(call, ada))[0] == 200
                 replica.engine().kill()  # another one starts with the copy on this machine
-                assert (await blocking(door, ada))[0] == 200
+                assert (await blocking(call, ada))[0] == 200
 
 
 def test_a_gateway_does_not_lend_an_administrators_certificate(certs):

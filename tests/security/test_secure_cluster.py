@@ -1,4 +1,4 @@
-"""A cluster with certificates: who gets in at which door, and what each caller may do there."""
+"""A cluster with certificates: who gets in at which entry point, and what each may do there."""
 
 import asyncio
 import pickle
@@ -141,7 +141,7 @@ async def _begin_watch(db, prefix):
         pass
 
 
-async def test_every_caller_at_every_door(certs, tmp_path):
+async def test_every_caller_at_every_entry_point(certs, tmp_path):
     secure = lambda: NodeSecurity(certs / "node", audit_log=tmp_path / "audit", node="n1")  # noqa: E731
     async with running_cluster(tmp_path, "", security=secure) as cluster:
         (site,) = cluster.sites
@@ -558,7 +558,7 @@ async def test_a_node_without_a_list_of_tokens_asks_callers_to_try_again(certs, 
         async with client(site, certs, "any.token") as db:
             with pytest.raises(Unavailable, match="does not know the access tokens yet"):
                 await db.get("k", timeout=0.5)
-        async with listening(site.lobby) as port, aiohttp.ClientSession() as session:
+        async with listening(site.startup) as port, aiohttp.ClientSession() as session:
             url, context = f"https://127.0.0.1:{port}/v1/kv/k", client_context(certs / "client")
             headers = {"Authorization": "Bearer any.token"}
             async with session.get(url, headers=headers, ssl=context) as answer:

@@ -14,10 +14,10 @@ from kvstore.client.routing import NOBODY, RoutingTable
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import SetupError
-from kvstore.node.lobby import Lobby
 from kvstore.node.membership.founding import ClusterEntry, NoMember
 from kvstore.node.membership.old_copies import OldCopy
 from kvstore.node.node import Node
+from kvstore.node.startup import Startup
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError
 from tests.simulation.disk import RESERVE_BYTES, Disk, DiskCommit
@@ -47,7 +47,7 @@ class SimClock:
     def now_ms(self) -> int:
         return 1 + int(self._universe.now * 1_000)
 
-    def processor_ms(self) -> int:
+    def cpu_ms(self) -> int:
         """None is used in virtual time: every pause is a freeze."""
         return 0
 
@@ -134,7 +134,7 @@ class Machine:
         member = Member(self.id, self.host, address, f"{self.host}:{HTTP_PORT}", "", 1.0)
         disk, settings = self.disk, self.settings
         join = tuple(a for a in self.everyone if a != address) if self.joins else ()
-        lobby = self._lobby = Lobby(
+        startup = self._startup = Startup(
             member,
             ClusterEntry(
                 *("sim", settings.slot_count, 3, () if self.joins else self.founders, join),
@@ -150,13 +150,13 @@ class Machine:
         space = DiskSpace(Path(self.host), RESERVE_BYTES, lambda: disk.free_bytes)
 
         async def serve() -> None:
-            await lobby.port.bind(self.host, PORT, "--port")  # in the order of `kvstore.process`
-            if not (is_founded := lobby.is_founded):
-                await lobby.port.serve()
+            await startup.port.bind(self.host, PORT, "--port")  # in the order of `kvstore.process`
+            if not (is_founded := startup.is_founded):
+                await startup.port.serve()
             scrub = settings.scrub_bytes_per_s
-            self.node = await Node.start(lobby, space=space, scrub_bytes_per_s=scrub)
+            self.node = await Node.start(startup, space=space, scrub_bytes_per_s=scrub)
             if is_founded:
-                await lobby.port.serve()
+                await startup.port.serve()
 
         def started(task: asyncio.Task[None]) -> None:
             if task.cancelled() or self.process is not process:
@@ -202,7 +202,7 @@ class Machine:
         async def end() -> None:
             if self.node is None:
                 self._starting.cancel()
-                await self._lobby.close()
+                await self._startup.close()
             else:
                 await self.node.retire()
                 await self.node.close()

@@ -40,7 +40,7 @@ LATER_FAULTS_A_ROUND = 1.0
 
 CHAOS_SECONDS = (8.0, 15.0, 15.0, 40.0)
 OPERATIONS = (15, 40, 80)
-"""Short runs: in the same processor time, many of them see more kinds of trouble than a few long
+"""Short runs: in the same CPU time, many of them see more kinds of trouble than a few long
 ones, and a person can read the log of one."""
 
 BUSY_SECONDS = 1.0

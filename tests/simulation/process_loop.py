@@ -2,9 +2,9 @@
 
 The production code of nodes and clients runs on asyncio, so a simulated process is an event loop.
 `Universe` knows the next event of all processes and moves the clock straight to it. A process runs
-in turns: it runs in order what is due when a turn begins, and the turn takes time. What arrives in
-that time is handled together in the next turn, as in a real loop. So ticks, frames and fsyncs are
-combined here as they are in production.
+in turns: it runs in order what is due when an iteration begins, and the iteration takes time. What
+arrives in that time is handled together in the next iteration, as in a real loop. So ticks, frames
+and fsyncs are combined here as they are in production.
 
 A killed process never runs again, and its remains have no effect. A paused one (SIGSTOP) runs what
 has gathered when it is resumed.
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-TURN_SECONDS = 20e-6
+ITERATION_SECONDS = 20e-6
 HANDLE_SECONDS = 5e-6
-"""Duration of a turn and of each callback, roughly as on a real machine."""
+"""Duration of an iteration and of each callback, roughly as on a real machine."""
 NEVER = float("inf")
 
 
@@ -106,7 +106,7 @@ class Universe:
                 if stop is not None and stop():
                     return True
         finally:
-            events._set_running_loop(before)  # each turn of a process sets its own
+            events._set_running_loop(before)  # each iteration of a process sets its own
         self.now = max(self.now, until)
         return False
 
@@ -159,7 +159,7 @@ class Process:
         self.alive = True
         self.paused = False
         self.on_disk_error: Callable[[Exception], None] | None = None
-        """Called when the engine of the node fails in the middle of a turn."""
+        """Called when the engine of the node fails in the middle of an iteration."""
         self._as_loop: Any = self
         self._ready: deque[Callback] = deque()
         self._timers: list[tuple[float, int, Callback]] = []
@@ -167,8 +167,8 @@ class Process:
         self._free_at = 0.0
         self._woken_for = NEVER
         self._due: set[float] = set()
-        """Moments for which the universe has already scheduled a turn."""
-        self._in_turn = False
+        """Moments for which the universe has already scheduled an iteration."""
+        self._in_iteration = False
 
     def run_within(self, function: Callable[[], T]) -> T:
         """Call a function as if this loop were running it."""
@@ -205,7 +205,7 @@ class Process:
         self._wake(self.universe.now)
 
     def _wake(self, when: float) -> None:
-        if not self.alive or self.paused or self._in_turn:
+        if not self.alive or self.paused or self._in_iteration:
             return
         now, free_at = self.universe.now, self._free_at
         if when < now:
@@ -216,10 +216,10 @@ class Process:
             self._woken_for = when
             if when not in self._due:
                 self._due.add(when)
-                self.universe.at(when, self._turns)
+                self.universe.at(when, self._iterations)
 
-    def _turns(self) -> None:
-        """Run a turn, and further ones as long as no other event comes between."""
+    def _iterations(self) -> None:
+        """Run an iteration, and further ones as long as no other event comes between."""
         universe = self.universe
         self._due.discard(universe.now)
         if universe.now != self._woken_for or not self.alive or self.paused:
@@ -227,16 +227,16 @@ class Process:
         timers, ready = self._timers, self._ready
         self._woken_for = NEVER
         events._set_running_loop(self._as_loop)
-        self._in_turn = True
+        self._in_iteration = True
         try:
-            self._turn()
+            self._iteration()
             heap = universe.heap
             while ready and not self.paused and not (heap and heap[0][0] <= self._free_at):
                 universe.now = self._free_at
                 universe.steps += 1
-                self._turn()
+                self._iteration()
         finally:
-            self._in_turn = False
+            self._in_iteration = False
         while timers and timers[0][2].function is None:
             heapq.heappop(timers)
         if ready:
@@ -244,14 +244,14 @@ class Process:
         elif timers:
             self._wake(timers[0][0])
 
-    def _turn(self) -> None:
+    def _iteration(self) -> None:
         now, timers, ready = self.universe.now, self._timers, self._ready
         while timers and timers[0][0] <= now:
             timer = heapq.heappop(timers)[2]
             if timer.function is not None:
                 ready.append(timer)
-        turn = len(ready)
-        for _ in range(turn):
+        iteration = len(ready)
+        for _ in range(iteration):
             if not ready:  # it killed itself
                 break
             callback = ready.popleft()
@@ -267,7 +267,7 @@ class Process:
                 raise
             except BaseException as error:
                 self.call_exception_handler({"exception": error})
-        self._free_at = now + TURN_SECONDS + turn * HANDLE_SECONDS
+        self._free_at = now + ITERATION_SECONDS + iteration * HANDLE_SECONDS
 
     def time(self) -> float:
         return self.universe.now
@@ -290,7 +290,7 @@ class Process:
         handle = Callback(callback, args, context)
         if self.alive:
             self._ready.append(handle)
-            if not self._in_turn:
+            if not self._in_iteration:
                 self._wake(self.universe.now)
         return handle
 
@@ -317,7 +317,7 @@ class Process:
         handle = Callback(callback, args, context)
         if self.alive:
             heapq.heappush(self._timers, (when, next(self._order), handle))
-            if not self._in_turn:
+            if not self._in_iteration:
                 self._wake(when)
         return handle
 

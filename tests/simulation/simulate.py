@@ -1,6 +1,6 @@
 """`make simulate SEEDS=0:1000`: run seeds, print what broke and how to see it again.
 
-The ratio of simulated to real time is virtual seconds per processor second of one process,
+The ratio of simulated to real time is virtual seconds per CPU second of one process,
 including all checks. Two processes on two cores do twice as much in an hour.
 """
 
@@ -32,7 +32,7 @@ class Summary(NamedTuple):
     seed: int
     fault: str
     virtual_seconds: float
-    processor_seconds: float
+    cpu_seconds: float
     operations: int
     answered: int
     faults: int
@@ -128,7 +128,7 @@ def _show(seed: int, *, shrink: bool, log: Path | None) -> int:
 def _total(summaries: list[Summary], seconds: float) -> str:
     bad = sum(bool(s.fault) for s in summaries)
     virtual = sum(s.virtual_seconds for s in summaries)
-    processor = sum(s.processor_seconds for s in summaries)
+    cpu_s = sum(s.cpu_seconds for s in summaries)
     return (
         f"{len(summaries):,} seeds, {bad} violations; {sum(s.faults for s in summaries):,} faults, "
         f"{sum(s.losses for s in summaries):,} disks lost or rotten; "
@@ -136,7 +136,7 @@ def _total(summaries: list[Summary], seconds: float) -> str:
         f"{sum(s.answered for s in summaries):,} answered; healed: served within "
         f"{max(s.serving_seconds for s in summaries):.1f} s, equal within "
         f"{max(s.equal_seconds for s in summaries):.1f} s; {virtual:,.0f} s simulated by "
-        f"{processor:,.0f} s of processor ({virtual / processor:.0f} x) in {seconds:,.0f} s"
+        f"{cpu_s:,.0f} s of CPU ({virtual / cpu_s:.0f} x) in {seconds:,.0f} s"
     )
 
 

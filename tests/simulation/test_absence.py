@@ -6,7 +6,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
-from kvstore.cluster.topology.changes import Patience
+from kvstore.cluster.topology.changes import AwayAfter
 from kvstore.cluster.topology.document import ACTIVE, AWAY
 from tests.simulation.machines import Caller, Machine, MachineSettings
 from tests.simulation.network import Network
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 SLOTS = 8
 NODES = 4
-PATIENCE_S = 20.0
+AWAY_AFTER_S = 20.0
 
 
 class Site:
@@ -48,12 +48,12 @@ class Site:
         assert self.universe.run(self.universe.now + 30, task.done)
         return task.result()
 
-    def be_patient(self, seconds: float) -> None:
+    def set_away_after(self, seconds: float) -> None:
         """Set how long a dead node keeps its slots, on any node."""
         machine = self.machines[-1]
         assert machine.node is not None
         assert machine.process is not None
-        change = machine.node.membership.change(Patience(int(seconds)), 5_000)
+        change = machine.node.membership.change(AwayAfter(int(seconds)), 5_000)
         task = machine.process.spawn(change)
         assert self.universe.run(self.universe.now + 10, task.done)
         assert task.result().away_after_s == seconds
@@ -79,15 +79,15 @@ class Site:
 
 def test_a_node_that_stays_dead_is_replaced_and_comes_back_as_a_member() -> None:
     site = Site(5)
-    site.be_patient(PATIENCE_S)
+    site.set_away_after(AWAY_AFTER_S)
     db, lost = site.caller.client, site.machines[1]
     written = {f"k{n}": n for n in range(50)}
     site.call(db.put_many(written))
     lost.crash(silently=False)
-    site.universe.run(site.universe.now + 0.9 * PATIENCE_S)
+    site.universe.run(site.universe.now + 0.9 * AWAY_AFTER_S)
     assert site.knows(lost, ACTIVE)
     assert min(site.held()) == 2, "its slots wait for it"
-    site.until(lambda: site.knows(lost, AWAY), PATIENCE_S)
+    site.until(lambda: site.knows(lost, AWAY), AWAY_AFTER_S)
     site.until(site.is_settled, 30)
     epochs = {m.node.topology.epoch for m in site.machines if m.node}
     assert epochs == {3}, "one epoch, however many nodes keep the time"
@@ -103,5 +103,5 @@ def test_a_node_that_stays_dead_is_replaced_and_comes_back_as_a_member() -> None
     assert lost.node is not None
     assert any(slot is not None and slot.holds_state for slot in lost.node.table.slots)
     assert site.call(db.get_many(list(written))) == written
-    site.universe.run(site.universe.now + 1.5 * PATIENCE_S)
+    site.universe.run(site.universe.now + 1.5 * AWAY_AFTER_S)
     assert site.knows(lost, ACTIVE), "it stays"

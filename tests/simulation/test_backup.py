@@ -1,4 +1,4 @@
-"""The moment of a backup in virtual time, while clients write, and nodes are killed and cut off."""
+"""Snapshots in virtual time, while clients write, and nodes are killed and cut off."""
 
 from __future__ import annotations
 
@@ -11,16 +11,23 @@ import pytest
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import decode_record
 from kvstore.errors import KVError
-from kvstore.node.moments import Moments
+from kvstore.node.snapshots import Snapshots
 from kvstore.values import unpack_value
-from kvstore.wire.protocol import KeepMoment, Moment, MomentQuery, NoMoment, Rows, TakeMoment
+from kvstore.wire.protocol import (
+    KeepSnapshot,
+    NoSnapshot,
+    Rows,
+    Snapshot,
+    SnapshotQuery,
+    TakeSnapshot,
+)
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.machines import PORT
 from tests.simulation.seeds import chunks
 
 SLOTS = 16
 PAIRS = 6
-MOMENTS = 3
+SNAPSHOTS = 3
 
 
 async def write_pairs(client, pair, rng):
@@ -38,8 +45,8 @@ async def write_pairs(client, pair, rng):
         await asyncio.sleep(rng.uniform(0, 0.02))
 
 
-def moments_seen(seed):
-    """Take moments of a busy cluster with faults; yield the numbers of all pairs in each."""
+def snapshots_seen(seed):
+    """Take snapshots of a busy cluster with faults; yield the numbers of all pairs in each."""
     random.seed(seed)
     rng = random.Random(seed)
     cluster = CalmCluster(slot_count=SLOTS, delay_seconds=0.002)
@@ -47,7 +54,7 @@ def moments_seen(seed):
     writers = [cluster.another_caller(10 + pair) for pair in range(PAIRS)]
     for pair, writer in enumerate(writers):
         writer.process.spawn(write_pairs(writer.client, pair, rng))
-    for _ in range(MOMENTS):
+    for _ in range(SNAPSHOTS):
         cluster.pass_time(rng.uniform(0, 0.2))
         victim = rng.choice(cluster.machines)
         fault = rng.choice(("none", "none", "kill", "cut"))
@@ -69,31 +76,31 @@ def moments_seen(seed):
 
         asked = rng.choice([m for m in cluster.machines if m is not victim])
         answer = take(cluster, asked)
-        if isinstance(answer, Moment):
+        if isinstance(answer, Snapshot):
             yield read(cluster, answer)
         cluster.pass_time(1.5)
 
 
 def take(cluster, machine):
-    """Let a node take a moment; return its answer."""
-    moments = machine.node.moments
-    moments._transport._finalizer.detach()  # simulated processes end without closing it
-    task = machine.process.spawn(moments.answer(MomentQuery(1, TakeMoment())))
+    """Let a node take a snapshot; return its answer."""
+    snapshots = machine.node.snapshots
+    snapshots._transport._finalizer.detach()  # simulated processes end without closing it
+    task = machine.process.spawn(snapshots.answer(SnapshotQuery(1, TakeSnapshot())))
     assert cluster.universe.run(cluster.universe.now + 100, task.done)
     return task.result().answer
 
 
-def read(cluster, moment):
-    """Return the numbers of all pairs at a moment, each slot from a random node that keeps it."""
+def read(cluster, snapshot):
+    """Return the numbers of all pairs in a snapshot, each slot from a random node that keeps it."""
     machines = {f"{machine.host}:{PORT}": machine for machine in cluster.machines}
     found = {}
-    for slot, holders in enumerate(moment.holders):
-        alive = [machines[moment.nodes[place]] for place in holders]
+    for slot, holders in enumerate(snapshot.holders):
+        alive = [machines[snapshot.nodes[place]] for place in holders]
         alive = [machine for machine in alive if machine.node is not None]
-        if not alive:  # the others were behind in this slot when the moment was taken
+        if not alive:  # the others were behind in this slot when the snapshot was taken
             return None
-        rows = random.choice(alive).node.moments._read(moment.moment, slot, b"")
-        if isinstance(rows, NoMoment):  # it was killed and started since
+        rows = random.choice(alive).node.snapshots._read(snapshot.snapshot, slot, b"")
+        if isinstance(rows, NoSnapshot):  # it was killed and started since
             return None
         assert isinstance(rows, Rows)
         found |= {key: unpack_value(decode_record(record).value) for key, record in rows.rows}
@@ -103,11 +110,11 @@ def read(cluster, moment):
 
 @pytest.fixture(autouse=True)
 def nodes_are_told_one_by_one(monkeypatch):
-    """Let some time pass between the moments at which the nodes keep their state."""
-    ask = Moments._ask
+    """Let some time pass between the times at which the nodes keep their state."""
+    ask = Snapshots._ask
 
     async def one_by_one(self, addresses, what, seconds):
-        if type(what) is not KeepMoment:
+        if type(what) is not KeepSnapshot:
             return await ask(self, addresses, what, seconds)
         answers = {}
         for address in addresses:
@@ -115,31 +122,31 @@ def nodes_are_told_one_by_one(monkeypatch):
             await asyncio.sleep(0.01)
         return answers
 
-    monkeypatch.setattr(Moments, "_ask", one_by_one)
+    monkeypatch.setattr(Snapshots, "_ask", one_by_one)
 
 
 @pytest.mark.parametrize("seeds", chunks(40, size=2, quick=2))
-def test_a_moment_has_no_write_without_those_before_it(seeds):
-    seen = [pairs for seed in seeds for pairs in moments_seen(seed) if pairs is not None]
-    assert len(seen) > len(seeds) * MOMENTS // 2  # a fault hides some
+def test_a_snapshot_has_no_write_without_those_before_it(seeds):
+    seen = [pairs for seed in seeds for pairs in snapshots_seen(seed) if pairs is not None]
+    assert len(seen) > len(seeds) * SNAPSHOTS // 2  # a fault hides some
     for pairs in seen:
         assert all(first - second in (0, 1) for first, second in pairs)
 
 
 @pytest.mark.long
 def test_nodes_that_keep_their_state_without_waiting_for_each_other_are_noticed(monkeypatch):
-    """A planted bug: writes go on while the nodes keep the moment one after the other."""
-    hold = Moments._hold_writes
+    """A planted bug: writes go on while the nodes keep the snapshot one after the other."""
+    hold = Snapshots._hold_writes
 
-    def holding_nothing(self, moment):
-        answer = hold(self, moment)
+    def holding_nothing(self, snapshot):
+        answer = hold(self, snapshot)
         self._table.holds_writes = False
         return answer
 
-    monkeypatch.setattr(Moments, "_hold_writes", holding_nothing)
+    monkeypatch.setattr(Snapshots, "_hold_writes", holding_nothing)
     torn = 0
     for seed in range(4):
         with suppress(AssertionError):
-            for pairs in moments_seen(seed):
+            for pairs in snapshots_seen(seed):
                 torn += any(first - second not in (0, 1) for first, second in pairs or ())
     assert torn

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.client import removal, uploads
+from kvstore.client.large_values import removal, uploads
 from kvstore.cluster import large_values
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.topology.system_slot import TOPOLOGY_KEY

@@ -16,7 +16,7 @@ from kvstore.cli.lost_nodes import Survivors
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
-from kvstore.cluster.topology.changes import Patience, Weigh
+from kvstore.cluster.topology.changes import AwayAfter, Weigh
 from kvstore.errors import BadRequest, KVError, SlotsMissing, Unavailable, ValueReplaced
 from tests.simulation.machines import PORT, Caller, Machine, MachineSettings
 from tests.simulation.network import Network
@@ -185,7 +185,7 @@ def test_the_topology_does_not_go_back_with_the_system_slot() -> None:
     n1, *lost = site.machines
     n1.crash(silently=False)
     site.pass_time(3)
-    newer = site.change(lost[0], Patience(77))
+    newer = site.change(lost[0], AwayAfter(77))
     for machine in lost:
         machine.crash(silently=False)
     n1.start()

@@ -31,7 +31,7 @@ CHAOS_SECONDS = 5.0
 """Limit for the length of a seed here: many short ones show more than a few long ones."""
 
 pytestmark = pytest.mark.timeout(900)
-"""Processor time on a busy machine."""
+"""CPU time on a busy machine."""
 
 FOUND: list[int] = [20_072, 100_168]
 """Seeds that once found a bug (`docs/internals/correctness.md`), with their plans of that time."""

@@ -62,7 +62,7 @@ STRETCH_BYTES: Final = 32 * 1_048_576
 """Bytes of the file. Two stretches are in memory, and take several times as much there."""
 
 CACHED_ROWS: Final = 8_192
-"""So many rows fit into a processor's cache, so they are read and sorted in two thirds of the time.
+"""So many rows fit into a CPU's cache, so they are read and sorted in two thirds of the time.
 They are too few to send them to the nodes slot by slot."""
 
 SORTED_BYTES_MIN: Final = 4 * STRETCH_BYTES

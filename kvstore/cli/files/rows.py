@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from msgspec import Raw, Struct
 
 from kvstore.client.flows import check_content_type, ttl_ms_of
-from kvstore.client.uploads import is_large
+from kvstore.client.large_values.uploads import is_large
 from kvstore.cluster.operations import Put
 from kvstore.errors import BadRequest
 from kvstore.values import check_key, check_keys, pack_value, pack_values
@@ -144,7 +144,7 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
     content_type = fields.get("content_type", "")
     if not isinstance(content_type, str):
         raise BadRequest(f"the content type must be text, not {content_type!r:.40}")
-    expires_at = _moment(fields.get("expires_at"))
+    expires_at = _datetime(fields.get("expires_at"))
     return _checked(number, key, fields["value"], expires_at, content_type, place)
 
 
@@ -214,20 +214,20 @@ def _key_text(key: Any, field: str) -> str:
     return str(key)
 
 
-def _moment(value: Any) -> datetime | None:
+def _datetime(value: Any) -> datetime | None:
     if value is None or value == "":
         return None
     try:
-        moment = value if isinstance(value, datetime) else datetime.fromisoformat(value)
+        when = value if isinstance(value, datetime) else datetime.fromisoformat(value)
     except (TypeError, ValueError):
         raise BadRequest(
             f"expires_at must be a time such as 2030-01-31T12:00:00Z, not {value!r:.40}"
         ) from None
-    if moment.tzinfo is None:
+    if when.tzinfo is None:
         raise BadRequest(
-            f"expires_at {value!s:.40} has no time zone; in UTC it is {moment.isoformat()}Z"
+            f"expires_at {value!s:.40} has no time zone; in UTC it is {when.isoformat()}Z"
         )
-    return moment
+    return when
 
 
 def _type_name(value: Any) -> str:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 import click
 
-from kvstore.client.files import ValueReader
+from kvstore.client.large_values.files import ValueReader
 from kvstore.client.outcomes import entry_of, shown, text_key, value_of
 from kvstore.client.scanning import checked_prefix, page_of
 from kvstore.cluster.ballot import Position

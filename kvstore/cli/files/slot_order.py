@@ -76,7 +76,7 @@ class SlotOrder:
         self._file.close()
 
     def add(self, rows: list[Row]) -> None:
-        """Take rows. Some thousand at a time stay in the processor's cache."""
+        """Take rows. Some thousand at a time stay in the CPU's cache."""
         ranges: list[list[Row]] = [[] for _ in range(RANGES)]
         for row, slot in zip(rows, row_slots(rows), strict=True):
             ranges[slot // RANGE_SLOTS].append(row)

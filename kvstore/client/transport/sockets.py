@@ -34,6 +34,7 @@ from kvstore.client.transport.connecting import (
     RefusedByNode,
     pass_on_time_limit,
 )
+from kvstore.client.transport.fifo_semaphore import FifoSemaphore
 from kvstore.client.transport.forks import in_child
 from kvstore.client.transport.greeting import Greeting
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
@@ -46,7 +47,6 @@ from kvstore.client.transport.silence import (
 )
 from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
-from kvstore.client.transport.turns import Turns
 from kvstore.errors import is_of_credentials
 from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import Response, Routes
@@ -156,11 +156,11 @@ class _Connection:
 
 
 class _Pool:
-    """The idle connections to a node, and the turns to use one."""
+    """The idle connections to a node, and the permits to use one."""
 
     def __init__(self) -> None:
-        self.turns = Turns(CONNECTIONS_PER_NODE_MAX)
-        self.late_answers = Turns(CONNECTIONS_PER_NODE_MAX // 2)
+        self.permits = FifoSemaphore(CONNECTIONS_PER_NODE_MAX)
+        self.late_answers = FifoSemaphore(CONNECTIONS_PER_NODE_MAX // 2)
         """For requests that the node may answer late, so that others always find a connection."""
         self.idle: list[_Connection] = []
         self.coming: list[Connecting] = []
@@ -218,14 +218,14 @@ class SocketTransport:
         by_address: dict[str, list[int]] = {}
         for index, send in enumerate(sends):
             by_address.setdefault(send.address, []).append(index)
-        turns: dict[str, tuple[_Pool, _Connection | None]] = {}
+        permits: dict[str, tuple[_Pool, _Connection | None]] = {}
         try:
             # All threads use the same order, so that two of them never wait for each other.
             for address in sorted(by_address):
-                self._take_turn(address, by_address[address], sends, deadline, turns, replies)
+                self._take_permit(address, by_address[address], sends, deadline, permits, replies)
             connections: list[_Connection] = []
             lacking: dict[str, _Pool] = {}
-            for address, (pool, connection) in turns.items():
+            for address, (pool, connection) in permits.items():
                 if connection is None:
                     lacking[address] = pool
                 else:
@@ -234,19 +234,19 @@ class SocketTransport:
                 if isinstance(connected, NotSent):
                     _file(by_address[address], replies, connected)
                 else:
-                    turns[address] = lacking[address], connected
+                    permits[address] = lacking[address], connected
                     connections.append(connected)
                     _send(connected, by_address[address], sends, replies)
             _converse(connections, replies, deadline)
         finally:
-            for pool, connection in turns.values():
+            for pool, connection in permits.values():
                 self._put_back(pool, connection)
         return [NotSent("not sent") if reply is None else reply for reply in replies]
 
     def ask(self, address: str, request: Question, deadline: float) -> Reply | None:
         """Return the reply to one request; None if no connection is free, and nothing was sent."""
         pool = self._pools.get(address)
-        if pool is None or not pool.idle or not pool.turns.take():
+        if pool is None or not pool.idle or not pool.permits.take():
             return None
         connection = None
         try:
@@ -287,25 +287,25 @@ class SocketTransport:
         finally:
             late.release()
 
-    def _take_turn(
+    def _take_permit(
         self,
         address: str,
         indices: list[int],
         sends: list[Send],
         deadline: float,
-        turns: dict[str, tuple[_Pool, _Connection | None]],
+        permits: dict[str, tuple[_Pool, _Connection | None]],
         replies: list[Reply | None],
     ) -> None:
         """Send at once if there is an idle connection; connecting comes later, as it takes time."""
         pool = self._pool(address)
-        if not pool.turns.acquire(max(0.0, deadline - monotonic())):
+        if not pool.permits.acquire(max(0.0, deadline - monotonic())):
             detail = f"all {CONNECTIONS_PER_NODE_MAX} connections to {address} are in use"
             _file(indices, replies, NotSent(detail))
             return
-        turns[address] = pool, None
+        permits[address] = pool, None
         connection = self._take_idle(pool)
         if connection is not None:
-            turns[address] = pool, connection
+            permits[address] = pool, connection
             _send(connection, indices, sends, replies)
 
     def _pool(self, address: str) -> _Pool:
@@ -408,7 +408,7 @@ class SocketTransport:
             pool.idle.append(connection)
             if self._closed:  # the client was closed meanwhile
                 self.close()
-        pool.turns.release()
+        pool.permits.release()
 
     def _drop_unheard(self, since: float) -> None:
         """Drop the idle connections that nothing has arrived on since then.

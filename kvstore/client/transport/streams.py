@@ -313,7 +313,7 @@ class StreamTransport:
 
     Args:
         connect_timeout: Seconds for a connection and its handshake.
-        in_flight_max: The most exchanges at a time; others wait for their turn.
+        in_flight_max: The most exchanges at a time; others wait for a permit.
         now: The clock that deadlines are on, in seconds; monotonic.
         credentials: An access token and certificates.
         dial: Connects a protocol to an address; None connects with these credentials.
@@ -335,9 +335,9 @@ class StreamTransport:
         self._credentials = credentials
         self._connect_timeout = connect_timeout
         self._in_flight_max = in_flight_max
-        self._free_turns = in_flight_max
+        self._free_permits = in_flight_max
         self._queue: deque[asyncio.Future[None]] = deque()
-        """The exchanges that wait for their turn."""
+        """The exchanges that wait for a permit."""
         self._connections: dict[str, _Connection] = {}
         self._links: WeakSet[StreamLinks] = WeakSet()
         self._dialling: dict[str, asyncio.Task[_Connection | NotSent]] = {}
@@ -354,13 +354,13 @@ class StreamTransport:
 
     async def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
         """See `kvstore.client.exchange.AsyncTransport`."""
-        if self._free_turns:
-            self._free_turns -= 1
-        elif (turn := await self._turn(sends, deadline)) is None:
+        if self._free_permits:
+            self._free_permits -= 1
+        elif (permit := await self._permit(sends, deadline)) is None:
             detail = f"this client has {self._in_flight_max:,} calls under way, the most at a time"
             return [NotSent(detail)] * len(sends)
         else:
-            sends, deadline = turn
+            sends, deadline = permit
         try:
             if len(sends) == 1:
                 return [await self._deliver(sends[0], deadline)]
@@ -373,32 +373,32 @@ class StreamTransport:
                     delivery.cancel()
         finally:
             if self._queue:
-                self._end_turn()
+                self._end_permit()
             else:
-                self._free_turns += 1
+                self._free_permits += 1
 
     async def ask(self, address: str, request: Request, deadline: float) -> Reply | None:
         """Return the reply to one request; None if no connection is free, and nothing was sent."""
         connection = self._connections.get(address)
-        if not self._free_turns or connection is None or connection.lost or connection.is_full:
+        if not self._free_permits or connection is None or connection.lost or connection.is_full:
             return None
-        self._free_turns -= 1
+        self._free_permits -= 1
         try:
             return await connection.send(request, deadline)
         finally:
             if self._queue:
-                self._end_turn()
+                self._end_permit()
             else:
-                self._free_turns += 1
+                self._free_permits += 1
 
-    def _end_turn(self) -> None:
-        """Give the turn to the exchange that has waited longest."""
+    def _end_permit(self) -> None:
+        """Give the permit to the exchange that has waited longest."""
         while self._queue:
             waiting = self._queue.popleft()
             if not waiting.done():
                 waiting.set_result(None)
                 return
-        self._free_turns += 1
+        self._free_permits += 1
 
     def _greet(self, address: str) -> Greeting:
         return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
@@ -431,25 +431,25 @@ class StreamTransport:
         self._connections.clear()
         await asyncio.sleep(0)  # let the loop close the sockets
 
-    async def _turn(self, sends: list[Send], deadline: float) -> tuple[list[Send], float] | None:
+    async def _permit(self, sends: list[Send], deadline: float) -> tuple[list[Send], float] | None:
         """Wait until another exchange may begin; returns its requests and deadline then, or None.
 
         The deadline may be that of a single attempt at a silent node. No node was asked yet, so the
         deadline moves along with the wait. The wait ends when the caller's own time is over, which
         the requests contain. If it ended earlier, the caller would begin again at the end of the
-        queue, and might never get a turn.
+        queue, and might never get a permit.
         """
         began = self._now()
         left_ms = [send.frame.timeout_ms for send in sends if isinstance(send.frame, Request)]
         end = max(deadline, began + max(left_ms, default=0) / 1_000)
-        turn = asyncio.get_running_loop().create_future()
-        self._queue.append(turn)
+        permit = asyncio.get_running_loop().create_future()
+        self._queue.append(permit)
         try:
             async with asyncio.timeout(end - began):
-                await turn
+                await permit
         except BaseException as error:
-            if not turn.cancelled():  # the turn came meanwhile
-                self._end_turn()
+            if not permit.cancelled():  # the permit came meanwhile
+                self._end_permit()
             if isinstance(error, TimeoutError):
                 return None
             raise

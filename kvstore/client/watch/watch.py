@@ -43,7 +43,7 @@ BEGINNING_MAX = 8
 """Watches of all slots that an asyncio client begins at a time. Each takes its event loop some
 10 ms, so hundreds together would all run out of time."""
 
-_TURN_SECONDS = 0.25
+_PERMIT_SECONDS = 0.25
 """A watch that takes longer to begin waits for a node, and lets the next one begin meanwhile."""
 
 
@@ -248,7 +248,7 @@ class AsyncWatch:
     nothing that happens afterwards. If no loop is running, it begins when it is first used. Waiting
     for an event may be cancelled and loses nothing. One task may read at a time.
 
-    With ``turns`` it first waits for one of them, and its timeout counts from then.
+    With ``permits`` it first waits for one of them, and its timeout counts from then.
     """
 
     def __init__(
@@ -257,13 +257,13 @@ class AsyncWatch:
         transport: AsyncTransport,
         deadline: Callable[[float | None], float],
         timeout: float | None,
-        turns: Semaphore | None = None,
+        permits: Semaphore | None = None,
     ) -> None:
         self._session = session
         self._transport = transport
         self._deadline = deadline
         self._timeout = timeout
-        self._turns = turns
+        self._permits = permits
         self._beginning: Task[None] | None = None
         self._closed = False
         self._links: AsyncLinks | None = None
@@ -319,7 +319,7 @@ class AsyncWatch:
 
     async def _begin(self) -> None:
         try:
-            async with nullcontext() if self._turns is None else _turn(self._turns):
+            async with nullcontext() if self._permits is None else _permit(self._permits):
                 await self._drive(self._session.begin(self._deadline(self._timeout)))
         except KVError:
             self.close()
@@ -370,12 +370,12 @@ class AsyncWatch:
 
 
 @asynccontextmanager
-async def _turn(turns: Semaphore) -> AsyncIterator[None]:
-    """Have a turn until the end of the block, but not for longer than `_TURN_SECONDS`."""
-    await turns.acquire()
+async def _permit(permits: Semaphore) -> AsyncIterator[None]:
+    """Have a permit until the end of the block, but not for longer than `_PERMIT_SECONDS`."""
+    await permits.acquire()
     over = get_running_loop().create_future()
-    over.add_done_callback(lambda _: turns.release())
-    timer = get_running_loop().call_later(_TURN_SECONDS, over.cancel)
+    over.add_done_callback(lambda _: permits.release())
+    timer = get_running_loop().call_later(_PERMIT_SECONDS, over.cancel)
     try:
         yield
     finally:

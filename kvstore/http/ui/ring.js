@@ -56,14 +56,14 @@ function partsOf(state) {
 
 function describe(part) {
   const all = cluster.slot_count;
-  const troubles = [
+  const problems = [
     part.stopped && `${plural(part.stopped, "slot")} cannot be used`,
     part.short && `${plural(part.short, "slot")} with too few copies`,
     part.moving && `${plural(part.moving, "slot")} on the move`,
   ].filter(Boolean);
   const share = `${count(part.led)} of ${count(all)} slots (${Math.round((100 * part.led) / all)}\u00a0%)`;
   const what = part.index < 0 ? `No node leads ${share}` : `${part.name} leads ${share}`;
-  return troubles.length ? `${what}; ${troubles.join(", ")}` : what;
+  return problems.length ? `${what}; ${problems.join(", ")}` : what;
 }
 
 function showNote() {
@@ -94,8 +94,8 @@ function text(y, size, content) {
   return made;
 }
 
-function at(turn, radius) {
-  const angle = 2 * Math.PI * (turn - 0.25);
+function at(fraction, radius) {
+  const angle = 2 * Math.PI * (fraction - 0.25);
   return `${(CENTRE + radius * Math.cos(angle)).toFixed(2)} ${(CENTRE + radius * Math.sin(angle)).toFixed(2)}`;
 }
 
@@ -106,4 +106,4 @@ function arc(from, to, [inner, outer]) {
     `L${at(end, inner)}A${inner} ${inner} 0 ${large} 0 ${at(from, inner)}Z`;
 }
 
-const line = (turn) => draw("path", { d: `M${at(turn, 50)}L${at(turn, OUTER[1])}`, class: "key", "aria-hidden": "true" });
+const line = (fraction) => draw("path", { d: `M${at(fraction, 50)}L${at(fraction, OUTER[1])}`, class: "key", "aria-hidden": "true" });

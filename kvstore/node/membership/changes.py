@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.topology.changes import TopologyChange
     from kvstore.cluster.topology.document import Topology
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.membership.topology_record import TopologyRecord
-    from kvstore.node.parts import Parts
     from kvstore.node.tasks import Tasks
     from kvstore.wire.protocol import ChangeTopology
 
@@ -46,7 +46,7 @@ class TopologyChanges:
     """Makes changes for one node.
 
     Args:
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         record: The document in the system slot.
         known: Returns the newest topology that this node knows.
         on_committed: Called with each topology that this node has committed.
@@ -55,7 +55,7 @@ class TopologyChanges:
 
     def __init__(
         self,
-        parts: Parts,
+        deps: Dependencies,
         record: TopologyRecord,
         known: Callable[[], Topology],
         on_committed: Callable[[Topology], None],
@@ -64,9 +64,9 @@ class TopologyChanges:
         self._record = record
         self._known = known
         self._on_committed = on_committed
-        self._offload = parts.offload
-        self._clock = parts.clock
-        self._rng = parts.rng
+        self._offload = deps.offload
+        self._clock = deps.clock
+        self._rng = deps.rng
         self._tasks = tasks
         self._requested = 0
         """Changes in progress that were requested over the peer port."""

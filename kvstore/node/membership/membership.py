@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from kvstore.cluster.topology.changes import TopologyChange
     from kvstore.cluster.topology.document import Node as Member
     from kvstore.cluster.topology.document import Topology
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.membership.arrival import Arrival
     from kvstore.node.membership.old_copies import OldCopies
     from kvstore.node.neighbours import Neighbours, PeerLinks
-    from kvstore.node.parts import Parts
     from kvstore.node.tasks import Tasks
     from kvstore.wire.protocol import LossQuery, Request, Response
 
@@ -73,7 +73,7 @@ class Membership:
         topology: The first one, as `Arrival` found it.
         arrival: Knows how this node was started.
         old_copies: Knows the starts of this node and of the others.
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         table: The core.
         links: Connections to the peers.
         neighbours: Connects to the nodes of each new topology.
@@ -89,7 +89,7 @@ class Membership:
         topology: Topology,
         arrival: Arrival,
         old_copies: OldCopies,
-        parts: Parts,
+        deps: Dependencies,
         table: SlotTable,
         links: PeerLinks,
         neighbours: Neighbours,
@@ -107,20 +107,20 @@ class Membership:
         self.old_copies = old_copies
         self.hellos: dict[NodeId, Hello] = {}
         """How each peer has greeted this node last."""
-        self._engine = parts.engine
-        self._commit = parts.commit
+        self._engine = deps.engine
+        self._commit = deps.commit
         self._table = table
         self._links = links
         self._neighbours = neighbours
         self._tasks = tasks
         self._wake = wake
         self._stop_serving = stop_serving
-        self.record = TopologyRecord(submit, parts.clock, parts.rng)
+        self.record = TopologyRecord(submit, deps.clock, deps.rng)
         self._moved: dict[str, Readdress] = {}
         """The new addresses of nodes, by their ids, that are not in the topology yet."""
-        self._sync = TopologySync(self, self.record.read, parts.offload, parts.clock)
+        self._sync = TopologySync(self, self.record.read, deps.offload, deps.clock)
         self._changes = TopologyChanges(
-            parts, self.record, lambda: self.topology, self.on_committed, tasks
+            deps, self.record, lambda: self.topology, self.on_committed, tasks
         )
         self._remember_nodes(topology)
 

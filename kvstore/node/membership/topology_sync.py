@@ -103,7 +103,7 @@ class TopologySync:
             self._asked_ms = now_ms
 
     def on_document(self, document: bytes) -> None:
-        """Take a peer's document; it is decoded after this event loop turn."""
+        """Take a peer's document; it is decoded after this event loop iteration."""
         self._document = document
         self._wake.set()
 

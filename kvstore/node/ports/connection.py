@@ -1,9 +1,9 @@
 """One connection of the port for clients and peers: frames in, frames out.
 
 The same class serves both ends. While more requests are in flight, frames are collected and leave
-together, in one write at the end of the event loop turn (`Connection.send_soon`). A hundred answers
-in a hundred writes would cost a hundred system calls and wake the other side a hundred times, and
-neither uvloop nor asyncio combines writes. A single answer leaves at once.
+together, in one write at the end of the event loop iteration (`Connection.send_soon`). A hundred
+answers in a hundred writes would cost a hundred system calls and wake the other side a hundred
+times, and neither uvloop nor asyncio combines writes. A single answer leaves at once.
 
 If a client reads more slowly than it asks, the connection is paused: nothing is read from it, and
 requests that have arrived wait. If its unread answers pass a limit, the connection is closed, so
@@ -58,15 +58,15 @@ WRITE_PAUSE_BYTES = 1_048_576
 """With more unsent answers than this, nothing is read from a client."""
 
 BURST_BYTES_MAX = 1_048_576
-"""After this much received data a connection is paused until the next event loop turn. Without
-that, a single turn could read 8 MiB from one fast sender while all others wait."""
+"""After this much received data a connection is paused until the next event loop iteration. Without
+that, a single iteration could read 8 MiB from one fast sender while all others wait."""
 
-READS_A_TURN = 32
-"""libuv reads a socket at most this often in one turn, so small reads never make a burst."""
+ITERATION_READS_MAX = 32
+"""libuv reads a socket at most this often in one iteration, so small reads never make a burst."""
 
 COLLECTED_BYTES_MAX = 65_536
-"""Collected frames leave before the turn ends once they are larger than this: a large answer should
-not be in memory twice."""
+"""Collected frames leave before the iteration ends once they are larger than this: a large answer
+should not be in memory twice."""
 
 HTTP_METHODS = (b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ")
 HTTP_REFUSAL = (
@@ -125,7 +125,7 @@ class Connection(asyncio.Protocol):
         self._collected: list[bytes] = []
         self._collected_bytes = 0
         self.is_open = False
-        """Whether frames can be sent; a broken socket is noticed one event loop turn later."""
+        """Whether frames can be sent; a broken socket is noticed one event loop iteration later."""
         self.is_client = False
         """Whether the other side is a client; the owner sets it after the handshake."""
         self.remote = "?"
@@ -142,7 +142,7 @@ class Connection(asyncio.Protocol):
         """The other side's `Hello`; the owner sets it after the handshake."""
         self.node = 0
         """The id of the node on the other side, after the handshake; 0 for a client."""
-        self.door = ""
+        self.entry_point = ""
         """The kind of the other side for the counters, after the handshake."""
         self.sent_bytes = 0
         """Bytes handed to the socket so far."""
@@ -170,7 +170,7 @@ class Connection(asyncio.Protocol):
         """Decode, and pass on complete frames; refuse the connection after a bad one."""
         if not self.is_open:
             return
-        if len(data) > BURST_BYTES_MAX // READS_A_TURN:
+        if len(data) > BURST_BYTES_MAX // ITERATION_READS_MAX:
             self._limit_burst(len(data))
         elif (
             data.startswith(self._short_head, LENGTH_BYTES)
@@ -214,7 +214,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Call `on_close` once."""
         self._transport = None
-        self._decoder.turn_away = self._decoder.take = None  # they refer to this connection
+        self._decoder.reject = self._decoder.take = None  # they refer to this connection
         self._on_behind = None
         self.is_open = False
         self._arrived = []
@@ -263,9 +263,9 @@ class Connection(asyncio.Protocol):
             and self._take_frame(self, frame)
         )
 
-    def shed_load(self, load: Load, turn_away: Callable[[bytes], bool]) -> None:
-        """Pass frames to ``turn_away`` while there are too many requests (`wire.frames`)."""
-        self._decoder.load, self._decoder.turn_away = load, turn_away
+    def shed_load(self, load: Load, reject: Callable[[bytes], bool]) -> None:
+        """Pass frames to ``reject`` while there are too many requests (`wire.frames`)."""
+        self._decoder.load, self._decoder.reject = load, reject
 
     @property
     def partial_bytes(self) -> int:
@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
                 self._loop.call_soon(self._pass_on)
 
     def postpone(self, frames: list[Frame], *, behind: bool = False) -> None:
-        """Take frames back from the owner, and pass them on again in the next event loop turn.
+        """Take frames back from the owner, and pass them on again in the next event loop iteration.
 
         They come before all frames that wait already, or ``behind`` them.
         """
@@ -339,7 +339,7 @@ class Connection(asyncio.Protocol):
                 data = encode_frame(response)
             except FrameError:
                 data = encode_frame(fitting(response))
-            if self.in_flight:  # their answers usually follow in the same turn
+            if self.in_flight:  # their answers usually follow in the same iteration
                 self.send_bytes_soon(data)
             else:
                 self.send_bytes(data)
@@ -373,7 +373,7 @@ class Connection(asyncio.Protocol):
             self._write(*pieces)
 
     def send_soon(self, frame: Frame) -> None:
-        """Send with the other frames of this event loop turn, at its end; otherwise like `send`."""
+        """Send at the end of this event loop iteration, with other frames; otherwise like `send`."""
         self.send_bytes_soon(encode_frame(frame))
 
     def send_bytes_soon(self, data: bytes) -> None:

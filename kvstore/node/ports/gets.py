@@ -56,7 +56,7 @@ many."""
 HELD_BYTES_MAX: Final = 16 * 1_048_576
 """The same limit for their records, which wait in memory for a confirmation."""
 
-PATIENCE_S: Final = 0.005
+WAIT_S: Final = 0.005
 """How long gets wait for the answer to a question that is not theirs."""
 
 _ID, _SYSTEM = attrgetter("id"), attrgetter("system")
@@ -116,7 +116,7 @@ class Gets:
     Args:
         table: The core.
         router: Carries out all other requests.
-        wake: Lets the core's tick end in this turn of the event loop.
+        wake: Lets the core's tick end in this iteration of the event loop.
         clock: The node's clocks.
         ticker: The node's timer, which calls `tick`.
         peers: Connections to the other nodes.
@@ -246,10 +246,10 @@ class Gets:
         self._keys += len(arrived.keys)
         if not self._is_timed and self._readings:
             self._is_timed = True
-            self._loop.call_later(PATIENCE_S, self._on_patience_over)
+            self._loop.call_later(WAIT_S, self._on_timeout)
         return True
 
-    def _on_patience_over(self) -> None:
+    def _on_timeout(self) -> None:
         self._is_timed = False
         if self._next:
             self._ask_next()
@@ -350,9 +350,9 @@ class Gets:
         connection.send_bytes(frames_of(numbers, records))
         count, seconds = len(numbers), perf_counter() - arrived.begun
         if count < len(records):
-            self._traffic.tallies[connection.door, "batch"].add("ok", seconds)
+            self._traffic.tallies[connection.entry_point, "batch"].add("ok", seconds)
             return
-        tally, absent = self._traffic.tallies[connection.door, "get"], records.count(None)
+        tally, absent = self._traffic.tallies[connection.entry_point, "get"], records.count(None)
         if count > absent:
             tally.add("ok", seconds, count - absent)
         if absent:

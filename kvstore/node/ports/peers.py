@@ -59,7 +59,7 @@ CONNECT_TIMEOUT_S: Final = 2.0
 
 WELCOME_TIMEOUT_S: Final = 10.0
 """For the peer's answer on a connection that has opened. A new connection would only give a busy
-peer more to do: 48 nodes that started on two processors kept each other busy with that."""
+peer more to do: 48 nodes that started on two CPUs kept each other busy with that."""
 
 UNACKNOWLEDGED_MS_MAX: Final = 1_500
 """A connection breaks if the other machine acknowledges nothing for this long.
@@ -107,7 +107,7 @@ class PeerLink:
         """The reason of the peer's last refusal."""
         self.failures: set[str] = set()
         """Why the link could not be opened since it was last up."""
-        self._stranger = ""
+        self._unexpected_name = ""
         """The name of another node that answered at this address."""
         self._peers = peers
         self._stalls = 0
@@ -251,12 +251,12 @@ class PeerLink:
                 case _:
                     self._peers.on_answer(self, frame)
                     if self._welcomed is not None and not self._welcomed.done():
-                        connection.close(f"the node there is {self._stranger!r}")
+                        connection.close(f"the node there is {self._unexpected_name!r}")
 
     def _on_welcome(self, connection: Connection, welcome: Welcome) -> None:
         connection.welcome_frames()
         if welcome.node != self.node:  # a new disk or a new address: this topology may be old
-            self._stranger = welcome.name
+            self._unexpected_name = welcome.name
             connection.send(TopologyQuery())
             return
         if not self._peers.may_take_part(welcome):

@@ -3,7 +3,7 @@
 The first frame of a connection says who connects (`Hello`). The port refuses another cluster,
 another protocol version, a caller without the right credentials, and anything that is not a frame:
 it sends the reason, counts the refusal, and closes. All later frames go to the port's host. That is
-the lobby until the node knows its cluster, and from then on the server.
+`Startup` until the node knows its cluster, and from then on the server.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from kvstore.wire.protocol import (
     Founding,
     Hello,
     LossQuery,
-    MomentQuery,
     Refused,
+    SnapshotQuery,
     TopologyQuery,
 )
 
@@ -185,7 +185,7 @@ class Port:
             await self._tls.close()
         if self._server is not None:
             # CPython's `Server.close` leaks a connection that is accepted but has no transport yet
-            # (gh-109564). So stop accepting, and let one event loop turn pass first.
+            # (gh-109564). So stop accepting, and let one event loop iteration pass first.
             for listener in self._server.sockets:
                 self._loop.remove_reader(listener.fileno())
             await asyncio.sleep(0)
@@ -213,8 +213,8 @@ class Port:
     def _on_close(self, connection: Connection, reason: str) -> None:
         self._connections.pop(connection, None)
         self._host.leave(connection)
-        if connection.door:
-            self.traffic.connection_closed(connection.door)
+        if connection.entry_point:
+            self.traffic.connection_closed(connection.entry_point)
         if connection.refusal:
             self.on_refusal(connection.refusal)
             self._log_refusal(connection, reason)
@@ -274,8 +274,8 @@ class Port:
             connection.peer = hello
             connection.is_client = hello.role == "client"
             connection.node = 0 if connection.is_client else hello.node  # a client may claim any id
-            connection.door = "client" if connection.is_client else "peer"
-            self.traffic.connection_opened(connection.door)
+            connection.entry_point = "client" if connection.is_client else "peer"
+            self.traffic.connection_opened(connection.entry_point)
             connection.welcome_frames()
             if not connection.is_client:
                 connection.break_when_vanished()
@@ -305,7 +305,7 @@ class Port:
         if isinstance(frame, FOR_ADMINISTRATORS) and not access.admin:
             self._security.audit.write("refused", by=access.name, why="no administrator")
             connection.refuse("forbidden", f"{access.name!r} is no administrator")
-        elif isinstance(frame, MomentQuery) and not access.backup:
+        elif isinstance(frame, SnapshotQuery) and not access.backup:
             self._security.audit.write("refused", by=access.name, why="no token for backups")
             connection.refuse("forbidden", f"{access.name!r} may not take backups")
         else:

@@ -1,7 +1,8 @@
 """Passes each frame of a client or peer to the part of the node that it is for.
 
 The port (`ports.port`) has done the handshake. Slot messages and summaries of leaders go to the
-core, gossip to the failure detector (answered at once, before any data), and requests to the desk.
+core, gossip to the failure detector (answered at once, before any data), and requests to the
+dispatcher.
 
 If a client has too many unanswered requests, the server stops reading from it until some are
 answered. It never stops reading from a node: the link carries acknowledgements as well as forwarded
@@ -36,8 +37,6 @@ from kvstore.wire.protocol import (
     Leads,
     LossQuery,
     LossReply,
-    MomentQuery,
-    MomentReply,
     Packed,
     Refused,
     Report,
@@ -47,6 +46,8 @@ from kvstore.wire.protocol import (
     RouteQuery,
     Routes,
     SlotMessages,
+    SnapshotQuery,
+    SnapshotReply,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
@@ -65,15 +66,15 @@ if TYPE_CHECKING:
     from kvstore.node.incoming_content import IncomingContent
     from kvstore.node.loop import CoreLoop
     from kvstore.node.membership.membership import Membership
-    from kvstore.node.moments import Moments
     from kvstore.node.neighbours import Neighbours
     from kvstore.node.ports.connection import Connection
-    from kvstore.node.ports.desk import Desk
+    from kvstore.node.ports.dispatcher import Dispatcher
     from kvstore.node.ports.gets import Gets
     from kvstore.node.ports.peers import Peers
     from kvstore.node.ports.port import Port
     from kvstore.node.routing.admission import Admission
     from kvstore.node.routing.disk_room import DiskRoom
+    from kvstore.node.snapshots import Snapshots
     from kvstore.node.watch_relay import WatchRelay
     from kvstore.node.watching import Watching
     from kvstore.security.node_security import NodeSecurity
@@ -81,12 +82,13 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-TURN_FRAMES_MAX: Final = 128
-"""Frames of one connection handled in one event loop turn: a millisecond if all are refused."""
+ITERATION_FRAMES_MAX: Final = 128
+"""Frames of one connection handled in one event loop iteration: a millisecond if all are
+refused."""
 TOGETHER_MAX: Final = 512
 """Small requests of one connection that are carried out together before these frames. That costs
 less, and under a flood of requests they must not wait here, where `Admission` does not see it."""
-TURN_BYTES_MAX: Final = 1_048_576
+ITERATION_BYTES_MAX: Final = 1_048_576
 """Bytes that these frames may read from the store, plus one request at most: a few milliseconds."""
 
 FOR_NODES: Final = frozenset((SlotMessages, LargeSlotMessages, Packed, Leads, Gossip))
@@ -104,12 +106,12 @@ class Server:
     Args:
         port: Has the connections.
         core: Takes the messages of other nodes.
-        desk: Takes requests.
+        dispatcher: Takes requests.
         gets: Takes plain gets before they are decoded, and their confirmations.
         reads: Counts the bytes that were read from the store.
         content: Takes messages with the parts of large values.
         gossip: The failure detector.
-        moments: Answers the questions of backups.
+        snapshots: Answers the questions of backups.
         admission: Refuses requests when the node is overloaded.
         neighbours: Know which nodes are in the cluster.
         peers: Are told when a peer connects, so that they connect back at once.
@@ -126,12 +128,12 @@ class Server:
         self,
         port: Port,
         core: CoreLoop,
-        desk: Desk,
+        dispatcher: Dispatcher,
         gets: Gets,
         reads: Reads,
         content: IncomingContent,
         gossip: GossipDriver,
-        moments: Moments,
+        snapshots: Snapshots,
         admission: Admission,
         neighbours: Neighbours,
         peers: Peers,
@@ -145,12 +147,12 @@ class Server:
     ) -> None:
         self._port = port
         self._core = core
-        self._desk = desk
+        self._dispatcher = dispatcher
         self._gets = gets
         self._reads = reads
         self._content = content
         self._gossip = gossip
-        self._moments = moments
+        self._snapshots = snapshots
         self._admission = admission
         self._neighbours = neighbours
         self._peers = peers
@@ -210,10 +212,10 @@ class Server:
     # -- frames ------------------------------------------------------------------------------
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
-        """Handle received frames, some in each event loop turn: gossip must get through."""
+        """Handle received frames, some in each event loop iteration: gossip must get through."""
         read_bytes_max = 0
         if len(frames) > 1:
-            read_bytes_max = self._reads.taken_bytes + TURN_BYTES_MAX
+            read_bytes_max = self._reads.taken_bytes + ITERATION_BYTES_MAX
             if connection.is_client:
                 frames = self._take_together(connection, frames)
         for place, frame in enumerate(frames):
@@ -221,7 +223,7 @@ class Server:
                 if not connection.is_open:
                     return
                 if (
-                    place == TURN_FRAMES_MAX
+                    place == ITERATION_FRAMES_MAX
                     or connection.is_paused
                     or self._reads.taken_bytes > read_bytes_max
                 ):
@@ -239,7 +241,7 @@ class Server:
                 except Malformed as error:
                     connection.refuse("frame", str(error))
             elif type(frame) is Request and not frame.system:
-                self._desk.take(connection, [frame])
+                self._dispatcher.take(connection, [frame])
             else:
                 self._on_rare_frame(connection, frame)
 
@@ -253,7 +255,7 @@ class Server:
             together.append(frame)
         if len(together) < 2:
             return frames
-        left = self._desk.take(connection, together)
+        left = self._dispatcher.take(connection, together)
         if not connection.is_open:  # one of them was refused
             return []
         return [*left, *frames[len(together) :]]
@@ -271,12 +273,12 @@ class Server:
             case Packed():
                 self._on_packed(connection, frame)
             case Request():
-                self._desk.carry_out([(connection, [frame])])
+                self._dispatcher.carry_out([(connection, [frame])])
             case Gossip():
                 self._on_gossip(hello.node, frame)
             case Leads():
                 self._on_leads(connection, hello.node, frame)
-            case RouteQuery() | ReportQuery() | MomentQuery():
+            case RouteQuery() | ReportQuery() | SnapshotQuery():
                 self._on_query(connection, frame)
             case Watch():
                 self._on_watch(connection, frame)
@@ -297,7 +299,7 @@ class Server:
                 | Response()
                 | Routes()
                 | Report()
-                | MomentReply()
+                | SnapshotReply()
                 | LossReply()
                 | TopologyDocument()
                 | Watched()
@@ -332,11 +334,11 @@ class Server:
         connection.close(f"the data of {hello.name} is an old copy")
 
     def _on_query(
-        self, connection: Connection, query: RouteQuery | ReportQuery | MomentQuery
+        self, connection: Connection, query: RouteQuery | ReportQuery | SnapshotQuery
     ) -> None:
         if isinstance(query, ReportQuery):
             background(self._send_report(connection, query), "report")
-        elif isinstance(query, MomentQuery):
+        elif isinstance(query, SnapshotQuery):
             background(self._answer_backup(connection, query), "backup")
         else:
             connection.send(self._routes(query.id, query.source, query.since))
@@ -349,15 +351,15 @@ class Server:
             return
         connection.send(Report(query.id, report))
 
-    async def _answer_backup(self, connection: Connection, query: MomentQuery) -> None:
-        connection.send(await self._moments.answer(query))
+    async def _answer_backup(self, connection: Connection, query: SnapshotQuery) -> None:
+        connection.send(await self._snapshots.answer(query))
 
     def _may_send(self, connection: Connection, hello: Hello, frame: Frame) -> bool:
         """Whether the other side may send a frame of this type; refuses it otherwise."""
         if type(frame) is Request and frame.system:
             return self._may_use_system_slot(connection, hello, frame)
         if type(frame) in FOR_NODES and not self.is_member(connection):
-            self._on_stranger(connection, hello)
+            self._on_unknown_node(connection, hello)
             return False
         return self._port.permits(connection, frame)
 
@@ -382,7 +384,7 @@ class Server:
         elif not changes or connection.certificate == NODE_NAME:
             if self.is_member(connection):
                 return True
-            self._on_stranger(connection, hello)
+            self._on_unknown_node(connection, hello)
             return False
         self._security.audit.write("refused", by=connection.remote, why="no administrator")
         connection.refuse("auth", NO_ADMINISTRATOR)
@@ -397,7 +399,7 @@ class Server:
         if own is not None:
             self._watching.take(connection, own, connection.access)
 
-    def _on_stranger(self, connection: Connection, hello: Hello) -> None:
+    def _on_unknown_node(self, connection: Connection, hello: Hello) -> None:
         """Refuse a sender that the topology does not list.
 
         If it is a node of this cluster, send it the topology first: one of the two may be old.

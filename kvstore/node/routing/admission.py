@@ -58,7 +58,7 @@ TARGET_MS: Final = 100
 """The longest acceptable standing wait. In an idle cluster a write takes a few milliseconds."""
 
 INTERVAL_MS: Final = 100
-PATIENCE: Final = 2
+BAD_INTERVALS_MAX: Final = 2
 """Consecutive bad intervals before the limit is cut."""
 
 CUT: Final = 0.7
@@ -192,7 +192,7 @@ class Admission:
         self.wait_ms = self.wait_ms // 2 if shortest_ms is None else shortest_ms
         if shortest_ms is not None and shortest_ms > TARGET_MS:
             self._bad_intervals += 1
-            if self._bad_intervals >= PATIENCE:
+            if self._bad_intervals >= BAD_INTERVALS_MAX:
                 self.limit = max(REQUESTS_MIN, int(min(self.limit, self._most_requests) * CUT))
         elif shortest_ms is not None or not self.requests:
             self._bad_intervals = 0

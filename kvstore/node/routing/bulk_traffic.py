@@ -2,10 +2,10 @@
 
 A node does all its work in one event loop, and all its writes share one disk. A batch of a hundred
 large values, carried out at once, would stop everything else for a second: small requests, and the
-answers to the failure detector. So a request is cut into slices, and each event loop turn carries
-out one slice of one request. Requests take turns.
+answers to the failure detector. So a request is cut into slices, and each event loop iteration
+carries out one slice of one request. Requests take turns.
 
-If the event loop is late nevertheless, the machine has too little processor time for all. Then only
+If the event loop is late nevertheless, the machine has too little CPU time for all. Then only
 some slices are carried out for each of the node's ticks, of which there are twenty a second.
 
 Large writes also wait for each other. How many may be in progress depends on how long they take,
@@ -62,7 +62,7 @@ LATE_MS: Final = 20
 """If a timer fires this much too late, the event loop or the whole machine is busy."""
 
 LATE_SLICES: Final = 16
-"""Slices for each tick of a late event loop, one in each turn: enough for two full answers."""
+"""Slices for each tick of a late event loop, one in each iteration: enough for two full answers."""
 
 CUT: Final = 0.8
 """The limit shrinks by this factor after each slow write."""
@@ -172,8 +172,8 @@ class BulkQueue:
         self._carry_out = carry_out
         self._is_blocked = is_blocked
         self._wake = wake
-        self._has_had_turn = False
-        """Whether `begin` has carried out the slice of this event loop turn."""
+        self._has_run_slice = False
+        """Whether `begin` has carried out the slice of this event loop iteration."""
         self.waiting: deque[PendingRequest] = deque()
         """Requests of which a part is left."""
 
@@ -182,14 +182,14 @@ class BulkQueue:
         if not (self.waiting or self._is_blocked(pending)):
             if self._carry_out(pending):
                 return
-            self._has_had_turn = True
+            self._has_run_slice = True
         self.waiting.append(pending)
         self._wake()
 
     def advance(self) -> bool:
         """Carry out one slice of the first request that is not blocked; False if none was."""
-        if self._has_had_turn:
-            self._has_had_turn = False
+        if self._has_run_slice:
+            self._has_run_slice = False
             self._wake()
             return False
         for _ in range(len(self.waiting)):

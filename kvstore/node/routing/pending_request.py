@@ -31,7 +31,7 @@ request would otherwise read the same data many times."""
 class Caller(Protocol):
     """The sender of requests: a connection, or a call in this process."""
 
-    door: str
+    entry_point: str
     """Its label in the metrics; empty if the caller counts its requests itself."""
 
     @property
@@ -52,7 +52,7 @@ class Caller(Protocol):
 class LocalCall:
     """A call in this process that awaits its response."""
 
-    door = ""
+    entry_point = ""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, access: Access = EVERYTHING) -> None:
         self.access = access

@@ -140,7 +140,7 @@ class Router:
         self.write_first: Callable[[bytes, bytes, Callable[[bool], None]], bool]
         """`IncomingContent.write_first`."""
         self.answer_callers: Callable[[Sequence[PendingRequest]], None]
-        """`Desk.answer`."""
+        """`Dispatcher.answer`."""
         self.reads_total = 0
         self.writes_total = 0
         self.last_request_ms = 0

@@ -10,7 +10,7 @@ disagree. Each fact comes from the node that knows it best:
 - The members of a slot that nobody serves come from a node that has a copy, or else from the
   topology.
 
-`judge.find_problems` then says what is wrong, why, and what to do.
+`diagnosis.find_problems` then says what is wrong, why, and what to do.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ SILENT = "silent"
 """The state of a node that does not answer, although the others still believe it alive."""
 
 
-class Trouble(msgspec.Struct, frozen=True):
+class Diagnosis(msgspec.Struct, frozen=True):
     """Something that is wrong with the cluster, in sentences for people.
 
     ``level`` is "problem" if it costs availability or safety now, and "warning" if it will do so
@@ -117,7 +117,7 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     headline: str
     replicas: int = 0
     problems: list[str] = []
-    diagnosis: list[Trouble] = []
+    diagnosis: list[Diagnosis] = []
     keys: int = 0
     keys_exact: bool = True
     slots: SlotCounts = msgspec.field(default_factory=SlotCounts)
@@ -138,7 +138,7 @@ def combine(
     clock_offsets_ms: Mapping[str, int],
     leader_of: Callable[[int], NodeId | None],
 ) -> ClusterReport:
-    """Make the report from those of the nodes that answered; it is not judged yet.
+    """Make the report from those of the nodes that answered; it is not diagnosed yet.
 
     Args:
         asked: The node that makes the report.

@@ -43,7 +43,8 @@ _OF_CALLERS: Final = frozenset(
 """The operations on data. Others, such as the page itself and polls of a node that starts, say
 nothing about what callers get."""
 _FROM_OTHER_NODES: Final = "peer"
-"""The door for requests that other nodes forward. The node that a client asked counts them."""
+"""The entry point for requests that other nodes forward. The node that a client asked counts
+them."""
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
@@ -127,8 +128,8 @@ class History:
         tallies = [
             tally
             for traffic in self.traffic
-            for (door, operation), tally in traffic.tallies.items()
-            if door != _FROM_OTHER_NODES and operation in _OF_CALLERS
+            for (entry_point, operation), tally in traffic.tallies.items()
+            if entry_point != _FROM_OTHER_NODES and operation in _OF_CALLERS
         ]
         totals = self._totals()
         errors = sum(tally.outcomes[outcome] for tally in tallies for outcome in _ERRORS)

@@ -1,8 +1,9 @@
 """How long the event loop was blocked, for operators who look into slow requests.
 
-One thread does all the work of a node, so a request may have to wait for a whole event loop turn
-before it is handled. The node records the longest turn some times a second. The longest of all is
-kept for one full window and until the end of the next, so that no scrape misses it.
+One thread does all the work of a node, so a request may have to wait for a whole event loop
+iteration before it is handled. The node records the longest iteration some times a second. The
+longest of all is kept for one full window and until the end of the next, so that no scrape misses
+it.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 STALL_MS: Final = 25
-"""A turn of at least this length counts as a stall: several times what a group of writes takes."""
+"""An iteration of at least this length counts as a stall: several times what a group of writes
+takes."""
 
 WINDOW_MS: Final = 60_000
 
 
 class LoopStalls:
-    """Counts stalls, and keeps the longest turn of the last one to two minutes.
+    """Counts stalls, and keeps the longest iteration of the last one to two minutes.
 
     Args:
         now_ms: Monotonic time in milliseconds.
@@ -33,14 +35,14 @@ class LoopStalls:
         """Stalls since the start, at most one for each call of `record`."""
 
     def record(self, ms: float) -> None:
-        """Record the longest turn since the last call."""
+        """Record the longest iteration since the last call."""
         self._next_window()
         self.total += ms >= STALL_MS
         self._longest_ms = max(self._longest_ms, ms)
 
     @property
     def longest_ms(self) -> float:
-        """The longest turn of this window and the previous one."""
+        """The longest iteration of this window and the previous one."""
         self._next_window()
         return max(self._longest_ms, self._previous_ms)
 

@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.cluster.topology.changes import TopologyChange
     from kvstore.cluster.topology.document import Topology
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.membership.membership import Membership
     from kvstore.node.neighbours import Neighbours
-    from kvstore.node.parts import Parts
     from kvstore.node.views.operator_status import PlannedChange
 
 MOVES_SHOWN_MAX: Final = 100
@@ -56,7 +56,7 @@ class OperatorBoard:
 
     Args:
         me: The node.
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         table: The core.
         membership: Has the topology, and makes changes to it.
         neighbours: Know the names and states of the nodes.
@@ -65,7 +65,7 @@ class OperatorBoard:
     def __init__(
         self,
         me: NodeId,
-        parts: Parts,
+        deps: Dependencies,
         table: SlotTable,
         membership: Membership,
         neighbours: Neighbours,
@@ -73,11 +73,11 @@ class OperatorBoard:
         self._me = me
         self._membership = membership
         self._neighbours = neighbours
-        self._now_ms = parts.clock.now_ms
-        self._offload = parts.offload
+        self._now_ms = deps.clock.now_ms
+        self._offload = deps.offload
         self._table = table
         self._pace = MovePace()
-        self._slot_size = MeanSlotSize(parts.store, parts.clock.now_ms)
+        self._slot_size = MeanSlotSize(deps.store, deps.clock.now_ms)
 
     def tick(self) -> None:
         """Record the progress of moves; called by the node's timer."""

@@ -12,10 +12,10 @@ import msgspec
 
 from kvstore.cluster.limits import NODE_WEIGHT_DEFAULT
 from kvstore.cluster.topology.changes import (
+    AwayAfter,
     Lead,
     Leave,
     Pace,
-    Patience,
     Remove,
     Replicate,
     Rezone,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 OperatorChange = (
-    Leave | Stay | Remove | Weigh | Rezone | Lead | Replicate | Pace | Patience | Together
+    Leave | Stay | Remove | Weigh | Rezone | Lead | Replicate | Pace | AwayAfter | Together
 )
 """Changes that an operator may request. Nodes join, and change their addresses, by themselves."""
 

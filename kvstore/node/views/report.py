@@ -1,7 +1,7 @@
 """What a node reports of itself, for the report on the whole cluster (`views.cluster_report`).
 
 A node reports only what it knows better than others: its figures, the slots that it serves, and
-the nodes that it does not reach. What that means for the cluster is not judged here.
+the nodes that it does not reach. What that means for the cluster is not diagnosed here.
 """
 
 from __future__ import annotations

@@ -25,12 +25,12 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot_config import SlotConfig
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.cluster.topology.document import Topology
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.membership.membership import Membership
-    from kvstore.node.moments import Moments
     from kvstore.node.neighbours import Neighbours
-    from kvstore.node.parts import Parts
     from kvstore.node.ports.peers import Peers
     from kvstore.node.routing.router import Router
+    from kvstore.node.snapshots import Snapshots
     from kvstore.node.views.health import Health
     from kvstore.node.views.key_count import KeyCount
     from kvstore.node.views.loop_stalls import LoopStalls
@@ -70,11 +70,11 @@ class StatusBoard:
 
     Args:
         me: The node.
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         table: The core.
         router: Counts the requests.
         key_count: Counts the keys.
-        moments: Know of the last backup.
+        snapshots: Know of the last backup.
         membership: Has the topology, and the name of the node.
         neighbours: Know the names and states of the nodes.
         links: Connections to the peers.
@@ -87,11 +87,11 @@ class StatusBoard:
     def __init__(
         self,
         me: NodeId,
-        parts: Parts,
+        deps: Dependencies,
         table: SlotTable,
         router: Router,
         key_count: KeyCount,
-        moments: Moments,
+        snapshots: Snapshots,
         membership: Membership,
         neighbours: Neighbours,
         links: Peers,
@@ -104,17 +104,17 @@ class StatusBoard:
         self._membership = membership
         self._neighbours = neighbours
         self._links = links
-        self._parts = parts
+        self._deps = deps
         self._watching = watching
         self._stalls = stalls
         self._health = health
         self._security = security
-        self._clock = parts.clock
-        self._started_ms = parts.clock.now_ms()
+        self._clock = deps.clock
+        self._started_ms = deps.clock.now_ms()
         self._table = table
         self._router = router
         self._key_count = key_count
-        self._moments = moments
+        self._snapshots = snapshots
         self._unled = ALL_LED
         self._unled_since: dict[int, int] = {}
         """Slots that had a quorum but no primary at the last count -> since when."""
@@ -258,7 +258,7 @@ class StatusBoard:
             membership.name,
             self.not_ready_reason(),
             self._clock.now_ms() - self._started_ms,
-            self._parts,
+            self._deps,
             self._security,
         )
         held = [
@@ -285,8 +285,8 @@ class StatusBoard:
             requests_in_flight=router.in_flight,
             reads_total=router.reads_total,
             writes_total=router.writes_total,
-            backup_ms=self._moments.backup_ms,
-            backup_begun_ms=self._moments.begun_ms,
+            backup_ms=self._snapshots.backup_ms,
+            backup_begun_ms=self._snapshots.begun_ms,
             scrub_bytes_total=table.scrub.bytes_total,
             scrub_passes_total=table.scrub.passes_total,
             damage_found_total=table.scrub.found_total,
@@ -356,11 +356,11 @@ def process_status(
     name: str,
     not_ready_reason: str,
     uptime_ms: int,
-    parts: Parts,
+    deps: Dependencies,
     security: NodeSecurity,
 ) -> NodeStatus:
     """Return the figures that a node has without a cluster, too."""
-    stats, commit = parts.engine.stats(), parts.commit
+    stats, commit = deps.engine.stats(), deps.commit
     return NodeStatus(
         id=me,
         name=name,

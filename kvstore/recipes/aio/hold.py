@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, VersionConflict
-from kvstore.recipes.clock import awake_or_not
+from kvstore.recipes.clock import boot_time
 from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_caller, uncancelled
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class AsyncHold:
     @property
     def is_held(self) -> bool:
         """Whether this process has the key now; costs nothing."""
-        mine = bool(self.version) and awake_or_not() < self._valid_until
+        mine = bool(self.version) and boot_time() < self._valid_until
         return mine and self._process == os.getpid()
 
     async def take(self, write: Callable[[], Awaitable[str | None]]) -> bool:
@@ -92,7 +92,7 @@ class AsyncHold:
 
     async def begin(self, write: Callable[[], Awaitable[str | None]]) -> bool:
         """Do the same, but do not give the key back if the caller is cancelled."""
-        begun = awake_or_not()
+        begun = boot_time()
         version = await write()
         if version is None:
             return False
@@ -133,7 +133,7 @@ class AsyncHold:
 
     async def _renew(self) -> bool:
         """Write the key again; False if it is lost."""
-        begun = awake_or_not()
+        begun = boot_time()
         left = self._valid_until - begun
         if left <= 0:
             return await self._lose()
@@ -167,7 +167,7 @@ class AsyncHold:
 
     def _pause(self) -> float:
         """Return the seconds until the next renewal: fewer if the last one failed."""
-        left = self._valid_until - awake_or_not()
+        left = self._valid_until - boot_time()
         regular = left - self._ttl * (1 - CLOCK_MARGIN - 1 / RENEWALS)
         return max(regular, min(0.1, left / 2), 0.01)
 

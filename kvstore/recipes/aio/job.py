@@ -27,7 +27,7 @@ from kvstore.recipes.aio.hold import AsyncHold
 from kvstore.recipes.aio.line import this_process
 from kvstore.recipes.concurrency import uncancelled
 from kvstore.recipes.errors import JobLost
-from kvstore.recipes.together import write_together
+from kvstore.recipes.same_slot import write_atomically
 from kvstore.values import check_key, version_from_text
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ class AsyncJob:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     async def _write(self, *writes: Put | Delete) -> str | None:
-        return await async_run_flow(self._client, write_together, [*writes])
+        return await async_run_flow(self._client, write_atomically, [*writes])
 
     def _put(
         self,

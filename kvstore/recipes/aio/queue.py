@@ -15,9 +15,9 @@ from kvstore.errors import BadRequest
 from kvstore.recipes.aio.hold import check_ttl
 from kvstore.recipes.aio.job import DIGITS, AsyncJob
 from kvstore.recipes.aio.line import AsyncLine
-from kvstore.recipes.clock import awake_or_not
+from kvstore.recipes.clock import boot_time
 from kvstore.recipes.errors import NotAcquired
-from kvstore.recipes.together import Keys, list_together
+from kvstore.recipes.same_slot import Keys, list_atomically
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -174,11 +174,11 @@ class AsyncQueue:
     async def _free(self) -> list[tuple[str, bool]]:
         """Return the first jobs that may be taken: the number, and whether it was tried before.
 
-        In front of the queue are the traces of deleted keys, and to pass one takes a node as long
+        In front of the queue are tombstones, and to pass one takes a node as long
         as a key that exists. So a worker goes on where it found free jobs last. It begins in front
         if it finds none, and otherwise often enough to find jobs whose pause is over.
         """
-        if awake_or_not() >= self._front_at:
+        if boot_time() >= self._front_at:
             self.begin_in_front()
         free = await self._free_after(self._after)
         if self._after and not free:
@@ -193,7 +193,7 @@ class AsyncQueue:
         self._after = ""
 
     async def _free_after(self, after: str) -> list[tuple[str, bool]]:
-        begun = awake_or_not()
+        begun = boot_time()
         wanted = 2 * self._crowd
         while True:
             limit = self._busy + wanted
@@ -205,7 +205,7 @@ class AsyncQueue:
             if free or len(jobs) < limit:
                 break
         if not after:
-            now = awake_or_not()
+            now = boot_time()
             self._front_at = now + max(_LOOK_AGAIN_S, _FRONT_SHARE * (now - begun))
             self._silence = _LOOK_AGAIN_S if taken else _FOR_EVER_S
         return free
@@ -216,5 +216,5 @@ class AsyncQueue:
             Keys(f"{self.prefix}{kind}:", after and f"{self.prefix}{kind}:{after}", limit)
             for kind, after, limit in wanted
         ]
-        found = await async_run_flow(self.client, list_together, keys)
+        found = await async_run_flow(self.client, list_atomically, keys)
         return [[key[-DIGITS:].decode() for key in numbers] for numbers in found]

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, VersionConflict
-from kvstore.recipes.clock import awake_or_not
+from kvstore.recipes.clock import boot_time
 from kvstore.recipes.concurrency import Renewal, call, caller
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class Hold:
     @property
     def is_held(self) -> bool:
         """Whether this process has the key now; costs nothing."""
-        mine = bool(self.version) and awake_or_not() < self._valid_until
+        mine = bool(self.version) and boot_time() < self._valid_until
         return mine and self._process == os.getpid()
 
     def take(self, write: Callable[[], str | None]) -> bool:
@@ -93,7 +93,7 @@ class Hold:
 
     def begin(self, write: Callable[[], str | None]) -> bool:
         """Do the same, but do not give the key back if the caller is cancelled."""
-        begun = awake_or_not()
+        begun = boot_time()
         version = write()
         if version is None:
             return False
@@ -134,7 +134,7 @@ class Hold:
 
     def _renew(self) -> bool:
         """Write the key again; False if it is lost."""
-        begun = awake_or_not()
+        begun = boot_time()
         left = self._valid_until - begun
         if left <= 0:
             return self._lose()
@@ -168,7 +168,7 @@ class Hold:
 
     def _pause(self) -> float:
         """Return the seconds until the next renewal: fewer if the last one failed."""
-        left = self._valid_until - awake_or_not()
+        left = self._valid_until - boot_time()
         regular = left - self._ttl * (1 - CLOCK_MARGIN - 1 / RENEWALS)
         return max(regular, min(0.1, left / 2), 0.01)
 

@@ -25,9 +25,9 @@ from kvstore.client.lowlevel import put_operation, run_flow
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.recipes.errors import JobLost
+from kvstore.recipes.same_slot import write_atomically
 from kvstore.recipes.sync.hold import Hold
 from kvstore.recipes.sync.line import this_process
-from kvstore.recipes.together import write_together
 from kvstore.values import check_key, version_from_text
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ class Job:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     def _write(self, *writes: Put | Delete) -> str | None:
-        return run_flow(self._client, write_together, [*writes])
+        return run_flow(self._client, write_atomically, [*writes])
 
     def _put(
         self,

@@ -28,7 +28,7 @@ from kvstore.client.lowlevel import run_flow
 from kvstore.cluster.records import unpack_version
 from kvstore.errors import AuthError, KVError, Overloaded
 from kvstore.recipes.clock import end_of, left_until
-from kvstore.recipes.together import Keys, list_together
+from kvstore.recipes.same_slot import Keys, list_atomically
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ T = TypeVar("T", bound=Taken)
 AWAKE: Final = 4
 """How many of a line watch what they want. If they all die, `ASLEEP_S` decides."""
 
-PATIENCE_S: Final = 0.5
+GRACE_S: Final = 0.5
 """How long something may stay free before the next in the line takes the turn of the one before."""
 
 ASLEEP_S: Final = 10.0
@@ -167,7 +167,7 @@ class Line(Generic[T]):
             except Overloaded:
                 if is_new or not left_until(end):
                     raise
-                time.sleep(min(PATIENCE_S / AWAKE, left_until(end)))
+                time.sleep(min(GRACE_S / AWAKE, left_until(end)))
             is_new = False
 
     def _stand(self, place: str, before: list[Key], leaving: list[Key], end: float) -> T | None:
@@ -182,7 +182,7 @@ class Line(Generic[T]):
             while True:
                 pause = 0.0
                 if len(free) <= len(before) or len(before) == SEEN_MAX:
-                    pause = PATIENCE_S * min(len(before), AWAKE)
+                    pause = GRACE_S * min(len(before), AWAKE)
                     pause += self._silence() if is_known and not free else 0
                 event = changes.poll(min(pause, left_until(end)))
                 if event is None:
@@ -248,7 +248,7 @@ class Line(Generic[T]):
     def _places(self, after: str, limit: int) -> list[str]:
         wanted = Keys(f"{self._prefix}place:", after, limit)
         try:
-            (keys,) = run_flow(self._client, list_together, [wanted])
+            (keys,) = run_flow(self._client, list_atomically, [wanted])
         except AuthError:  # this caller may not see the line, so nobody is before it
             return []
         return [key.decode() for key in keys]

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.lowlevel import run_flow
 from kvstore.errors import BadRequest
-from kvstore.recipes.clock import awake_or_not
+from kvstore.recipes.clock import boot_time
 from kvstore.recipes.errors import NotAcquired
+from kvstore.recipes.same_slot import Keys, list_atomically
 from kvstore.recipes.sync.hold import check_ttl
 from kvstore.recipes.sync.job import DIGITS, Job
 from kvstore.recipes.sync.line import Line
-from kvstore.recipes.together import Keys, list_together
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -173,11 +173,11 @@ class Queue:
     def _free(self) -> list[tuple[str, bool]]:
         """Return the first jobs that may be taken: the number, and whether it was tried before.
 
-        In front of the queue are the traces of deleted keys, and to pass one takes a node as long
+        In front of the queue are tombstones, and to pass one takes a node as long
         as a key that exists. So a worker goes on where it found free jobs last. It begins in front
         if it finds none, and otherwise often enough to find jobs whose pause is over.
         """
-        if awake_or_not() >= self._front_at:
+        if boot_time() >= self._front_at:
             self.begin_in_front()
         free = self._free_after(self._after)
         if self._after and not free:
@@ -192,7 +192,7 @@ class Queue:
         self._after = ""
 
     def _free_after(self, after: str) -> list[tuple[str, bool]]:
-        begun = awake_or_not()
+        begun = boot_time()
         wanted = 2 * self._crowd
         while True:
             limit = self._busy + wanted
@@ -204,7 +204,7 @@ class Queue:
             if free or len(jobs) < limit:
                 break
         if not after:
-            now = awake_or_not()
+            now = boot_time()
             self._front_at = now + max(_LOOK_AGAIN_S, _FRONT_SHARE * (now - begun))
             self._silence = _LOOK_AGAIN_S if taken else _FOR_EVER_S
         return free
@@ -215,5 +215,5 @@ class Queue:
             Keys(f"{self.prefix}{kind}:", after and f"{self.prefix}{kind}:{after}", limit)
             for kind, after, limit in wanted
         ]
-        found = run_flow(self.client, list_together, keys)
+        found = run_flow(self.client, list_atomically, keys)
         return [[key[-DIGITS:].decode() for key in numbers] for numbers in found]

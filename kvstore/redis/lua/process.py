@@ -108,7 +108,7 @@ class Processes:
         self._freed = asyncio.Event()
         self._waiting = asyncio.Lock()
         self._last_us = 0
-        self._turn_ends = 0.0
+        self._iteration_ends = 0.0
         """Until when scripts may hold up the gateway; 0 when others have had their turn."""
 
     def next_us(self, now_ms: int) -> int:
@@ -118,14 +118,14 @@ class Processes:
 
     @property
     def seconds_left(self) -> float:
-        """How long scripts may still hold up the gateway in this turn of its event loop."""
-        if not self._turn_ends:
-            self._turn_ends = time.monotonic() + HOLD_SECONDS
-            asyncio.get_running_loop().call_soon(self._end_turn)
-        return self._turn_ends - time.monotonic()
+        """How long scripts may still hold up the gateway in this iteration of its event loop."""
+        if not self._iteration_ends:
+            self._iteration_ends = time.monotonic() + HOLD_SECONDS
+            asyncio.get_running_loop().call_soon(self._end_iteration)
+        return self._iteration_ends - time.monotonic()
 
-    def _end_turn(self) -> None:
-        self._turn_ends = 0.0
+    def _end_iteration(self) -> None:
+        self._iteration_ends = 0.0
 
     def take(self) -> Process | None:
         """Take an idle process, if there is one, and time for it.

@@ -122,15 +122,18 @@ def test_a_move_whose_target_died_does_not_block_others() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "turn_bytes"),
-    [(moves.TURN_BYTES_MAX * 2 // 3, moves.TURN_BYTES_MAX), (1, 2 * moves.SLOT_COST_BYTES)],
+    ("size", "iteration_bytes"),
+    [
+        (moves.ITERATION_BYTES_MAX * 2 // 3, moves.ITERATION_BYTES_MAX),
+        (1, 2 * moves.SLOT_COST_BYTES),
+    ],
     ids=["large values", "many slots"],
 )
-def test_one_turn_reads_little_for_a_node_that_returns(
-    size: int, turn_bytes: int, monkeypatch: pytest.MonkeyPatch
+def test_one_iteration_reads_little_for_a_node_that_returns(
+    size: int, iteration_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It missed a value in each slot. Together they would keep the event loop busy for long."""
-    monkeypatch.setattr(moves, "TURN_BYTES_MAX", turn_bytes)
+    monkeypatch.setattr(moves, "ITERATION_BYTES_MAX", iteration_bytes)
     c = Cluster(owners=(MEMBERS,) * SLOTS)
     c.isolate(3)
     large = msgspec.Raw(msgpack.packb(bytes(size)))

@@ -104,7 +104,7 @@ def test_a_very_late_tick_looks_at_each_slot_once(node: Node) -> None:
 def test_a_late_tick_looks_at_a_bounded_number_of_slots(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sweep, "TURN_SLOTS_MAX", SLOTS // 4)
+    monkeypatch.setattr(sweep, "ITERATION_SLOTS_MAX", SLOTS // 4)
     assert 0 < node.tick(SWEEP_PARTS * SWEEP_PART_MS) <= SLOTS // 4
     for _ in range(SWEEP_PARTS):
         node.tick(SWEEP_PART_MS)

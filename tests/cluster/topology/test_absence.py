@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.cluster.topology.absence import Absences
-from kvstore.cluster.topology.changes import Away, Back, Leave, Patience, apply_change
+from kvstore.cluster.topology.changes import Away, AwayAfter, Back, Leave, apply_change
 from tests.cluster.topology.test_changes import cluster
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def test_the_longest_dead_goes_first() -> None:
 
 @pytest.mark.parametrize("seconds", [0, 5])
 def test_the_time_can_be_set(seconds: int) -> None:
-    topology = apply_change(cluster(5), Patience(seconds))
+    topology = apply_change(cluster(5), AwayAfter(seconds))
     found = nodes_marked_away(Absences(), topology, {2}, 0, 0.1, 1_000)
     assert found == (["", "n2", "n2"] if seconds else ["", "", ""])
 

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.topology.changes import (
     Away,
+    AwayAfter,
     Back,
     Join,
     Lead,
     Leave,
     Pace,
-    Patience,
     Readdress,
     Remove,
     Replicate,
@@ -147,7 +147,7 @@ REFUSED: dict[str, tuple[TopologyChange, str]] = {
     "an address in use": (Readdress("n2", "h1:1", "h2:2"), "is taken by node 'n1'"),
     "a crawl": (Pace(copy_bytes_per_s=5), "a copy rate of 5 bytes/s"),
     "primaries in no node's zone": (Lead("moon"), "no node is in zone 'moon'"),
-    "a wait of no sense": (Patience(-1), "away_after_s is -1"),
+    "a wait of no sense": (AwayAfter(-1), "away_after_s is -1"),
     "one of three that is dead": (Away("n2"), "'n2' keeps its slots although it is down: 2 other"),
     "a negative rate": (Pace(copy_bytes_per_s=-1), "a copy rate of -1 bytes/s"),
 }
@@ -206,7 +206,7 @@ def test_each_setting_changes_only_itself() -> None:
     )
     paused = apply_change(topology, Pace(paused=True))
     assert (paused.paused, paused.copy_bytes_per_s) == (True, topology.copy_bytes_per_s)
-    assert apply_change(topology, Patience(0)).away_after_s == 0
+    assert apply_change(topology, AwayAfter(0)).away_after_s == 0
     slow = apply_change(paused, Pace(copy_bytes_per_s=1_000_000))
     assert (slow.paused, slow.copy_bytes_per_s, slow.epoch) == (True, 1_000_000, 3)
 
@@ -235,11 +235,11 @@ CHANGES = st.one_of(
     st.builds(Remove, st.sampled_from(["n1", "n2", "n5"]), st.booleans()),
     st.builds(Weigh, st.just("n1"), st.floats(0.0, 2_000.0)),
     st.builds(Replicate, st.integers(0, 8)),
-    st.builds(Patience, st.integers(-1, 10)),
+    st.builds(AwayAfter, st.integers(-1, 10)),
     st.builds(Away, st.sampled_from(["n1", "n2", "n5"])),
     st.builds(Back, st.sampled_from(["n1", "n2", "n5"])),
     st.builds(Pace, st.none() | st.booleans(), st.none() | st.integers(0, 200_000)),
-    st.builds(Together, st.tuples(st.builds(Replicate, st.integers(0, 8)), st.just(Patience(9)))),
+    st.builds(Together, st.tuples(st.builds(Replicate, st.integers(0, 8)), st.just(AwayAfter(9)))),
 )
 
 

@@ -49,9 +49,9 @@ async def add(pool, number):
 
 
 async def work():
-    patience = {"poll_delay": 0.05, "job_timeout": 5}  # a job that was lost begins again after it
+    timeouts = {"poll_delay": 0.05, "job_timeout": 5}  # a job that was lost begins again after it
     while True:
-        worker = Worker([double], redis_settings=SETTINGS, handle_signals=False, **patience)
+        worker = Worker([double], redis_settings=SETTINGS, handle_signals=False, **timeouts)
         with suppress(redis.WatchError):
             await worker.async_run()
 

@@ -5,8 +5,8 @@ const { Queue, QueueEvents, Worker } = require("bullmq");
 const connection = { port: Number(process.argv[2]), maxRetriesPerRequest: null };
 const queue = new Queue("jobs", { connection });
 const events = new QueueEvents("jobs", { connection });
-const patience = { lockDuration: 20000, stalledInterval: 5000 };
-const worker = new Worker("jobs", work, { connection, concurrency: 4, ...patience });
+const timeouts = { lockDuration: 20000, stalledInterval: 5000 };
+const worker = new Worker("jobs", work, { connection, concurrency: 4, ...timeouts });
 for (const one of [queue, events, worker]) one.on("error", (error) => console.error(error.message));
 
 async function work(job) {

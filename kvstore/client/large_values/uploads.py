@@ -15,9 +15,9 @@ import msgspec
 
 from kvstore.client.core import TRY_AGAIN, Unsettled
 from kvstore.client.exchange import Pause
+from kvstore.client.large_values.reservations import COUNTED_SHARE, reserve
 from kvstore.client.operation_id import OF_MANY
 from kvstore.client.outcomes import Key, error_of, refuse, shown, value_of
-from kvstore.client.reservations import COUNTED_SHARE, reserve
 from kvstore.cluster.large_values import (
     PART_BYTES,
     RENEW_AFTER_MS,
@@ -356,24 +356,24 @@ def is_large(value: object) -> bool:
     return isinstance(value, memoryview) and value.nbytes > PART_BYTES
 
 
-def put_bytes(upload: Upload, data: bytes | bytearray | memoryview, patience: float) -> Flow[str]:
+def put_bytes(upload: Upload, data: bytes | bytearray | memoryview, timeout_s: float) -> Flow[str]:
     """Store a large value that is in memory; return its version.
 
     Args:
         upload: Not begun yet.
         data: More than `PART_BYTES`.
-        patience: Seconds that may pass without progress.
+        timeout_s: Seconds that may pass without progress.
     """
     view = memoryview(data)
     view = view.cast("B") if view.c_contiguous else memoryview(view.tobytes())
     now = upload.now
     try:
-        yield from upload.begin(now() + patience, len(view))
+        yield from upload.begin(now() + timeout_s, len(view))
         while window := view[upload.size : upload.size + upload.window_parts * PART_BYTES]:
-            yield from upload.store(cut(window), now() + patience)
-        return (yield from upload.publish(now() + patience))
+            yield from upload.store(cut(window), now() + timeout_s)
+        return (yield from upload.publish(now() + timeout_s))
     except KVError:
-        yield from upload.abandon(now() + min(patience, ABANDON_SECONDS))
+        yield from upload.abandon(now() + min(timeout_s, ABANDON_SECONDS))
         raise
 
 

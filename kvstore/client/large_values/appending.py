@@ -17,10 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.client import flows
-from kvstore.client.downloads import Content
+from kvstore.client.large_values.downloads import Content
+from kvstore.client.large_values.uploads import STEP_SECONDS, cut, put_bytes
+from kvstore.client.large_values.writing import Writing
 from kvstore.client.outcomes import entry_of, shown, value_of
-from kvstore.client.uploads import STEP_SECONDS, cut, put_bytes
-from kvstore.client.writing import Writing
 from kvstore.cluster.large_values import (
     PART_BYTES,
     PIECES_MAX,
@@ -76,39 +76,39 @@ class Appending(Writing):
         """The new bytes; None once the value is being stored anew."""
         self._lacks_old_bytes = False
 
-    def write(self, data: Any, patience: float) -> Flow[None]:
+    def write(self, data: Any, timeout_s: float) -> Flow[None]:
         """Take the next bytes; see `Writing.write`."""
         if self._added is not None:
             try:
                 view = memoryview(data)
             except TypeError:
-                return (yield from super().write(data, patience))  # it says what is wrong
+                return (yield from super().write(data, timeout_s))  # it says what is wrong
             if len(self._added) + view.nbytes <= NEW_BYTES_MAX:
                 self._added += view.tobytes()
                 self.size += view.nbytes
                 return None
-        yield from self._begin_anew(patience)
-        return (yield from super().write(data, patience))
+        yield from self._begin_anew(timeout_s)
+        return (yield from super().write(data, timeout_s))
 
-    def finish(self, patience: float) -> Flow[str]:
+    def finish(self, timeout_s: float) -> Flow[str]:
         """Make the new bytes a part of the value; returns its version."""
         added, old = self._added, self._manifest
         if added is not None and not added:
             return self._entry.version
-        if added and old and (new := (yield from self._add(old, added, patience))):
+        if added and old and (new := (yield from self._add(old, added, timeout_s))):
             key, expect = check_key(self._key), record_version(self._record)
             options = self._entry.content_type, flows.ttl_ms_of(flows.KEEP), expect
             put = Atomic([PutManifest(key, msgspec.Raw(encode(new)), *options)])
-            outcome = yield from self._core.execute_one(put, key, self._core.now() + patience)
+            outcome = yield from self._core.execute_one(put, key, self._core.now() + timeout_s)
             return flows.version_of_put(outcome, self._key)
         if added and SHORT_BYTES < self.size <= PART_BYTES:  # `Writing` would make it one record
-            whole = (yield from self._read(0, patience)) + added
+            whole = (yield from self._read(0, timeout_s)) + added
             upload = flows.upload_for(self._core, self._key, **self._put)
-            return (yield from put_bytes(upload, whole, patience))
-        yield from self._begin_anew(patience)
-        return (yield from super().finish(patience))
+            return (yield from put_bytes(upload, whole, timeout_s))
+        yield from self._begin_anew(timeout_s)
+        return (yield from super().finish(timeout_s))
 
-    def _add(self, old: Manifest, added: bytearray, patience: float) -> Flow[Manifest | None]:
+    def _add(self, old: Manifest, added: bytearray, timeout_s: float) -> Flow[Manifest | None]:
         """Store new bytes beside a value; return its next manifest, or None to store it anew."""
         last, filled = divmod(old.size, PART_BYTES)
         before = old.appended or Appended(last, 0, 0)
@@ -116,22 +116,22 @@ class Appending(Writing):
             return None
         first, data = before.first, bytes(added)
         if not 0 < before.end - first < PIECES_MAX or filled + len(added) >= PART_BYTES:
-            first, data = before.end, (yield from self._read(last * PART_BYTES, patience)) + data
+            first, data = before.end, (yield from self._read(last * PART_BYTES, timeout_s)) + data
         parts = cut(memoryview(data))
         appended = replace(before, first=first, end=before.end + bool(self.size % PART_BYTES))
         new = replace(old, size=self.size, sha256=b"", appended=appended)
         keys = [new.keys_of(number)[-1] for number in range(last, last + len(parts))]
-        return new if (yield from self._store_once(keys, parts, patience)) else None
+        return new if (yield from self._store_once(keys, parts, timeout_s)) else None
 
     def _store_once(
-        self, keys: list[bytes], parts: list[memoryview], patience: float
+        self, keys: list[bytes], parts: list[memoryview], timeout_s: float
     ) -> Flow[bool]:
         """Store parts unless their keys exist; return whether the keys have these parts now.
 
         Only reading tells that: for a token with limits, a put of a part that exists succeeds too.
         """
         core = self._core
-        deadline = core.now() + max(patience, STEP_SECONDS)
+        deadline = core.now() + max(timeout_s, STEP_SECONDS)
         slots, size = slots_of(keys, core.table.slot_count), sum(map(len, parts))
         pairs = zip(keys, parts, strict=True)
         puts = [Put(key, msgspec.Raw(pack_value(part)), expect=ABSENT) for key, part in pairs]
@@ -142,7 +142,7 @@ class Appending(Writing):
             for one, part in zip(found, parts, strict=True)
         )
 
-    def _begin_anew(self, patience: float) -> Flow[None]:
+    def _begin_anew(self, timeout_s: float) -> Flow[None]:
         """Write the old bytes and those that were added, unless that has happened."""
         if self._lacks_old_bytes:
             raise Unavailable(f"{self._what}: an earlier write has failed; nothing was written")
@@ -151,17 +151,17 @@ class Appending(Writing):
         added, self._added, self._lacks_old_bytes = self._added, None, True
         old_size, self.size = self.size - len(added), 0
         while self.size < old_size:
-            yield from super().write((yield from self._read(self.size, patience)), patience)
-        yield from super().write(added, patience)
+            yield from super().write((yield from self._read(self.size, timeout_s)), timeout_s)
+        yield from super().write(added, timeout_s)
         self._lacks_old_bytes = False
 
-    def _read(self, begin: int, patience: float) -> Flow[bytes]:
+    def _read(self, begin: int, timeout_s: float) -> Flow[bytes]:
         """Return old bytes from a position on: the rest of them, or at least a part."""
         if self._manifest is None:
             return bytes(self._entry.value[begin:])
         content = Content(self._core, self._key, self._record)
         try:
-            parts = yield from content.read(begin, content.size, self._core.now() + patience)
+            parts = yield from content.read(begin, content.size, self._core.now() + timeout_s)
         except ValueReplaced as error:
             problem = f"{self._what}: the value was replaced meanwhile; nothing was written"
             raise VersionConflict(problem, None) from error

@@ -1,9 +1,9 @@
-"""One moment that all slots of a cluster have in common, for backups.
+"""A consistent point-in-time snapshot of all slots of a cluster, for backups.
 
 A backup must not hold a write without those that were acknowledged before that write began. Slots
-know nothing of each other, so the nodes agree on a moment: first *all* of them let new writes wait,
-then each keeps its state and goes on. A write that is in the kept state of one slot began before
-the last node had stopped, so every write that was acknowledged before it is kept too.
+know nothing of each other, so the nodes agree on a snapshot: first *all* of them let new writes
+wait, then each keeps its state and goes on. A write that is in the kept state of one slot began
+before the last node had stopped, so every write that was acknowledged before it is kept too.
 
 ::
 
@@ -18,7 +18,7 @@ does a node that became the primary of a slot meanwhile: the last one may have t
 
 To keep a state costs nothing: a cursor sees the table as it was. Replicas keep theirs too. Those in
 the same position as the primary have the same records, so a backup reads from any of them and
-survives the death of a node. While a moment is kept, the content of replaced large values stays.
+survives the death of a node. While a snapshot is kept, the content of replaced large values stays.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from kvstore.log import get_logger
 from kvstore.storage.engine import EngineError, Table
 from kvstore.storage.keyspace import BACKUP, prefix_end
 from kvstore.wire.protocol import (
-    EndMoment,
+    EndSnapshot,
     HoldWrites,
-    KeepMoment,
+    KeepSnapshot,
     Kept,
-    Moment,
-    MomentQuery,
-    MomentReply,
-    NoMoment,
-    ReadMoment,
-    RenewMoment,
+    NoSnapshot,
+    ReadSnapshot,
+    RenewSnapshot,
     Rows,
-    TakeMoment,
+    Snapshot,
+    SnapshotQuery,
+    SnapshotReply,
+    TakeSnapshot,
 )
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot import Candidate
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.cluster.topology.document import Topology
-    from kvstore.node.parts import Parts
+    from kvstore.node.dependencies import Dependencies
     from kvstore.node.routing.router import Router
     from kvstore.storage.engine import Cursor
 
@@ -67,10 +67,10 @@ HOLD_MS: Final = 50
 """The longest time for which writes wait."""
 
 NEEDED_S: Final = 60.0
-"""A moment is forgotten if it was not used or renewed for so long."""
+"""A snapshot is forgotten if it was not used or renewed for so long."""
 
 KEPT_MAX: Final = 4
-"""Moments that a node keeps at the same time."""
+"""Snapshots that a node keeps at the same time."""
 
 PAGE_BYTES: Final = 65_536
 """The size at which a page of records ends: a millisecond of work."""
@@ -82,9 +82,9 @@ TAKE_S: Final = 60.0
 
 
 class _Hold(NamedTuple):
-    """Writes that wait for a moment."""
+    """Writes that wait for a snapshot."""
 
-    moment: int
+    snapshot: int
     roles: list[Primary | Candidate | None]
     """The role of this node in each slot when the hold began."""
     begun: float
@@ -92,7 +92,7 @@ class _Hold(NamedTuple):
 
 
 class _State:
-    """The records of all slots of a node at a moment."""
+    """The records of all slots of a node in a snapshot."""
 
     def __init__(self, cursor: Cursor, prefixes: dict[int, bytes]) -> None:
         self.cursor = cursor
@@ -100,11 +100,11 @@ class _State:
         self.needed_until = 0.0
 
 
-class Moments:
-    """The moments that this node keeps, and those that it coordinates.
+class Snapshots:
+    """The snapshots that this node keeps, and those that it coordinates.
 
     Args:
-        parts: What all parts of the node share.
+        deps: What all components of the node share.
         table: The core.
         router: Has the writes that wait.
         wake: Carries out what the core has to do.
@@ -113,7 +113,7 @@ class Moments:
 
     def __init__(
         self,
-        parts: Parts,
+        deps: Dependencies,
         table: SlotTable,
         router: Router,
         wake: Callable[[], None],
@@ -121,78 +121,78 @@ class Moments:
     ) -> None:
         self._table = table
         self._router = router
-        self._store = parts.store
-        self._engine = parts.engine
-        self._commit = parts.commit
+        self._store = deps.store
+        self._engine = deps.engine
+        self._commit = deps.commit
         self._wake = wake
         self._topology = topology
-        self._unix_ms = parts.clock.unix_ms
-        self._rng = parts.rng
+        self._unix_ms = deps.clock.unix_ms
+        self._rng = deps.rng
         self._loop = asyncio.get_running_loop()
         self._kept: dict[int, _State] = {}
         self._content_until = 0.0
         self._hold: _Hold | None = None
         self._held_ms = 0
-        """The longest hold since this node has kept a moment."""
+        """The longest hold since this node has kept a snapshot."""
         self._transport = StreamTransport(
-            connect_timeout=CONNECT_S, now=self._loop.time, dial=parts.dialler.connect
+            connect_timeout=CONNECT_S, now=self._loop.time, dial=deps.dialler.connect
         )
         self._ids = count(1)
 
-        self.backup_ms = int.from_bytes(parts.engine.get(Table.META, BACKUP) or b"", "big")
+        self.backup_ms = int.from_bytes(deps.engine.get(Table.META, BACKUP) or b"", "big")
         """When the newest complete backup was taken, in Unix milliseconds; 0: none is known."""
 
         self.begun_ms = 0
-        """When this node took the newest moment for a backup, which may have failed since."""
+        """When this node took the newest snapshot for a backup, which may have failed since."""
 
     @property
     def needs_content(self) -> bool:
         """Whether the content of replaced large values has to stay."""
         return self._loop.time() < self._content_until
 
-    async def answer(self, query: MomentQuery) -> MomentReply:
+    async def answer(self, query: SnapshotQuery) -> SnapshotReply:
         """Answer a question of a backup, or of another node."""
-        answer: Kept | Moment | Rows | NoMoment = NoMoment()
+        answer: Kept | Snapshot | Rows | NoSnapshot = NoSnapshot()
         match query.ask:
-            case HoldWrites(moment=moment):
-                answer = self._hold_writes(moment)
-            case KeepMoment(moment=moment):
-                answer = self._keep(moment)
-            case TakeMoment(partial=partial):
+            case HoldWrites(snapshot=snapshot):
+                answer = self._hold_writes(snapshot)
+            case KeepSnapshot(snapshot=snapshot):
+                answer = self._keep(snapshot)
+            case TakeSnapshot(partial=partial):
                 answer = await self._take(partial=partial)
-            case ReadMoment(moment=moment, slot=slot, after=after):
-                answer = self._read(moment, slot, after)
-            case RenewMoment(moment=moment):
-                self._renew(moment)
-            case EndMoment(moment=moment, taken_ms=taken_ms):
-                self._end(moment)
+            case ReadSnapshot(snapshot=snapshot, slot=slot, after=after):
+                answer = self._read(snapshot, slot, after)
+            case RenewSnapshot(snapshot=snapshot):
+                self._renew(snapshot)
+            case EndSnapshot(snapshot=snapshot, taken_ms=taken_ms):
+                self._end(snapshot)
                 if taken_ms:
                     self._note_backup(taken_ms)
-        return MomentReply(query.id, answer)
+        return SnapshotReply(query.id, answer)
 
     async def close(self) -> None:
-        """Forget all moments."""
-        for moment in [*self._kept]:
-            self._end(moment)
+        """Forget all snapshots."""
+        for snapshot in [*self._kept]:
+            self._end(snapshot)
         await self._transport.close()
 
     def tick(self) -> None:
-        """Forget moments that nobody needs any more."""
+        """Forget snapshots that nobody needs any more."""
         now = self._loop.time()
-        for moment, state in [*self._kept.items()]:
+        for snapshot, state in [*self._kept.items()]:
             if state.needed_until < now:
-                self._end(moment)
+                self._end(snapshot)
 
     # -- what one node does --------------------------------------------------------------------
 
-    def _hold_writes(self, moment: int) -> NoMoment:
+    def _hold_writes(self, snapshot: int) -> NoSnapshot:
         if self._hold is not None:
-            return NoMoment("another backup is beginning")
+            return NoSnapshot("another backup is beginning")
         roles = [None if slot is None else slot.role for slot in self._table.slots]
         end = self._loop.call_later(HOLD_MS / 1_000, self._go_on)
-        self._hold = _Hold(moment, roles, self._loop.time(), end)
+        self._hold = _Hold(snapshot, roles, self._loop.time(), end)
         self._table.holds_writes = True
-        return NoMoment()
+        return NoSnapshot()
 
     def _go_on(self) -> None:
         """Carry out the writes that wait."""
@@ -205,12 +205,12 @@ class Moments:
             self._wake()
             self._router.retry_waiting()
 
-    def _keep(self, moment: int) -> Kept | NoMoment:
+    def _keep(self, snapshot: int) -> Kept | NoSnapshot:
         hold = self._hold
-        if hold is None or hold.moment != moment:
-            return NoMoment(f"a node was told too late; writes wait for {HOLD_MS} ms at most")
+        if hold is None or hold.snapshot != snapshot:
+            return NoSnapshot(f"a node was told too late; writes wait for {HOLD_MS} ms at most")
         if len(self._kept) >= KEPT_MAX:
-            return NoMoment(f"{KEPT_MAX} other backups are under way")
+            return NoSnapshot(f"{KEPT_MAX} other backups are under way")
         self._store.flush()
         slots, positions, leads = bytearray(), bytearray(), bytearray()
         prefixes: dict[int, bytes] = {}
@@ -221,19 +221,19 @@ class Moments:
                 slots += number.to_bytes(2, "big")
                 positions += pack_version(slot.established, slot.sequence)
                 leads.append(type(role) is Primary and role.serving and role is hold.roles[number])
-        self._kept[moment] = _State(self._engine.cursor(Table.RECORDS), prefixes)
-        self._renew(moment)
+        self._kept[snapshot] = _State(self._engine.cursor(Table.RECORDS), prefixes)
+        self._renew(snapshot)
         self._go_on()
         held_ms, self._held_ms = self._held_ms, 0
         return Kept(bytes(slots), bytes(positions), bytes(leads), held_ms)
 
-    def _renew(self, moment: int) -> None:
+    def _renew(self, snapshot: int) -> None:
         self._content_until = self._loop.time() + NEEDED_S
-        if moment in self._kept:
-            self._kept[moment].needed_until = self._content_until
+        if snapshot in self._kept:
+            self._kept[snapshot].needed_until = self._content_until
 
-    def _end(self, moment: int) -> None:
-        state = self._kept.pop(moment, None)
+    def _end(self, snapshot: int) -> None:
+        state = self._kept.pop(snapshot, None)
         if state is not None:
             state.cursor.close()
         if not self._kept:
@@ -251,17 +251,17 @@ class Moments:
         batch.put(Table.META, BACKUP, taken_ms.to_bytes(8, "big"))
         self._commit.write(batch, lambda: None)
 
-    def _read(self, moment: int, slot: int, after: bytes) -> Rows | NoMoment:
-        state = self._kept.get(moment)
+    def _read(self, snapshot: int, slot: int, after: bytes) -> Rows | NoSnapshot:
+        state = self._kept.get(snapshot)
         prefix = None if state is None else state.prefixes.get(slot)
         if state is None or prefix is None:
-            return NoMoment("this node does not keep the moment")
-        self._renew(moment)
+            return NoSnapshot("this node does not keep the snapshot")
+        self._renew(snapshot)
         try:
             return self._page(state.cursor, prefix, after)
         except EngineError as error:
             # Another node has the slot too, and the scrub repairs this one.
-            return NoMoment(str(error))
+            return NoSnapshot(str(error))
 
     @staticmethod
     def _page(cursor: Cursor, prefix: bytes, after: bytes) -> Rows:
@@ -278,20 +278,20 @@ class Moments:
 
     # -- what the coordinator does -------------------------------------------------------------
 
-    async def _take(self, *, partial: bool) -> Moment | NoMoment:
-        """Let all nodes keep their state at one moment.
+    async def _take(self, *, partial: bool) -> Snapshot | NoSnapshot:
+        """Let all nodes keep a consistent snapshot.
 
         Args:
-            partial: Accept a moment without the slots that have no leader.
+            partial: Accept a snapshot without the slots that have no leader.
         """
         until, why = self._loop.time() + TAKE_S, "there is no cluster yet"
         while self._loop.time() < until:
             topology = self._topology()
-            moment = self._rng.getrandbits(63)
+            snapshot = self._rng.getrandbits(63)
             addresses = [node.address for node in topology.nodes]
-            alive = await self._ask(addresses, RenewMoment(moment), CONNECT_S)  # connects
-            held = await self._ask([*alive], HoldWrites(moment), HOLD_MS / 2_000)
-            kept = await self._ask([*held], KeepMoment(moment), CONNECT_S)
+            alive = await self._ask(addresses, RenewSnapshot(snapshot), CONNECT_S)  # connects
+            held = await self._ask([*alive], HoldWrites(snapshot), HOLD_MS / 2_000)
+            kept = await self._ask([*held], KeepSnapshot(snapshot), CONNECT_S)
             found = _common(held | kept, topology.slot_count)
             if not isinstance(found, str) and not partial and (missing := found[1].count([])):
                 found = f"{missing:,} of {topology.slot_count:,} slots have no leader that answers"
@@ -299,32 +299,32 @@ class Moments:
                 about = topology.cluster_id, topology.cluster_name
                 self.begun_ms = self._unix_ms()
                 held_ms = max(one.held_ms for one in kept.values() if isinstance(one, Kept))
-                return Moment(moment, self.begun_ms, *about, [*kept], *found, held_ms)
+                return Snapshot(snapshot, self.begun_ms, *about, [*kept], *found, held_ms)
             why = found
-            await self._ask([*alive], EndMoment(moment), CONNECT_S)
+            await self._ask([*alive], EndSnapshot(snapshot), CONNECT_S)
             await asyncio.sleep(ATTEMPT_PAUSE_S * self._rng.uniform(0.5, 1.5))
-        return NoMoment(why)
+        return NoSnapshot(why)
 
     async def _ask(
         self,
         addresses: Sequence[str],
-        ask: HoldWrites | KeepMoment | RenewMoment | EndMoment,
+        ask: HoldWrites | KeepSnapshot | RenewSnapshot | EndSnapshot,
         seconds: float,
-    ) -> dict[str, Kept | NoMoment]:
+    ) -> dict[str, Kept | NoSnapshot]:
         """Ask nodes; return the answers of those that answered in time."""
-        sends = [Send(address, MomentQuery(next(self._ids), ask)) for address in addresses]
+        sends = [Send(address, SnapshotQuery(next(self._ids), ask)) for address in addresses]
         replies = await self._transport.exchange(sends, self._loop.time() + seconds)
         return {
             address: reply.answer
             for address, reply in zip(addresses, replies, strict=True)
-            if isinstance(reply, MomentReply) and isinstance(reply.answer, Kept | NoMoment)
+            if isinstance(reply, SnapshotReply) and isinstance(reply.answer, Kept | NoSnapshot)
         }
 
 
 def _common(
-    kept: Mapping[str, Kept | NoMoment], slot_count: int
+    kept: Mapping[str, Kept | NoSnapshot], slot_count: int
 ) -> tuple[bytes, list[list[int]]] | str:
-    """Return the position of each slot and the nodes that keep it, or why there is no moment.
+    """Return the position of each slot and the nodes that keep it, or why there is no snapshot.
 
     The primary of a slot has every acknowledged write. So others count only if they are in the same
     position, and without a primary none does.
@@ -332,7 +332,7 @@ def _common(
     copies: list[list[tuple[int, bytes]]] = []
     leading = [b""] * slot_count
     for answer in kept.values():
-        if isinstance(answer, NoMoment):
+        if isinstance(answer, NoSnapshot):
             return answer.why or "a node did not answer in time"
         slots = unpack(f">{len(answer.leads)}H", answer.slots)
         ends = range(VERSION_BYTES, len(answer.positions) + 1, VERSION_BYTES)

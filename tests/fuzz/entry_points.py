@@ -181,9 +181,9 @@ def client_port(mutator: Mutator) -> None:
         body = mutator.packed(mutator.pick(examples.TREES[2:]))
         stream += len(body).to_bytes(4, "big") + body
     cut = rng.randrange(len(stream) + 1)
-    door = site("client")
-    door.give([stream[:cut], stream[cut:]], http=False)
-    door.look()
+    entry_point = site("client")
+    entry_point.give([stream[:cut], stream[cut:]], http=False)
+    entry_point.look()
 
 
 def peer_port(mutator: Mutator) -> None:
@@ -194,9 +194,9 @@ def peer_port(mutator: Mutator) -> None:
     for _ in range(rng.choice((1, 1, 2, 3))):
         body = mutator.packed(mutator.pick(examples.TREES[2:]))
         stream += len(body).to_bytes(4, "big") + body
-    door = site("peer")
-    door.give([stream], http=False)
-    door.look()
+    entry_point = site("peer")
+    entry_point.give([stream], http=False)
+    entry_point.look()
 
 
 def http_port(mutator: Mutator) -> None:
@@ -219,9 +219,11 @@ def http_port(mutator: Mutator) -> None:
     if rng.random() < 0.2:
         stream = mutator.raw(stream)
     cut = rng.randrange(len(stream) + 1)
-    door = site("http")
-    answer = door.give([stream[:cut], stream[cut:]], http=True)
+    entry_point = site("http")
+    answer = entry_point.give([stream[:cut], stream[cut:]], http=True)
     assert not answer.startswith(b"HTTP/1.1 500"), answer[:600]
     if answer.startswith(b"HTTP/1.1 4") and answer.count(b"HTTP/1.1 ") == 1:
-        assert not door.stored, f"refused, and yet something of it is stored: {answer!r:.600}"
-    door.look()
+        assert not entry_point.stored, (
+            f"refused, and yet something of it is stored: {answer!r:.600}"
+        )
+    entry_point.look()

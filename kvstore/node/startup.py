@@ -1,6 +1,6 @@
 """A process before it is a node: it has its disk and its port, but no cluster yet.
 
-The founders of a cluster ask each other, so each has to listen before it knows its slots. The lobby
+The founders of a cluster ask each other, so each has to listen before it knows its slots. `Startup`
 answers them. It tells all other callers what it waits for. Once it has found the first topology
 (`membership.arrival`), `Node.start` makes a whole node, which takes over the port and the disk.
 """
@@ -15,11 +15,11 @@ import msgspec
 
 from kvstore.cluster.operations import Code, Failed
 from kvstore.node.clock import SystemClock
+from kvstore.node.dependencies import Dependencies
 from kvstore.node.dialling import Dialler
 from kvstore.node.membership.arrival import Arrival
 from kvstore.node.membership.moved_nodes import check_moved, tell_members
 from kvstore.node.membership.old_copies import OldCopies
-from kvstore.node.parts import Parts
 from kvstore.node.ports.port import Port
 from kvstore.node.views.report import NodeReport
 from kvstore.node.views.status import process_status
@@ -30,15 +30,15 @@ from kvstore.wire.protocol import (
     ChangeTopology,
     Founding,
     Hello,
-    MomentQuery,
-    MomentReply,
-    NoMoment,
+    NoSnapshot,
     Report,
     ReportQuery,
     Request,
     Response,
     RouteQuery,
     Routes,
+    SnapshotQuery,
+    SnapshotReply,
     TopologyChanged,
     TopologyDocument,
     TopologyQuery,
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 RETRY_AFTER_MS: Final = 200
 
 
-class Lobby:
+class Startup:
     """Finds a node's cluster, and serves the port meanwhile (`ports.port.Host`).
 
     Args:
@@ -97,7 +97,7 @@ class Lobby:
         self.entry = entry
         self.security = security or NodeSecurity()
         dialler = Dialler(self.security.credentials, allows_plain=self.security.allows_plain)
-        self.parts = Parts(clock, rng, engine, TickStore(engine), commit, offload, dialler)
+        self.deps = Dependencies(clock, rng, engine, TickStore(engine), commit, offload, dialler)
         self.arrival = Arrival(me, entry, engine, rng, dialler)
         self.old_copies = OldCopies(engine, commit, clock.now_ms, rng)
         self.port = Port(self, self.security, on_refusal)
@@ -114,7 +114,7 @@ class Lobby:
         Raises:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
         """
-        me, entry, dialler = self.me, self.entry, self.parts.dialler
+        me, entry, dialler = self.me, self.entry, self.deps.dialler
         who = entry.cluster_name, me.id, me.name
         hello = Hello(PROTOCOL_VERSION, "node", "", *who, knows_primary_zone=True)
         topology, founding = await self.arrival.arrive(hello)
@@ -130,15 +130,15 @@ class Lobby:
         """Close the port and the disk, if no node has taken them over."""
         self.security.close()
         await self.port.close()
-        await self.parts.commit.close()
-        self.parts.engine.close()
+        await self.deps.commit.close()
+        self.deps.engine.close()
 
     def status(self) -> NodeStatus:
         """The figures of this process, and why it is not ready."""
         reason = f"the cluster is not founded yet: {self.waits_for()}"
-        uptime_ms = self.parts.clock.now_ms() - self._started_ms
+        uptime_ms = self.deps.clock.now_ms() - self._started_ms
         me = self.me
-        return process_status(me.id, me.name, reason, uptime_ms, self.parts, self.security)
+        return process_status(me.id, me.name, reason, uptime_ms, self.deps, self.security)
 
     def waits_for(self) -> str:
         """Say which founders are missing, and why."""
@@ -186,8 +186,8 @@ class Lobby:
                 connection.send(Response(frame.id, [not_yet] * len(frame.ops), {}))
             case ChangeTopology():
                 connection.send(TopologyChanged(frame.id, b"", not_yet))
-            case MomentQuery():
-                connection.send(MomentReply(frame.id, NoMoment("this node has no cluster yet")))
+            case SnapshotQuery():
+                connection.send(SnapshotReply(frame.id, NoSnapshot("this node has no cluster yet")))
             case Watch():
                 connection.refuse("unavailable", self.waits_for())
             case _:

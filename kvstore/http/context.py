@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DOOR_NAME: Final = "http"
+ENTRY_POINT: Final = "http"
 """The HTTP port in the metrics."""
 
 PRIMARY_HEADER: Final = "X-KV-Primary"
@@ -56,7 +56,7 @@ _OF_A_WRITE: Final = ("Content-Type", "If-Match", "If-None-Match")
 
 
 @dataclass(frozen=True, slots=True)
-class Door:
+class AppContext:
     """The state that all HTTP requests of a node share."""
 
     node: Node
@@ -83,7 +83,7 @@ class Call(msgspec.Struct, frozen=True):
     """A request that passed the checks of its route."""
 
     request: web.BaseRequest
-    door: Door
+    context: AppContext
     key: bytes
     query: Query
     request_id: str
@@ -91,17 +91,17 @@ class Call(msgspec.Struct, frozen=True):
     @property
     def timeout_seconds(self) -> float:
         """The seconds that the whole call may take."""
-        return timeout_of(self.query, self.door.settings)
+        return timeout_of(self.query, self.context.settings)
 
     @property
     def slot_count(self) -> int:
         """The number of slots of the cluster."""
-        return self.door.node.topology.slot_count
+        return self.context.node.topology.slot_count
 
     @property
     def stream_headers(self) -> dict[str, str]:
         """Headers for an answer that its handler begins: `App.answer` adds them to all others."""
-        origins = self.door.settings.cors_origins
+        origins = self.context.settings.cors_origins
         return {"X-Request-Id": self.request_id} | cors_headers(self.request.headers, origins)
 
     def idempotency(self, content: bytes = b"") -> OwnId | None:
@@ -120,8 +120,8 @@ class Call(msgspec.Struct, frozen=True):
         return operation_id_of(text, asked + content)
 
     def primary_headers(self) -> dict[str, str]:
-        """See `Door.primary`."""
-        return self.door.primary(self.key)
+        """See `AppContext.primary`."""
+        return self.context.primary(self.key)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
-from kvstore.client.appending import Appending
-from kvstore.client.downloads import Content, Reading
+from kvstore.client.large_values.appending import Appending
+from kvstore.client.large_values.downloads import Content, Reading
+from kvstore.client.large_values.writing import Writing, size_of, stream_of
 from kvstore.client.outcomes import Entry, Key, LargeValue, entry_of, shown
-from kvstore.client.writing import Writing, size_of, stream_of
 from kvstore.cluster.records import is_manifest
 from kvstore.errors import BadRequest, KVError, WrongType
 
@@ -34,8 +34,8 @@ of the caller."""
 class _RawContent(io.RawIOBase):
     """The content of a large value as an unbuffered file."""
 
-    def __init__(self, content: Content, driver: Driver, patience: float) -> None:
-        self._reading = Reading(content, patience)
+    def __init__(self, content: Content, driver: Driver, timeout_s: float) -> None:
+        self._reading = Reading(content, timeout_s)
         self._driver = driver
         self._at = 0
 
@@ -113,12 +113,12 @@ class ValueWriter(io.BufferedIOBase):
         autocommit: False lets `close` only end the writing. Then `commit` stores the value.
     """
 
-    def __init__(self, writing: Writing, driver: Driver, patience: float) -> None:
+    def __init__(self, writing: Writing, driver: Driver, timeout_s: float) -> None:
         self.version = ""
         self.autocommit = True
         self._writing = writing
         self._driver = driver
-        self._patience = patience
+        self._timeout_s = timeout_s
         self._is_forgotten = self._is_abandoned = False
 
     def writable(self) -> bool:
@@ -147,7 +147,7 @@ class ValueWriter(io.BufferedIOBase):
         if self.closed:
             raise ValueError("write to a closed file")
         before = self._writing.size
-        self._driver.run(self._writing.write(data, self._patience))
+        self._driver.run(self._writing.write(data, self._timeout_s))
         return self._writing.size - before
 
     def close(self) -> None:
@@ -174,7 +174,7 @@ class ValueWriter(io.BufferedIOBase):
         """Store what was written; does nothing if the file was abandoned, or is still open."""
         if self.closed and not self._is_abandoned:
             try:
-                self.version = self._driver.run(self._writing.finish(self._patience))
+                self.version = self._driver.run(self._writing.finish(self._timeout_s))
             except BaseException:
                 self.abandon()
                 raise
@@ -185,7 +185,7 @@ class ValueWriter(io.BufferedIOBase):
         if not self.version and not self._is_abandoned:
             self._is_abandoned = True
             with suppress(KVError):  # otherwise the nodes notice it later
-                self._driver.run(self._writing.abandon(self._patience))
+                self._driver.run(self._writing.abandon(self._timeout_s))
 
     discard = abandon
     """fsspec calls this at the end of a transaction that has failed."""
@@ -218,14 +218,14 @@ def open_value(
 ) -> ValueFile:
     """Open a key as a file; see `Client.open`."""
     deadline = driver.deadline(timeout)
-    patience = deadline - driver.core.now()
+    timeout_s = deadline - driver.core.now()
     found = driver.run(opened(driver.core, key, mode, deadline, options))
     if isinstance(found, Writing):
-        return ValueWriter(found, driver, patience)
+        return ValueWriter(found, driver, timeout_s)
     entry = entry_of(found, key)
     if is_manifest(found):
         content = Content(driver.core, key, found)
-        return ValueReader(_RawContent(content, driver, patience), entry)
+        return ValueReader(_RawContent(content, driver, timeout_s), entry)
     return ValueReader(io.BytesIO(bytes_of(entry, key)), entry)  # type: ignore[arg-type]
 
 

@@ -1,8 +1,8 @@
 """A first-in, first-out semaphore.
 
-A `threading.Semaphore` gives a released turn to the thread that asks first. Often this is the
+A `threading.Semaphore` gives a released permit to the thread that asks first. Often this is the
 thread that released it, because it still runs while the others must be woken. So with more threads
-than turns, some threads work and the others wait until their time is over.
+than permits, some threads work and the others wait until their time is over.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import threading
 from collections import deque
 
 
-class Turns:
-    """A number of turns, given out in the order in which threads ask for them.
+class FifoSemaphore:
+    """A number of permits, given out in the order in which threads ask for them.
 
     Args:
-        count: How many threads may have a turn at a time.
+        count: How many threads may have a permit at a time.
     """
 
     def __init__(self, count: int) -> None:
@@ -25,7 +25,7 @@ class Turns:
         """The locks of the waiting threads. Each thread is blocked by its own lock."""
 
     def take(self) -> bool:
-        """Take a turn; returns False if none is free."""
+        """Take a permit; returns False if none is free."""
         with self._lock:
             if not self._free:
                 return False
@@ -33,7 +33,7 @@ class Turns:
             return True
 
     def acquire(self, seconds: float) -> bool:
-        """Wait for a turn; returns False if there was none within so many seconds."""
+        """Wait for a permit; returns False if there was none within so many seconds."""
         mine, waits = threading.Lock(), False
         mine.acquire()
         try:
@@ -50,7 +50,7 @@ class Turns:
             raise
 
     def release(self) -> None:
-        """Give the turn to the next thread."""
+        """Give the permit to the next thread."""
         with self._lock:
             if self.waiting:
                 self.waiting.popleft().release()
@@ -58,7 +58,7 @@ class Turns:
                 self._free += 1
 
     def _leave(self, mine: threading.Lock) -> bool:
-        """Stop waiting; returns False if the turn came meanwhile."""
+        """Stop waiting; returns False if the permit came meanwhile."""
         with self._lock:
             if mine not in self.waiting:
                 return False

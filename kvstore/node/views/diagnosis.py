@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.node.routing.route_table import ABSENT
-from kvstore.node.views.cluster_report import SILENT, Trouble
+from kvstore.node.views.cluster_report import SILENT, Diagnosis
 from kvstore.node.views.node_status import ARRIVAL_MS, SPENT
 from kvstore.units import human_bytes, human_time
 
@@ -48,7 +48,7 @@ NAMES_MAX: Final = 4
 """Longer lists of nodes are shortened."""
 
 
-def judged(report: ClusterReport) -> ClusterReport:
+def diagnosed(report: ClusterReport) -> ClusterReport:
     """Return the report with its problems and its headline."""
     diagnosis = find_problems(report)
     level, headline = "good", _healthy(report)
@@ -67,7 +67,7 @@ def judged(report: ClusterReport) -> ClusterReport:
     )
 
 
-def _must_stay(node: NodeRow, report: ClusterReport, diagnosis: Sequence[Trouble]) -> str:
+def _must_stay(node: NodeRow, report: ClusterReport, diagnosis: Sequence[Diagnosis]) -> str:
     """Say why a node must not be stopped now; empty if it may."""
     causes = [problem.cause for problem in diagnosis if problem.kind in FEWER_COPIES]
     if report.slots.stopped:
@@ -81,7 +81,7 @@ def _must_stay(node: NodeRow, report: ClusterReport, diagnosis: Sequence[Trouble
     return ". ".join([f"without {node.name}, {lost}", *causes])
 
 
-def find_problems(report: ClusterReport) -> list[Trouble]:
+def find_problems(report: ClusterReport) -> list[Diagnosis]:
     """Apply all rules; the worst problems come first."""
     found = [*_absent(report), *_silent(report), *_links(report)]
     if not found:  # otherwise these follow from them
@@ -91,7 +91,7 @@ def find_problems(report: ClusterReport) -> list[Trouble]:
     return sorted(found, key=lambda problem: problem.level != "problem")
 
 
-def _absent(report: ClusterReport) -> list[Trouble]:
+def _absent(report: ClusterReport) -> list[Diagnosis]:
     """Dead and stopped nodes, with the keys that need them."""
     down = [node for node in report.nodes if node.state in ABSENT]
     away = [node for node in down if node.away]
@@ -117,7 +117,7 @@ def _absent(report: ClusterReport) -> list[Trouble]:
             cause = f"{_are([node.name for node in missing])} refused because of certificates"
             remedy = SEE_CERTIFICATES
         found.append(
-            Trouble(
+            Diagnosis(
                 "dead-nodes",
                 "problem" if report.slots.stopped else "warning",
                 cause,
@@ -131,7 +131,7 @@ def _absent(report: ClusterReport) -> list[Trouble]:
     if away:
         one = len(away) == 1
         found.append(
-            Trouble(
+            Diagnosis(
                 "away-nodes",
                 "warning",
                 _states(away, report),
@@ -205,14 +205,14 @@ def _is_awaited(node: NodeRow, stopped: Iterable[StoppedSlots]) -> bool:
     return any(node.name in members for group in stopped for members in group.sets)
 
 
-def _silent(report: ClusterReport) -> list[Trouble]:
+def _silent(report: ClusterReport) -> list[Diagnosis]:
     """Nodes that do not answer, but are not dead for the others."""
     silent = [node.name for node in report.nodes if node.state in (SILENT, "suspect")]
     if not silent:
         return []
     verb = "does" if len(silent) == 1 else "do"
     return [
-        Trouble(
+        Diagnosis(
             "silent-nodes",
             "warning",
             f"{join_names(silent)} {verb} not answer",
@@ -224,7 +224,7 @@ def _silent(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _links(report: ClusterReport) -> list[Trouble]:
+def _links(report: ClusterReport) -> list[Diagnosis]:
     """Pairs of living nodes without a connection to each other."""
     alive = {node.name: node for node in report.nodes if node.state == "alive"}
     cut: defaultdict[str, set[str]] = defaultdict(set)
@@ -253,7 +253,7 @@ def _links(report: ClusterReport) -> list[Trouble]:
     if is_refused:
         cause, remedy = f"{cause} because of certificates", SEE_CERTIFICATES
     return [
-        Trouble(
+        Diagnosis(
             "cut-links",
             "warning",
             cause,
@@ -264,14 +264,14 @@ def _links(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _not_ready(report: ClusterReport) -> list[Trouble]:
+def _not_ready(report: ClusterReport) -> list[Diagnosis]:
     reasons: defaultdict[str, list[str]] = defaultdict(list)
     for node in report.nodes:
         arrives = node.since_ms < ARRIVAL_MS
         if node.figures is not None and not node.figures.ready and not arrives:
             reasons[node.figures.not_ready_reason or "starting"].append(node.name)
     return [
-        Trouble(
+        Diagnosis(
             "not-ready",
             "problem",
             f"{_are(names)} not ready: {reason}",
@@ -282,13 +282,13 @@ def _not_ready(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _stopped(report: ClusterReport) -> list[Trouble]:
+def _stopped(report: ClusterReport) -> list[Diagnosis]:
     """Slots that wait for nodes that are no members any more, or are coming back."""
     if not report.slots.stopped:
         return []
     names = sorted({name for group in report.stopped for one in group.sets for name in one})
     return [
-        Trouble(
+        Diagnosis(
             "no-quorum",
             "problem",
             _unusable(report),
@@ -299,13 +299,13 @@ def _stopped(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _short(report: ClusterReport) -> list[Trouble]:
+def _short(report: ClusterReport) -> list[Diagnosis]:
     if not report.slots.short:
         return []
     share = _part(report.slots.short, report.slot_count)
     moving = report.moves.slots and not report.moves.paused
     return [
-        Trouble(
+        Diagnosis(
             "few-copies",
             "warning",
             f"{share} have fewer than {report.replicas} copies",
@@ -315,7 +315,7 @@ def _short(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _full_disks(report: ClusterReport) -> Iterator[Trouble]:
+def _full_disks(report: ClusterReport) -> Iterator[Diagnosis]:
     """Full disks, with what takes the space."""
     for node in report.nodes:
         disk = node.figures
@@ -334,7 +334,7 @@ def _full_disks(report: ClusterReport) -> Iterator[Trouble]:
         if disk.disk_state == SPENT:
             effect = "It does not catch up on writes that it missed, and slots that need it wait"
         free, total = human_bytes(disk.disk_free_bytes), human_bytes(disk.disk_total_bytes)
-        yield Trouble(
+        yield Diagnosis(
             "full-disk",
             "warning",
             f"The disk of {node.name} is full: {free} of {total} are free",
@@ -344,14 +344,14 @@ def _full_disks(report: ClusterReport) -> Iterator[Trouble]:
         )
 
 
-def _slow_disks(report: ClusterReport) -> list[Trouble]:
+def _slow_disks(report: ClusterReport) -> list[Diagnosis]:
     syncs_ms = {n.name: n.figures.sync_ms_mean for n in report.nodes if n.figures is not None}
     slow = [name for name, sync_ms in syncs_ms.items() if sync_ms > SYNC_MS_SLOW]
     if not slow:
         return []
     whose = "The disk of" if len(slow) == 1 else "The disks of"
     return [
-        Trouble(
+        Diagnosis(
             "slow-disks",
             "warning",
             f"{whose} {join_names(slow)} {'needs' if len(slow) == 1 else 'need'} "
@@ -363,7 +363,7 @@ def _slow_disks(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _clocks(report: ClusterReport) -> list[Trouble]:
+def _clocks(report: ClusterReport) -> list[Diagnosis]:
     """Clocks that differ from those of most nodes."""
     clocks = {n.name: n.clock_offset_ms for n in report.nodes if n.clock_offset_ms is not None}
     if not clocks:
@@ -382,7 +382,7 @@ def _clocks(report: ClusterReport) -> list[Trouble]:
         apart = human_time(clocks[fast] - clocks[slow])
         cause = f"The clocks of {join_names(sorted([slow, fast]))} are {apart} apart"
     return [
-        Trouble(
+        Diagnosis(
             "clocks",
             "problem",
             cause,
@@ -393,7 +393,7 @@ def _clocks(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _releases(report: ClusterReport) -> list[Trouble]:
+def _releases(report: ClusterReport) -> list[Diagnosis]:
     releases: defaultdict[str, list[str]] = defaultdict(list)
     for node in report.nodes:
         if node.figures is not None:
@@ -402,7 +402,7 @@ def _releases(report: ClusterReport) -> list[Trouble]:
         return []
     each = "; ".join(f"{release} on {join_names(names)}" for release, names in releases.items())
     return [
-        Trouble(
+        Diagnosis(
             "releases",
             "warning",
             f"The nodes run different releases: {each}",
@@ -412,7 +412,7 @@ def _releases(report: ClusterReport) -> list[Trouble]:
     ]
 
 
-def _reported(report: ClusterReport) -> list[Trouble]:
+def _reported(report: ClusterReport) -> list[Diagnosis]:
     """What nodes report of themselves: disk, damaged copies, certificates."""
     reporters: defaultdict[str, list[str]] = defaultdict(list)
     # Release 168cff4 also says whom it takes for dead. This report knows better.
@@ -422,7 +422,7 @@ def _reported(report: ClusterReport) -> list[Trouble]:
             if not text.startswith(states):
                 reporters[text].append(node.name)
     return [
-        Trouble("node", "warning", f"{join_names(names)}: {text}", nodes=names)
+        Diagnosis("node", "warning", f"{join_names(names)}: {text}", nodes=names)
         for text, names in reporters.items()
     ]
 

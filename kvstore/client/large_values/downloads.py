@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 from msgspec import DecodeError
 
+from kvstore.client.large_values.uploads import STEP_SECONDS
 from kvstore.client.outcomes import Key, refuse, shown
-from kvstore.client.uploads import STEP_SECONDS
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
 from kvstore.cluster.placement.slots import slot_of
@@ -215,12 +215,12 @@ class Reading:
 
     Args:
         content: The content.
-        patience: Seconds that may pass without progress.
+        timeout_s: Seconds that may pass without progress.
     """
 
-    def __init__(self, content: Content, patience: float) -> None:
+    def __init__(self, content: Content, timeout_s: float) -> None:
         self.content = content
-        self._patience = patience
+        self._timeout_s = timeout_s
         self._first = 0
         self._parts: list[memoryview] = []
         self._count = 1
@@ -234,19 +234,19 @@ class Reading:
             self._count = min(2 * self._count, WINDOW_PARTS) if goes_on else 1
             self._first, self._parts = number, []
             end = (number + self._count) * size
-            deadline = self.content.now() + self._patience
+            deadline = self.content.now() + self._timeout_s
             self._parts = yield from self.content.read(number * size, end, deadline)
         return self._parts[number - self._first][begin:] if self._parts else memoryview(b"")
 
 
-def fetch(core: ClientCore, key: Key, record: bytes, patience: float) -> Flow[bytes]:
+def fetch(core: ClientCore, key: Key, record: bytes, timeout_s: float) -> Flow[bytes]:
     """Return all bytes of a large value.
 
     Args:
         core: The client's core.
         key: The key of the value.
         record: The record of its manifest.
-        patience: Seconds that may pass without progress.
+        timeout_s: Seconds that may pass without progress.
 
     Raises:
         ValueReplaced: the value was replaced, and its parts are gone.
@@ -256,5 +256,5 @@ def fetch(core: ClientCore, key: Key, record: bytes, patience: float) -> Flow[by
     whole = BytesIO()  # its `getvalue` makes no copy
     while whole.tell() < content.size:
         at = whole.tell()
-        whole.writelines((yield from content.read(at, content.size, core.now() + patience)))
+        whole.writelines((yield from content.read(at, content.size, core.now() + timeout_s)))
     return whole.getvalue()

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Delete, Operation, Put
 
 
-def write_together(
+def write_atomically(
     core: ClientCore, deadline: float, writes: list[Put | Delete]
 ) -> Flow[str | None]:
     """Write all keys, which must share a ``{tag}``, if all their conditions are met.
@@ -44,7 +44,9 @@ class Keys(NamedTuple):
     limit: int
 
 
-def list_together(core: ClientCore, deadline: float, wanted: list[Keys]) -> Flow[list[list[bytes]]]:
+def list_atomically(
+    core: ClientCore, deadline: float, wanted: list[Keys]
+) -> Flow[list[list[bytes]]]:
     """Return several lists of keys. All prefixes have the same whole ``{tag}``."""
     yield from core.ready(deadline)
     slot = slot_of(check_key(wanted[0].prefix), core.table.slot_count)

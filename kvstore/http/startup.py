@@ -1,4 +1,4 @@
-"""The HTTP port of a process that has no cluster yet (`kvstore.node.lobby`).
+"""The HTTP port of a process that has no cluster yet (`kvstore.node.startup`).
 
 Health checks, metrics and reports say what the process waits for, and pages are served as always.
 Requests for keys wait for the node.
@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.http.admin import metrics_answer
+from kvstore.http.context import json_answer
 from kvstore.http.dashboard import page_for
-from kvstore.http.door import json_answer
 from kvstore.http.openapi import document_answer
 from kvstore.http.problems import ProblemError
 from kvstore.node.views.cluster_report import ClusterReport
@@ -18,17 +18,17 @@ from kvstore.node.views.cluster_report import ClusterReport
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from kvstore.http.door import Route
+    from kvstore.http.context import Route
     from kvstore.http.messages import Answer
     from kvstore.http.settings import HttpSettings
-    from kvstore.node.lobby import Lobby
+    from kvstore.node.startup import Startup
     from kvstore.traffic import Metrics
 
 
-class LobbyDoor(NamedTuple):
+class StartupContext(NamedTuple):
     """Answers the requests that need no node."""
 
-    lobby: Lobby
+    startup: Startup
     metrics: Metrics
     settings: HttpSettings
     members: tuple[()] = ()
@@ -40,19 +40,19 @@ class LobbyDoor(NamedTuple):
         Raises:
             ProblemError: 503.
         """
-        lobby = self.lobby
+        startup = self.startup
         match route.operation:
             case "live":
                 return json_answer({"status": "live"})
             case "ready" | "cluster_live":
-                raise ProblemError("not-ready", lobby.status().not_ready_reason)
+                raise ProblemError("not-ready", startup.status().not_ready_reason)
             case "node":
-                return json_answer(lobby.status())
+                return json_answer(startup.status())
             case "cluster":
                 return json_answer(self._report())
             case "metrics":
-                traffic = lobby.port.traffic
-                return await metrics_answer(self.metrics, traffic, lobby.status(), self._report())
+                traffic = startup.port.traffic
+                return await metrics_answer(self.metrics, traffic, startup.status(), self._report())
             case "front_page" | "page":
                 return page_for(request, self.settings)
             case "openapi":
@@ -64,16 +64,16 @@ class LobbyDoor(NamedTuple):
 
     def unavailable(self) -> ProblemError:
         """Return the answer to a request that needs a cluster."""
-        return ProblemError("unavailable", f"There is no cluster yet: {self.lobby.waits_for()}.")
+        return ProblemError("unavailable", f"There is no cluster yet: {self.startup.waits_for()}.")
 
     def _report(self) -> ClusterReport:
-        reason = self.lobby.status().not_ready_reason
+        reason = self.startup.status().not_ready_reason
         return ClusterReport(
-            cluster=self.lobby.entry.cluster_name,
+            cluster=self.startup.entry.cluster_name,
             cluster_id="",
             epoch=0,
             slot_count=0,
-            node=self.lobby.me.name,
+            node=self.startup.me.name,
             level="problem",
             headline=reason,
             problems=[reason],

@@ -1,7 +1,7 @@
-"""What most parts of a node need: clocks, chance, the disk, threads, and the way to other nodes.
+"""What most components of a node need: clocks, randomness, the disk, threads, and connections.
 
-It does for `kvstore.node` what `replication.context.Context` does for the core. A part takes what
-it uses when it is made.
+It does for `kvstore.node` what `replication.context.Context` does for the core. A component takes
+what it uses when it is made.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from kvstore.storage.tick_store import TickStore
 
 
-class Parts(NamedTuple):
-    """The same objects for all parts of one node."""
+class Dependencies(NamedTuple):
+    """The same objects for all components of one node."""
 
     clock: Clock
     rng: Random

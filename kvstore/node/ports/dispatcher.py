@@ -1,9 +1,9 @@
-"""The one desk for requests: each request enters the node here, and each answer leaves it here.
+"""The dispatcher: each request enters the node here, and each answer leaves it here.
 
 A *caller* is a connection, or a call in this process (HTTP, the embedded store). It hands over all
-requests that it has at this moment, mostly one. The desk refuses or accepts each of them. Plain
-gets go to `Gets`, and all others to the router, as one list: the parts of a request that cost the
-same for one operation as for many are then done once.
+requests that it has at this moment, mostly one. The dispatcher refuses or accepts each of them.
+Plain gets go to `Gets`, and all others to the router, as one list: the parts of a request that cost
+the same for one operation as for many are then done once.
 
 A refusal comes before any other work, because it must be cheap. If only some operations are refused
 (`security.access.Gate`), the others are carried out.
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from kvstore.traffic import Traffic
     from kvstore.wire.protocol import Request
 
-TURNS: Final = 3
-"""Calls in this process are gathered for so many turns of the event loop: microseconds on an idle
-node."""
+ITERATIONS: Final = 3
+"""Calls in this process are gathered for so many iterations of the event loop: microseconds on an
+idle node."""
 
 
-class Desk:
+class Dispatcher:
     """Accepts requests, and answers them.
 
     Args:
@@ -101,13 +101,13 @@ class Desk:
     def take_soon(self, caller: LocalCall, request: Request) -> None:
         """Do the same a moment later, together with the requests of other callers."""
         if not self._gathered:
-            self._loop.call_soon(self._gather, TURNS - 1)
+            self._loop.call_soon(self._gather, ITERATIONS - 1)
         self._gathered.append((caller, request))
 
-    def _gather(self, turns: int) -> None:
-        """Carry out what has arrived, after so many further turns of the event loop."""
-        if turns:
-            self._loop.call_soon(self._gather, turns - 1)
+    def _gather(self, iterations: int) -> None:
+        """Carry out what has arrived, after so many further iterations of the event loop."""
+        if iterations:
+            self._loop.call_soon(self._gather, iterations - 1)
             return
         gathered, self._gathered = self._gathered, []
         gets = [asked for asked in gathered if type(asked[1].ops[0]) is Get]
@@ -182,7 +182,7 @@ class Desk:
             self.answer(complete)
 
     def _count_refusal(self, caller: Caller, kind: str) -> None:
-        if caller.door:
+        if caller.entry_point:
             self._on_refusal(kind)
 
     def answer(self, done: Sequence[PendingRequest]) -> None:
@@ -199,12 +199,12 @@ class Desk:
                 answers[caller].append(response)
             else:
                 answers[caller] = [response]
-            if caller.door:
+            if caller.entry_point:
                 operation = OPERATIONS[type(ops[0])] if len(ops) == 1 else "batch"
-                kind = caller.door, operation, outcome_of(response.results), pending.begun
+                kind = caller.entry_point, operation, outcome_of(response.results), pending.begun
                 counts[kind] = counts.get(kind, 0) + 1
         for caller, responses in answers.items():
             caller.answer(responses)
         now = perf_counter()
-        for (door, operation, outcome, begun), count in counts.items():
-            self._tallies[door, operation].add(outcome, now - begun, count)
+        for (entry_point, operation, outcome, begun), count in counts.items():
+            self._tallies[entry_point, operation].add(outcome, now - begun, count)

@@ -17,8 +17,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
+from kvstore.client.large_values.uploads import ABANDON_SECONDS, Upload
 from kvstore.client.outcomes import Key, shown
-from kvstore.client.uploads import ABANDON_SECONDS, Upload
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, Unavailable
 
@@ -80,7 +80,7 @@ class Writing:
         self._has_gap = False
         """Whether bytes that were taken could not be stored."""
 
-    def write(self, data: Any, patience: float) -> Flow[None]:
+    def write(self, data: Any, timeout_s: float) -> Flow[None]:
         """Take the next bytes; they may be sent now or later.
 
         Raises:
@@ -103,7 +103,7 @@ class Writing:
             self._parts[-1] += rest[:room]
             rest = rest[room:]
             if len(self._parts) >= self._new.window_parts:
-                yield from self._store(patience)
+                yield from self._store(timeout_s)
                 self._parts = []
             self._parts.append(bytearray())
         self._parts[-1] += rest
@@ -127,20 +127,20 @@ class Writing:
         """A token with which any process can continue; empty before the first parts are stored."""
         return "" if self._upload is None else self._upload.token
 
-    def resume(self, token: str, patience: float) -> Flow[None]:
+    def resume(self, token: str, timeout_s: float) -> Flow[None]:
         """Continue from a token, or begin anew if that is too late; `size` says which."""
-        deadline = self._core.now() + patience
+        deadline = self._core.now() + timeout_s
         if (yield from self._new.resume(token, deadline, self._expected_size)):
             self._upload, self.size = self._new, self._new.size
             digest, count = self._digest, 0  # another process has hashed what is stored
             while digest is not None and (
-                parts := (yield from self._new.stored(count, self._core.now() + patience))
+                parts := (yield from self._new.stored(count, self._core.now() + timeout_s))
             ):
                 for part in parts:
                     digest.update(part)
                 count += len(parts)
 
-    def finish(self, patience: float) -> Flow[str]:
+    def finish(self, timeout_s: float) -> Flow[str]:
         """Make what was written the value of the key; returns its version.
 
         Raises:
@@ -156,19 +156,21 @@ class Writing:
         if self._upload is None and len(self._parts) == 1:
             data = bytes(self._parts[0])
             return (
-                yield from flows.put(self._core, now() + patience, self._key, data, **self._options)
+                yield from flows.put(
+                    self._core, now() + timeout_s, self._key, data, **self._options
+                )
             )
-        yield from self._store(patience)
+        yield from self._store(timeout_s)
         assert self._upload is not None
-        return (yield from self._upload.publish(now() + patience, digest))
+        return (yield from self._upload.publish(now() + timeout_s, digest))
 
-    def abandon(self, patience: float) -> Flow[None]:
+    def abandon(self, timeout_s: float) -> Flow[None]:
         """Give the value up, so that the nodes delete the parts that are stored."""
         if self._upload is not None:
-            seconds = min(patience, ABANDON_SECONDS)
+            seconds = min(timeout_s, ABANDON_SECONDS)
             yield from self._upload.abandon(self._core.now() + seconds)
 
-    def _store(self, patience: float) -> Flow[None]:
+    def _store(self, timeout_s: float) -> Flow[None]:
         now = self._core.now
         if self._has_gap:
             raise Unavailable(
@@ -178,9 +180,9 @@ class Writing:
         self._has_gap = True
         if self._upload is None:
             self._upload = self._new
-            yield from self._upload.begin(now() + patience, self._expected_size)
+            yield from self._upload.begin(now() + timeout_s, self._expected_size)
         if self._parts[0]:  # else the upload was resumed at its end
-            yield from self._upload.store(self._parts, now() + patience)
+            yield from self._upload.store(self._parts, now() + timeout_s)
         self._has_gap = False
 
 

@@ -32,7 +32,7 @@ _PAGE_HEADERS: Final = {
 }
 
 
-class HttpDoor:
+class HttpApi:
     """Answers HTTP requests with a gateway.
 
     Args:

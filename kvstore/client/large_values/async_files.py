@@ -1,4 +1,4 @@
-"""The files of `kvstore.client.files`, for an event loop: the same methods, to be awaited."""
+"""The files of `files`, for an event loop: the same methods, to be awaited."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from kvstore.client import flows
-from kvstore.client.downloads import Content, Reading
-from kvstore.client.files import bytes_of, opened
+from kvstore.client.large_values.downloads import Content, Reading
+from kvstore.client.large_values.files import bytes_of, opened
+from kvstore.client.large_values.writing import Writing, size_of, stream_of
 from kvstore.client.outcomes import entry_of
-from kvstore.client.writing import Writing, size_of, stream_of
 from kvstore.cluster.records import is_manifest
 from kvstore.errors import KVError
 
@@ -39,14 +39,14 @@ class AsyncValueReader:
         size: The size of the value in bytes.
     """
 
-    def __init__(self, driver: AsyncDriver, key: Key, record: bytes, patience: float) -> None:
+    def __init__(self, driver: AsyncDriver, key: Key, record: bytes, timeout_s: float) -> None:
         self.entry = entry_of(record, key)
         self._driver = driver
         self._reading: Reading | None = None
         self._small = b""
         if is_manifest(record):
             content = Content(driver.core, key, record)
-            self._reading, self.size = Reading(content, patience), content.size
+            self._reading, self.size = Reading(content, timeout_s), content.size
         else:
             self._small = bytes_of(self.entry, key)
             self.size = len(self._small)
@@ -116,12 +116,12 @@ class AsyncValueWriter:
         version: The version of the new value; empty until the file is closed.
     """
 
-    def __init__(self, writing: Writing, driver: AsyncDriver, patience: float) -> None:
+    def __init__(self, writing: Writing, driver: AsyncDriver, timeout_s: float) -> None:
         self.version = ""
         self.closed = False
         self._writing = writing
         self._driver = driver
-        self._patience = patience
+        self._timeout_s = timeout_s
 
     async def __aenter__(self) -> Self:
         return self
@@ -142,7 +142,7 @@ class AsyncValueWriter:
         if self.closed:
             raise ValueError(_CLOSED)
         before = self._writing.size
-        await self._driver.run(self._writing.write(data, self._patience))
+        await self._driver.run(self._writing.write(data, self._timeout_s))
         return self._writing.size - before
 
     def tell(self) -> int:
@@ -168,7 +168,7 @@ class AsyncValueWriter:
             await self.abandon()
             raise failure
         try:
-            self.version = await self._driver.run(self._writing.finish(self._patience))
+            self.version = await self._driver.run(self._writing.finish(self._timeout_s))
         except BaseException:
             await self.abandon()
             raise
@@ -179,7 +179,7 @@ class AsyncValueWriter:
         if not self.closed:
             self.closed = True
             with suppress(KVError):  # otherwise the nodes notice it later
-                await self._driver.run(self._writing.abandon(self._patience))
+                await self._driver.run(self._writing.abandon(self._timeout_s))
 
 
 AsyncValueFile = AsyncValueReader | AsyncValueWriter
@@ -240,11 +240,11 @@ async def open_value(
 ) -> AsyncValueFile:
     """Open a key as a file; see `AsyncClient.open`."""
     deadline = driver.deadline(timeout)
-    patience = deadline - driver.core.now()
+    timeout_s = deadline - driver.core.now()
     found = await driver.run(opened(driver.core, key, mode, deadline, options))
     if isinstance(found, Writing):
-        return AsyncValueWriter(found, driver, patience)
-    return AsyncValueReader(driver, key, found, patience)
+        return AsyncValueWriter(found, driver, timeout_s)
+    return AsyncValueReader(driver, key, found, timeout_s)
 
 
 async def put_stream(

@@ -1,0 +1,1 @@
+"""Values that are stored in parts: uploads, downloads, appends, and keys as files."""
