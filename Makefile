@@ -117,7 +117,7 @@ test-long: $(VENV)/installed-test ## the longer searches, and the properties wit
 .PHONY: test-all
 test-all: test test-long ## test, then test-long
 
-LOWEST_TESTS := $(addprefix tests/kvstore/test_,cli_main.py engine.py frames.py http_server.py http_watch.py metrics.py values.py)
+LOWEST_TESTS := $(addprefix tests/,cli/test_main.py storage/test_engine.py wire/test_frames.py http/test_server.py http/test_watch.py http/test_metrics.py test_values.py)
 
 .PHONY: test-lowest
 test-lowest: ## test with the lowest versions that pyproject.toml allows, in var/lowest

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from scripts.common import network_namespaces
-from tests.process import systemd_machines
+from tests.support import systemd_machines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+import kvstore
 from kvstore.system import raise_open_files
 
 # By default hypothesis fails an example that takes 200 ms, which happens on a busy machine.
@@ -62,3 +63,20 @@ def interrupts():
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
+
+
+@pytest.fixture(scope="module")
+def db(tmp_path_factory):
+    """A store in this process, for all tests of a file."""
+    with kvstore.open(tmp_path_factory.mktemp("store"), durability="os", timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def models(db, tmp_path):
+    """A registry without models, in the store of the test file."""
+    from kvstore.models import Registry
+
+    for key, _ in list(db.scan("model")):
+        db.delete(key)
+    return Registry(db, cache=tmp_path / "cache")

@@ -2,7 +2,7 @@
 
 The document is a file, written by hand because it is a promise. Only the schemas of the structs
 that show a node and its cluster are added here: msgspec derives them, so they always agree.
-`tests/kvstore/test_openapi.py` compares the document with a running server: it asks for every
+`tests/http/test_openapi.py` compares the document with a running server: it asks for every
 status, and fails on any status, parameter, limit or kind of problem that is missing there.
 """
 

@@ -1,7 +1,7 @@
 """Print the tables of `docs/benchmarks/gossip.md`: cost and accuracy by cluster size.
 
 The state machines of all nodes run in one process, with a simulated clock and network
-(`tests.cluster.gossip.cluster`), the settings of the product, and node ids like the real ones.
+(`tests.support.gossip_cluster`), the settings of the product, and node ids like the real ones.
 Bytes are those of the product's frames, without TCP and IP headers. A seed gives the same result on
 every machine.
 """
@@ -22,7 +22,7 @@ from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import Gossip
-from tests.cluster.gossip.cluster import GossipCluster
+from tests.support.gossip_cluster import GossipCluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId

@@ -26,7 +26,7 @@ from kvstore.cluster.scheduling.digest import STRETCH_BYTES
 from kvstore.cluster.scheduling.handovers import HANDOVER_SLOTS_MAX
 from kvstore.cluster.scheduling.sweep import QUIET_FACTOR
 from kvstore.cluster.scheduling.takeovers import CANDIDATES_BESIDE_REQUESTS_MAX, REQUESTED_MS
-from tests.cluster.core_harness import MEMBERS, SLOT, Cluster
+from tests.support.core_harness import MEMBERS, SLOT, Cluster
 
 MANY = 160
 """More slots than are taken over, caught up or handed over at once."""

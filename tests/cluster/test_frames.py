@@ -11,7 +11,7 @@ from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX, KEY_BYTES
 from kvstore.cluster.operations import Atomic, Code, Delete, Done, Put
 from kvstore.node.ports.checks import check_operation
 from kvstore.wire.packing import encode_slots
-from tests.cluster.core_harness import Cluster
+from tests.support.core_harness import Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kvstore.cluster.operations import Incr, Number
-from tests.cluster.core_harness import MEMBERS, ClientCall, Cluster
+from tests.support.core_harness import MEMBERS, ClientCall, Cluster
 
 KEY = b"n"
 ANY = st.sampled_from(MEMBERS)

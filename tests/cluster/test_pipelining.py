@@ -26,7 +26,7 @@ from kvstore.cluster.operations import (
     Put,
 )
 from kvstore.cluster.replication.slot import Primary
-from tests.cluster.core_harness import NO_VERSION, SLOT, ClientCall, Cluster
+from tests.support.core_harness import NO_VERSION, SLOT, ClientCall, Cluster
 
 if TYPE_CHECKING:
     import pytest

@@ -23,7 +23,7 @@ from kvstore.cluster.replication.reads import (
     TOGETHER_BYTES_MAX,
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
-from tests.cluster.core_harness import Cluster
+from tests.support.core_harness import Cluster
 
 SLOTS = 4
 KEYS = [b"%d" % number for number in range(3 * READ_FIRST)]

@@ -26,7 +26,7 @@ from kvstore.cluster.replication.messages import (
     Willing,
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
-from tests.cluster.core_harness import MEMBERS, SLOT, Cluster
+from tests.support.core_harness import MEMBERS, SLOT, Cluster
 
 IDS = (1, 2, 3, 4, 5)
 OLD = SlotConfig((MEMBERS,))

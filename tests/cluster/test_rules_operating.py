@@ -39,7 +39,7 @@ from kvstore.cluster.replication.messages import (
     Refuse,
 )
 from kvstore.cluster.slot_table import EXPIRED_PAGE_BYTES
-from tests.cluster.core_harness import SLOT, Cluster
+from tests.support.core_harness import SLOT, Cluster
 
 
 def slots_of(confirm: Confirm) -> list[int]:

@@ -10,7 +10,7 @@ from kvstore.cluster.replication.messages import Accept, Refuse
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.replication.survivors import Rescue, held_copy, plan_rescues
-from tests.cluster.core_harness import SLOT, Cluster
+from tests.support.core_harness import SLOT, Cluster
 
 
 def plan(c: Cluster, *survivors: int) -> list[Rescue]:

@@ -17,13 +17,14 @@ from tests.cluster import test_rules_takeover as takeover
 from tests.cluster.scheduling import test_scrub as content
 from tests.simulation import planted
 from tests.simulation import planted_around as around
+from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.simulation.planted import Plant
 
-CORRECTNESS = Path(__file__).parents[2] / "docs" / "internals" / "correctness.md"
+CORRECTNESS = ROOT / "docs" / "internals" / "correctness.md"
 RULES = [*range(1, 16), 18]
 
 FAILS: dict[Plant, Callable[[], None]] = {

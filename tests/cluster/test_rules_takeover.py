@@ -26,7 +26,7 @@ from kvstore.cluster.replication.messages import (
     TailQuery,
     Willing,
 )
-from tests.cluster.core_harness import SLOT, Cluster
+from tests.support.core_harness import SLOT, Cluster
 
 
 def cluster_with_candidate() -> Cluster:

@@ -10,7 +10,7 @@ import pytest
 from kvstore.cluster.operations import Atomic, Page, Put, Scan
 from kvstore.cluster.replication.messages import Confirmed, Refuse
 from kvstore.cluster.replication.scan import PAGE_KEYS_MAX
-from tests.cluster.core_harness import Cluster
+from tests.support.core_harness import Cluster
 
 NOTHING = Page([], [], more=False, of_all=True)
 OF_ONE = Page([], [], more=False)

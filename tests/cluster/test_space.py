@@ -22,7 +22,7 @@ from kvstore.cluster.operations import (
 )
 from kvstore.cluster.replication import transfer
 from kvstore.cluster.replication.messages import Accept, Ack, Chunk, Establish, Gap, Install, Space
-from tests.cluster.core_harness import MEMBERS, ClientCall, Cluster
+from tests.support.core_harness import MEMBERS, ClientCall, Cluster
 
 RAW = msgspec.Raw(msgpack.packb(1))
 GROW = [

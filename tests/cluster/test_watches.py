@@ -15,7 +15,7 @@ from kvstore.cluster.replication.key_log import KEY_LOG_EVICTION_STEP
 from kvstore.cluster.replication.messages import Accept, Ack
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
 from kvstore.cluster.replication.watches import SUPERSEDED
-from tests.cluster.core_harness import SLOT, Cluster
+from tests.support.core_harness import SLOT, Cluster
 
 if TYPE_CHECKING:
     import pytest

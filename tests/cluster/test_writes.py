@@ -10,7 +10,7 @@ from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.operations import Done, Found, Put
 from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.messages import Accept, Ack, Acks, Malformed, in_columns
-from tests.cluster.core_harness import MEMBERS, SLOT, Cluster, each_ack
+from tests.support.core_harness import MEMBERS, SLOT, Cluster, each_ack
 
 SLOTS = 4
 

@@ -27,7 +27,7 @@ from kvstore.traffic import Metrics
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import MAGIC, Request
 from tests.fuzz import examples
-from tests.kvstore.node_harness import CLIENT, MEMBER_ID, RAW, running
+from tests.support.node_harness import CLIENT, MEMBER_ID, RAW, running
 
 if TYPE_CHECKING:
     from kvstore.storage.memory import MemoryBatch, MemoryEngine

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from scripts.common.cluster import exit_on_signals
-from tests.process.cluster_processes import running_cluster
+from tests.support.cluster_processes import running_cluster
 
 SETTINGS = Path(__file__).with_name("schemathesis.toml")
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from tests.process.cluster_processes import running_cluster
+from tests.support.cluster_processes import running_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

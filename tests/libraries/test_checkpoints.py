@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.errors import Unavailable
 from scripts.common.cluster import free_ports
-from tests.archives import AS_DATA
+from tests.support.archives import AS_DATA
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 

@@ -6,7 +6,7 @@ from copy import deepcopy
 
 import pytest
 
-from tests.process.test_docs import ROOT
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.test_docs import BLOCK, ROOT, run
+from tests.support.doc_blocks import BLOCK, run
+from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 

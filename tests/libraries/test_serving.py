@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.models import Registry
-from tests.process.model_services import services
+from tests.support.model_services import services
 
 pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 

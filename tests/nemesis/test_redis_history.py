@@ -14,10 +14,10 @@ from redis.asyncio import Redis
 from kvstore.redis import partition
 from scripts.common.cluster import running
 from tests.nemesis.redis_history import Commands, Customer, Exchange, faults_in, keep_working
-from tests.process.cluster_processes import kill, make_cluster
-from tests.process.test_redis import gateway
-from tests.redis.harness import running_gateways
-from tests.waiting import WAIT_S
+from tests.support.cluster_processes import kill, make_cluster
+from tests.support.redis_harness import running_gateways
+from tests.support.redis_processes import gateway
+from tests.support.waiting import WAIT_S
 
 
 def customers_of(clients, number):

@@ -9,17 +9,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from tests.process.cluster_processes import running_cluster, sees_all_alive
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import running_cluster, sees_all_alive
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from kvstore.cli.local.local_cluster import LocalCluster
     from kvstore.client import Client
-
-collect_ignore = ["recipe_worker.py", "torch_job.py"]
-"""Programs that tests start."""
 
 
 @pytest.fixture(scope="session")

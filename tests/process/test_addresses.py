@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from scripts.common import network_namespaces
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 
 INSIDE = """
 import subprocess, sys
@@ -45,7 +45,7 @@ def test_nodes_are_found_when_their_names_get_new_addresses(tmp_path: Path) -> N
     if not network_namespaces.available():
         pytest.skip("this needs root and iproute2")
     own = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    program = [sys.executable, "-m", "tests.process.moving_names", str(tmp_path)]
+    program = [sys.executable, "-m", "tests.support.moving_names", str(tmp_path)]
     done = subprocess.run([*own, *program], cwd=ROOT, capture_output=True, text=True, check=False)
     logs = [log.read_text()[-3_000:] for log in sorted(tmp_path.glob("*.log"))]
     assert done.returncode == 0, "\n".join([done.stdout, done.stderr, *logs])

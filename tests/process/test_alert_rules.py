@@ -10,11 +10,11 @@ import json
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.paths import ROOT
+
 RULES = ROOT / "deploy/prometheus/ringkv-rules.yml"
 
 HEALTHY = {

@@ -24,10 +24,10 @@ from scripts.common import network_namespaces
 from scripts.faults.load import Load
 from scripts.faults.scenarios import wait_back
 from scripts.faults.site import Site
-from tests.process.cluster_processes import kill
-from tests.process.disks import corrupt_a_record
-from tests.process.prometheus import UNKNOWN, prometheus
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import kill
+from tests.support.disks import corrupt_a_record
+from tests.support.prometheus import UNKNOWN, prometheus
+from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
     pytest.mark.long,

@@ -6,9 +6,9 @@ import urllib.request
 import pytest
 
 import kvstore
-from tests.kvstore.test_appending import append
-from tests.process.cluster_processes import command_here, kill
-from tests.waiting import WAIT_S
+from tests.support.appends import append
+from tests.support.cluster_processes import command_here, kill
+from tests.support.waiting import WAIT_S
 
 OLD = os.urandom(1_500_000)
 

@@ -10,9 +10,9 @@ import pytest
 import kvstore
 from scripts.common.cluster import running
 from scripts.common.network_namespaces import Namespaces, available
-from tests.process.bad_link import bad_link
-from tests.process.cluster_processes import SMALL, kill, make_cluster, states_seen_by
-from tests.waiting import WAIT_S, wait_for
+from tests.support.bad_link import bad_link
+from tests.support.cluster_processes import SMALL, kill, make_cluster, states_seen_by
+from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
     pytest.mark.long,

@@ -19,14 +19,15 @@ import yaml
 
 from scripts.common import network_namespaces
 from scripts.common.network_namespaces import HOST_PART, Namespaces
-from tests.waiting import wait_for
+from tests.support.paths import ROOT
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(not network_namespaces.available(), reason="needs root and ip"),
 ]
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 BIN = Path(sys.executable).parent
 NAME = "rkvc"
 SUBNET = "198.18.87"

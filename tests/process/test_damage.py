@@ -16,9 +16,9 @@ from kvstore.node.views.node_status import SPENT
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
 from kvstore.storage.synced_mark import synced_sizes
-from tests.process.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
-from tests.process.disks import corrupt_a_record, small_disk
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import SMALL, can_stop, command_here, kill, running_cluster
+from tests.support.disks import corrupt_a_record, small_disk
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,14 +15,14 @@ from playwright.sync_api import expect
 
 import kvstore
 from scripts.common.browser import CHROMIUM, running_browser
-from tests.process.local_up import up
+from tests.support.local_up import up
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from playwright.sync_api import Browser, Page
 
-    from tests.process.local_up import Up
+    from tests.support.local_up import Up
 
 pytestmark = [
     pytest.mark.long,

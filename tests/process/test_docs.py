@@ -7,22 +7,21 @@ block is what it prints; ``...`` stands for anything. Blocks of other kinds are 
 
 from __future__ import annotations
 
-import codeop
-import io
 import os
 import re
-import subprocess
 import sys
 import urllib.request
-from contextlib import redirect_stdout
-from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, Example, OutputChecker
 from pathlib import Path
 
 import pytest
 
 import kvstore
+from tests.support.doc_blocks import (
+    BLOCK,
+    run,
+)
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 PAGES = (
     "README.md",
     pytest.param("docs/python.md", marks=pytest.mark.long),
@@ -33,10 +32,6 @@ PAGES = (
     pytest.param("docs/watch.md", marks=pytest.mark.long),
 )
 
-BLOCK = re.compile(
-    r"^```(?P<kind>python|bash)\n(?P<source>.*?)^```\n(?:\s*^```text\n(?P<output>.*?)^```\n)?",
-    re.MULTILINE | re.DOTALL,
-)
 CITIES = {
     "city:2950159": {"name": "Berlin", "countrycode": "DE", "population": 3_426_354},
     "city:2988507": {"name": "Paris", "countrycode": "FR", "population": 2_138_551},
@@ -61,55 +56,6 @@ def test_every_block_runs(page, fresh, tmp_path, monkeypatch):
     finally:
         for client in (each for each in session.values() if isinstance(each, kvstore.Client)):
             client.close()
-
-
-def run(blocks, cluster, session):
-    for block in blocks:
-        source = with_ports_of(cluster, block["source"])
-        printed = in_python(source, session) if block["kind"] == "python" else in_bash(source)
-        if block["output"] is not None:
-            assert_prints(printed, block["output"])
-
-
-def with_ports_of(cluster, source):
-    """The block, with the test's nodes and folder in place of those that the page names."""
-    source = source.replace("/backups/ringkv", "backups/ringkv")
-    for number, node in enumerate(cluster.nodes, 1):
-        source = source.replace(f"127.0.0.1:740{number}", node.address)
-        source = source.replace(f"127.0.0.1:840{number}", f"127.0.0.1:{node.http_port}")
-    return source
-
-
-def in_python(source, session):
-    assert_can_be_pasted(source)
-    with redirect_stdout(io.StringIO()) as printed:
-        exec(compile(source, "block", "exec"), session)
-    return printed.getvalue()
-
-
-def assert_can_be_pasted(source):
-    """Python's prompt ends a statement at a blank line, and wants one behind each `for`."""
-    statement = []
-    for line in [*source.splitlines(), ""]:
-        statement.append(line)
-        if codeop.compile_command("\n".join(statement)) is not None:
-            statement = []
-    assert not statement
-
-
-def in_bash(source):
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", source], capture_output=True, text=True, timeout=60
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def assert_prints(printed, output):
-    flags = ELLIPSIS | NORMALIZE_WHITESPACE
-    checker = OutputChecker()
-    difference = checker.output_difference(Example("", output), printed, flags)
-    assert checker.check_output(output, printed, flags), difference
 
 
 def test_links_lead_to_a_page_and_a_heading():

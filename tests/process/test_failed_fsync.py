@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from tests.process.cluster_processes import (
+from tests.support.cluster_processes import (
     SMALL,
     can_stop,
     command,
@@ -22,8 +22,8 @@ from tests.process.cluster_processes import (
     make_cluster,
     states_seen_by,
 )
-from tests.process.disks import BrittleDisk
-from tests.waiting import WAIT_S, wait_for
+from tests.support.disks import BrittleDisk
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,21 +16,13 @@ import pytest
 import kvstore
 from scripts.faults.recovery import VALUE_BYTES, sent_bytes
 from scripts.faults.scenarios import wait_back
-from tests.process.cluster_processes import kill
-from tests.process.counter_watches import watched
-from tests.process.counters import Counters
-from tests.waiting import wait_for
+from tests.support.cluster_processes import kill, leads
+from tests.support.counter_watches import watched
+from tests.support.counters import Counters
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
-
-
-def leads(viewer: LocalNode) -> dict[str, int]:
-    """Return how many slots each node leads that `viewer` does not see dead."""
-    document = viewer.fetch("/v1/cluster")
-    if document is None:
-        return {}
-    return {n["name"]: n["slots_led"] for n in document["nodes"] if n["state"] != "dead"}
 
 
 @pytest.fixture

@@ -10,14 +10,14 @@ import sys
 import urllib.error
 import urllib.request
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
-from tests.waiting import WAIT_S, wait_for
+from tests.support.paths import ROOT
+from tests.support.waiting import WAIT_S, wait_for
 
 pytest.importorskip("fastapi")
-PAGE = Path(__file__).parents[2] / "docs/fastapi.md"
+PAGE = ROOT / "docs/fastapi.md"
 
 
 @pytest.fixture

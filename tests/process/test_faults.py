@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import KVError
-from tests.process.cluster_processes import kill, kill_and_start_all
+from tests.support.cluster_processes import kill, kill_and_start_all
 
 if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster

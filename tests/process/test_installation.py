@@ -12,11 +12,11 @@ import aiohttp
 import pytest
 
 from scripts.common.cluster import free_ports
-from tests.archives import AS_DATA
+from tests.support.archives import AS_DATA
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 
 PROGRAM = """
 import cluster, kvstore, kvstore.cluster.ballot

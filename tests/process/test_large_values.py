@@ -13,8 +13,8 @@ import pytest
 
 import kvstore
 from kvstore.storage.content_files import FOLDER
-from tests.process.cluster_processes import kill, kill_and_start_all
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import kill, kill_and_start_all
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode

@@ -9,8 +9,8 @@ import pytest
 
 import kvstore
 from kvstore.backup import contents, copying
-from tests.process.cluster_processes import can_stop, command_here, kill, running_cluster
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import can_stop, command_here, kill, running_cluster
+from tests.support.waiting import WAIT_S, wait_for
 
 KEYS = {f"k{n}": n for n in range(1_000)}
 

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore.cli.local.local_cluster import LocalCluster
 from scripts.common.cluster import running
-from tests.process.cluster_processes import (
+from tests.support.cluster_processes import (
     SMALL,
     can_stop,
     held,
@@ -20,9 +20,9 @@ from tests.process.cluster_processes import (
     running_cluster,
     states_seen_by,
 )
-from tests.process.cluster_processes import command_here as command
-from tests.process.counters import Counters
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import command_here as command
+from tests.support.counters import Counters
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.nemesis.clients import ClientSettings, run_process
 from tests.nemesis.judge import Verdict, judge_chunk
 from tests.nemesis.ledger import chunks_in, read_rows
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -15,15 +15,16 @@ import pytest
 
 import kvstore
 from scripts.common.cluster import free_ports
-from tests.process.cluster_processes import command_here
-from tests.waiting import WAIT_S
+from tests.support.cluster_processes import command_here
+from tests.support.paths import ROOT
+from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 pytestmark = pytest.mark.long
 
-PAGE = Path(__file__).parents[2] / "docs/membership.md"
+PAGE = ROOT / "docs/membership.md"
 NAMES = ("n1", "n2", "n3")
 
 

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from scripts.common.cluster import running
-from tests.process.cluster_processes import make_cluster
+from tests.support.cluster_processes import make_cluster
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import httpx
 import psutil
@@ -18,12 +17,11 @@ import kvstore
 import kvstore.system
 from kvstore.models import Registry
 from kvstore.recipes import LeaseLost, lock
-from tests.process.cluster_processes import command, running_cluster
-from tests.process.local_up import up
-from tests.process.model_services import publish, services
-from tests.waiting import WAIT_S
-
-SYSTEMS = Path(__file__).parents[1] / "systems"
+from tests.support.cluster_processes import command, running_cluster
+from tests.support.local_up import up
+from tests.support.model_services import publish, services
+from tests.support.paths import SYSTEMS
+from tests.support.waiting import WAIT_S
 
 PROGRAM = """
 import sys, kvstore

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore.cluster.limits import PEER_UNSENT_BYTES_MAX
 from kvstore.errors import OutcomeUnknown, Overloaded
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode

@@ -14,12 +14,12 @@ from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 import pytest
 
 from scripts.common.earlier_release import LAST_RELEASE
-from tests.process import systemd_machines
-from tests.process.pages import ROOT, Terminal, commands
-from tests.process.prometheus import prometheus
-from tests.process.systemd_machines import SystemdMachines
-from tests.process.test_docs import BLOCK
-from tests.waiting import wait_for
+from tests.support import systemd_machines
+from tests.support.doc_blocks import BLOCK
+from tests.support.pages import ROOT, Terminal, commands
+from tests.support.prometheus import prometheus
+from tests.support.systemd_machines import SystemdMachines
+from tests.support.waiting import wait_for
 
 pytestmark = [
     pytest.mark.machines,

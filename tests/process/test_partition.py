@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import urllib.request
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -22,10 +21,15 @@ from scripts.common.network_namespaces import Namespaces
 from scripts.faults.scenarios import wait_back
 from tests.nemesis.altered_node import NOTHING, set_offset
 from tests.nemesis.proxies import Proxies
-from tests.process.cluster_processes import SMALL, make_cluster, states_seen_by
-from tests.process.counters import Counters
-from tests.process.test_failover import leads
-from tests.waiting import wait_for
+from tests.support.cluster_processes import (
+    SMALL,
+    leads,
+    make_cluster,
+    put,
+    states_seen_by,
+)
+from tests.support.counters import Counters
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -41,7 +45,6 @@ VANISH = network_namespaces.available()
 ALTERED = [sys.executable, "-m", "tests.nemesis.altered_node"]
 KEYS = 6
 SLOTS = 256
-TIMEOUT_S = 25
 
 
 class Network(Protocol):
@@ -88,14 +91,6 @@ def networked(
 ) -> Iterator[tuple[LocalCluster, Network]]:
     with cluster_on_a_network(tmp_path_factory.mktemp("nodes"), vanish=request.param) as found:
         yield found
-
-
-def put(node: LocalNode, key: str, value: bytes) -> int:
-    """Put a value through a node's HTTP port, and return the status."""
-    url = f"http://{node.host}:{node.http_port}/v1/kv/{key}?timeout={TIMEOUT_S}"
-    request = urllib.request.Request(url, data=value, method="PUT")
-    with urllib.request.urlopen(request, timeout=2 * TIMEOUT_S) as answer:
-        return int(answer.status)
 
 
 def place(cluster: LocalCluster, key: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-from tests.waiting import WAIT_S
+from tests.support.waiting import WAIT_S
 
 PROGRAM = """
 import asyncio, fsspec, kvstore

@@ -9,9 +9,8 @@ import pytest
 
 from scripts.common.cluster import running
 from scripts.common.network_namespaces import Namespaces, available
-from tests.process.cluster_processes import SMALL, command_here, kill, make_cluster
-from tests.process.test_partition import put
-from tests.waiting import wait_for
+from tests.support.cluster_processes import SMALL, command_here, kill, make_cluster, put
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not available(), reason="needs namespaces")]
 

@@ -7,15 +7,15 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
-from pathlib import Path
 
 import psutil
 import pytest
 
 import kvstore
-from tests.waiting import wait_for
+from tests.support.paths import PROGRAMS
+from tests.support.waiting import wait_for
 
-JOB = Path(__file__).with_name("torch_job.py")
+JOB = PROGRAMS / "torch_job.py"
 
 pytestmark = [pytest.mark.libraries, pytest.mark.timeout(400)]
 

@@ -6,24 +6,15 @@ import pytest
 
 import kvstore
 from kvstore.cli.admin import OTHER_RELEASE
-from kvstore.errors import BadRequest, SetupError
-from scripts.common import earlier_release
+from kvstore.errors import BadRequest
 from scripts.common.cluster import running
 from scripts.common.earlier_release import LAST_RELEASE, OLDEST_RELEASE, running_from
-from tests.process.cluster_processes import command_here, make_cluster
-from tests.process.pages import Terminal, commands
-from tests.process.test_failover import leads
-from tests.waiting import WAIT_S, wait_for
+from tests.support.cluster_processes import command_here, leads, make_cluster
+from tests.support.pages import Terminal, commands
+from tests.support.releases import source_of
+from tests.support.waiting import WAIT_S, wait_for
 
 UNDER_WAY = "an upgrade is under way"
-
-
-def source_of(release, directory):
-    """Unpack the source of a release, or skip the test if the history lacks it."""
-    try:
-        return earlier_release.source_of(release, directory)
-    except SetupError as error:
-        pytest.skip(str(error))
 
 
 def prefix_for(release, directory):

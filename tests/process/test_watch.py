@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import kvstore
-from tests.process.cluster_processes import command, kill, kill_and_start_all
-from tests.process.counter_watches import Counts, ThreadWatch
-from tests.waiting import WAIT_S
+from tests.support.cluster_processes import command, kill, kill_and_start_all
+from tests.support.counter_watches import Counts, ThreadWatch
+from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from pathlib import Path

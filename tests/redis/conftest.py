@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.redis.harness import running_gateways
+from tests.support.redis_harness import running_gateways
 
 
 @pytest.fixture

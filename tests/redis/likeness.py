@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from tests.waiting import WAIT_S
+from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator

@@ -10,7 +10,7 @@ import pytest
 from kvstore.node import clock
 from kvstore.redis.clock import Clock
 from kvstore.redis.records import tag_of
-from tests.redis.harness import running_gateways
+from tests.support.redis_harness import running_gateways
 
 
 @pytest.mark.parametrize("ahead_s", [15, -15])

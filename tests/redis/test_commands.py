@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from redis import ResponseError
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_info_shows_the_sections_that_are_named(db):

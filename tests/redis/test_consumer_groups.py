@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from redis.exceptions import ResponseError
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_an_id_is_never_given_again(db):

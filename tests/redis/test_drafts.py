@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.redis import partition
 from kvstore.redis.records import DRAFT, OWNER, PAGE, tag_of
-from tests.waiting import until
+from tests.support.waiting import until
 
 TAG = tag_of(0)
 LONG = bytes(range(256)) * 8_192  # 2 MiB

@@ -11,7 +11,7 @@ from kvstore.redis import partition, store
 from kvstore.redis.commands import strings
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.session_commands import messages
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_strings_expire_and_count(db):

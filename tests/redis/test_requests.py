@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.redis import requests
 from kvstore.redis.requests import ProtocolError, RequestReader
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def read(*parts):

@@ -9,7 +9,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from kvstore.redis.commands.table import COMMANDS
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 async def test_a_transaction_may_select_its_database(gateways):

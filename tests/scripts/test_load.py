@@ -6,7 +6,7 @@ import socket
 
 from scripts.faults.load import Load
 from scripts.faults.pauses import Call, observe
-from tests.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def test_a_call_in_which_every_key_failed_does_not_end_a_pause() -> None:

@@ -5,9 +5,9 @@ import pytest
 from kvstore.errors import VersionConflict
 from kvstore.security.access import Access
 from kvstore.security.node_security import NodeSecurity
-from tests.kvstore.cluster_harness import running_cluster
-from tests.security.test_secure_cluster import administration, certs, client, make_token
-from tests.waiting import until
+from tests.support.certificates import administration, certs, client, make_token
+from tests.support.cluster_harness import running_cluster
+from tests.support.waiting import until
 
 __all__ = ["certs"]
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import kvstore
 from kvstore.cli.admin import ask_http
-from tests.kvstore import node_harness
+from tests.support import node_harness
 
 if TYPE_CHECKING:
     import pytest

@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from kvstore.client.address import parse_url
-from tests.kvstore.node_harness import HOST, running
+from tests.support.node_harness import HOST, running
 
 if TYPE_CHECKING:
     from pathlib import Path

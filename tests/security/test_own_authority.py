@@ -3,7 +3,6 @@
 import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -11,11 +10,12 @@ from kvstore.cli.local.local_cluster import HOST
 from kvstore.security.certificates import create_certificate, create_node_certificate
 from kvstore.security.identity import ADMIN_NAME
 from scripts.common.cluster import running
-from tests.process.cluster_processes import command_here, make_cluster
+from tests.support.cluster_processes import command_here, make_cluster
+from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 
-PAGE = (Path(__file__).parents[2] / "docs/security.md").read_text()
+PAGE = (ROOT / "docs/security.md").read_text()
 AS_IN_THE_MANUAL = re.search(r"```bash\n(openssl req .*?)```", PAGE, re.DOTALL)[1]
 PLAIN = re.sub(r'-addext "keyUsage.*?"', "", AS_IN_THE_MANUAL)
 

@@ -7,7 +7,6 @@ import re
 import ssl
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -24,9 +23,6 @@ from kvstore.cli.files.dump import dump
 from kvstore.cli.lost_nodes import Survivors
 from kvstore.cli.output import ExitStatus
 from kvstore.client.credentials import ClientCredentials
-from kvstore.client.exchange import Send
-from kvstore.client.system_slot import SystemSlot
-from kvstore.client.token_record import TokenRecord
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import AuthError, PartialFailure, Unavailable
 from kvstore.http import App, HttpSettings, start_http
@@ -39,45 +35,15 @@ from kvstore.security.certificates import (
 from kvstore.security.guard import Refusal
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import client_context
-from kvstore.security.tokens import create_token, revoke_token
+from kvstore.security.tokens import revoke_token
 from kvstore.traffic import Metrics
 from scripts.common.browser import CHROMIUM, FLAGS
-from tests.kvstore.cluster_harness import running_cluster
-from tests.waiting import WAIT_S, until
+from tests.support.certificates import WAIT_MS, administration, client, make_token
+from tests.support.cluster_harness import running_cluster
+from tests.support.paths import ROOT
+from tests.support.waiting import WAIT_S, until
 
-WAIT_MS = int(1_000 * WAIT_S)
-HTTP_PAGE = Path(__file__).parents[2] / "docs/http.md"
-
-
-@pytest.fixture(scope="module")
-def certs(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("certs")
-    create_authority(folder)
-    create_node_certificate(folder, folder / "node", ["127.0.0.1"])
-    client = folder / "client"
-    client.mkdir()
-    (client / "ca.crt").write_bytes((folder / "ca.crt").read_bytes())
-    return folder
-
-
-@asynccontextmanager
-async def administration(site, certs):
-    transport = StreamTransport(connect_timeout=WAIT_S, credentials=ClientCredentials(certs=certs))
-
-    async def submit(request):
-        (reply,) = await transport.exchange(
-            [Send(site.address, request)], time.monotonic() + WAIT_S
-        )
-        return reply
-
-    yield TokenRecord(SystemSlot(submit, lambda: int(1_000 * time.monotonic()), random.Random(1)))
-    await transport.close()
-
-
-async def make_token(record, name, **scopes):
-    return await record.change(
-        lambda known: create_token(known, name, now_s=int(time.time()), **scopes), WAIT_MS
-    )
+HTTP_PAGE = ROOT / "docs/http.md"
 
 
 @asynccontextmanager
@@ -87,11 +53,6 @@ async def listening(node, **settings):
         yield runner.port
     finally:
         await runner.cleanup()
-
-
-def client(site, certs, token):
-    url = f"kv://{token}@{site.address}/?certs={certs / 'client'}"
-    return kvstore.connect_async(url, timeout=WAIT_S)
 
 
 CALLERS = ("nobody", "wrong", "expired", "revoked", "elsewhere", "reader", "writer", "admin")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
-from pathlib import Path
 
 import aiohttp
 import msgspec
@@ -23,9 +22,10 @@ from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import client_context
 from kvstore.security.tokens import TokenList, create_token, decode_tokens, encode_tokens
 from kvstore.traffic import Metrics
-from tests.kvstore.cluster_harness import running_cluster
+from tests.support.cluster_harness import running_cluster
+from tests.support.paths import ROOT
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 
 
 def documented(page: str, pattern: str) -> str:

@@ -15,7 +15,7 @@ from kvstore.errors import AuthError
 from kvstore.security.certificates import create_authority, create_node_certificate
 from kvstore.security.guard import Refusal
 from kvstore.security.node_security import NodeSecurity
-from tests.kvstore.cluster_harness import running_cluster
+from tests.support.cluster_harness import running_cluster
 
 
 @pytest.fixture

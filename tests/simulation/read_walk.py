@@ -15,8 +15,8 @@ import msgpack
 
 from kvstore.cluster.operations import Done, Found
 from kvstore.cluster.records import decode_record
-from tests.cluster.core_harness import SLOT, ClientCall, Cluster
 from tests.simulation.process_loop import Violation
+from tests.support.core_harness import SLOT, ClientCall, Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId

@@ -13,10 +13,10 @@ from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.transfer import SEND_AGAIN_MS
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import record_prefix
-from tests.cluster.core_harness import SLOT, Cluster
 from tests.simulation import walk
 from tests.simulation.seeds import chunks
 from tests.simulation.walk import World
+from tests.support.core_harness import SLOT, Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context

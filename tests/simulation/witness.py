@@ -26,8 +26,8 @@ from kvstore.cluster.replication.slot import Primary, Slot, decode_row, encode_r
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
 from kvstore.storage.tick_store import TickStore
-from tests.cluster.core_harness import each_ack
 from tests.simulation.process_loop import Violation
+from tests.support.core_harness import each_ack
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -11,7 +11,7 @@ from kvstore.cluster.gossip.members import MemberEvent, MemberState, MemberUpdat
 from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Swim
-from tests.cluster.gossip.cluster import GossipCluster
+from tests.support.gossip_cluster import GossipCluster
 
 ALIVE, SUSPECT, DEAD, STOPPED = MemberState
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))]

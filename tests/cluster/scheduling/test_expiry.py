@@ -26,7 +26,7 @@ from kvstore.cluster.records import encode_record, pack_version
 from kvstore.cluster.replication import scan
 from kvstore.cluster.replication.messages import Accept
 from kvstore.cluster.scheduling import expiry
-from tests.cluster.core_harness import SLOT, Cluster
+from tests.support.core_harness import SLOT, Cluster
 
 if TYPE_CHECKING:
     import pytest

@@ -25,7 +25,7 @@ from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.replication.throttle import Throttle
 from kvstore.cluster.scheduling import incoming_copies, moves, surplus, waves
 from kvstore.cluster.scheduling.moves import Move, Stage
-from tests.cluster.core_harness import MEMBERS, Cluster
+from tests.support.core_harness import MEMBERS, Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.scheduling.moves import Moves

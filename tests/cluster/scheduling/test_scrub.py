@@ -40,7 +40,7 @@ from kvstore.cluster.scheduling.digest import STRETCH_BYTES, RangeDigest, judge
 from kvstore.cluster.scheduling.scrub import NOBODY, RECHECK_MS
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
-from tests.cluster.core_harness import MEMBERS, SLOT, ClientCall, Cluster
+from tests.support.core_harness import MEMBERS, SLOT, ClientCall, Cluster
 
 if TYPE_CHECKING:
     from kvstore.cluster.operations import Operation

@@ -1,0 +1,33 @@
+"""Backups of earlier releases can be read. Each archive has one that its release has written."""
+
+from __future__ import annotations
+
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore.errors import CorruptValue
+from tests.support.archives import AS_DATA
+
+BACKUPS = sorted((Path(__file__).parent / "backups").glob("*.tar.xz"))
+
+
+@pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.name.partition(".")[0])
+def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
+    with tarfile.open(archive) as packed:
+        packed.extractall(tmp_path, **AS_DATA)
+    (folder,) = tmp_path.iterdir()
+    with kvstore.open(folder, read_only=True) as db:
+        assert dict(db.scan("user:")) == {
+            "user:1": {"name": "Ada", "age": 36},
+            "user:2": [1, 2.5, None, b"\xff"],
+        }
+        assert db.get_entry("page").content_type == "text/html"
+        assert db.get(b"\xff\xfe") == "bytes"
+        assert db.get("large") == bytes(range(256)) * 5_000
+    (file,) = (folder / "values").iterdir()
+    file.write_bytes(file.read_bytes()[:-1] + b"?")
+    with kvstore.open(folder, read_only=True) as db, pytest.raises(CorruptValue, match="damaged"):
+        db.get("large")

@@ -1,0 +1,99 @@
+"""The report of a real cluster, compared with what its clients get."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import pytest
+
+from kvstore import connect_async
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.topology.system_slot import owners
+from kvstore.errors import Unavailable
+from kvstore.http.overview import Overview
+from kvstore.node.views.node_status import ARRIVAL_MS
+from tests.support.cluster_harness import SLOT_COUNT, running_cluster
+from tests.support.waiting import WAIT_S
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+    from kvstore.node.node import Node
+    from kvstore.node.views.cluster_report import ClusterReport
+
+
+@asynccontextmanager
+async def reports_of(node: Node) -> AsyncIterator[Overview]:
+    overview = Overview(node)
+    try:
+        yield overview
+    finally:
+        await overview.close()
+
+
+def key_of_each_slot() -> list[str]:
+    keys: dict[int, str] = {}
+    number = 0
+    while len(keys) < SLOT_COUNT:
+        keys.setdefault(slot_of(b"%d" % number, SLOT_COUNT), str(number))
+        number += 1
+    return list(keys.values())
+
+
+async def settled(overview: Overview) -> ClusterReport:
+    """Return the report once the nodes that are gone are known, and all others have their slots."""
+    async with asyncio.timeout(WAIT_S):
+        while True:
+            report = await overview.report(0)
+            if [one.kind for one in report.diagnosis] == [
+                "dead-nodes"
+            ] and not report.slots.changing:
+                return report
+            await asyncio.sleep(0.05)
+
+
+async def test_after_two_deaths_the_report_agrees_with_a_full_scan(tmp_path: Path) -> None:
+    keys = key_of_each_slot()
+    async with running_cluster(tmp_path, *[""] * 5) as cluster:
+        url = "kv://" + ",".join(site.address for site in cluster.sites)
+        async with connect_async(url, timeout=60) as db:
+            await db.put_many(dict.fromkeys(keys, 1))
+        together = owners(cluster.sites[0].topology)[0][:2]  # any two may share no slot
+        gone = [site for site in cluster.sites if site.node.id in together]
+        for site in gone:
+            await site.stop()
+        one, two = [site.node for site in cluster.up][:2]
+        async with reports_of(one) as first, reports_of(two) as second:
+            reports = [await settled(overview) for overview in (first, second)]
+
+        async with connect_async(url, timeout=2) as db:
+
+            async def can_be_read(key: str) -> bool:
+                try:
+                    return await db.get(key) == 1
+                except Unavailable:
+                    return False
+
+            readable = sum(await asyncio.gather(*map(can_be_read, keys)))
+        for report in reports:
+            assert report.slots.stopped == SLOT_COUNT - readable
+            assert sum(node.slots_led for node in report.nodes) == readable
+            assert report.diagnosis[0].nodes == sorted(site.name for site in gone)
+            assert report.slots.stopped > 0
+        assert reports[0].problems == reports[1].problems
+
+
+async def test_links_that_are_still_missing_after_a_start_are_no_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each join raised an alarm about firewalls."""
+    async with running_cluster(tmp_path, "", "") as cluster:
+        node = cluster.sites[0].node
+        monkeypatch.setattr(node.peers, "names", lambda: {cluster.sites[1].node.id: False})
+        assert node.board.unlinked() == []
+        later_ms = node.clock.now_ms() + ARRIVAL_MS
+        monkeypatch.setattr(node.clock, "now_ms", lambda: later_ms)
+        assert node.board.unlinked() == ["n2"]

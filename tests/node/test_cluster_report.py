@@ -1,0 +1,319 @@
+"""The report on the cluster, and what it says is wrong: pure functions on made-up reports."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.cluster.topology.codec import found_topology
+from kvstore.cluster.topology.document import Node
+from kvstore.cluster.topology.owners import owners_of
+from kvstore.node.views.cluster_report import ClusterReport, combine
+from kvstore.node.views.diagnosis import KINDS, diagnosed
+from kvstore.node.views.held_slots import HeldSlots, WaitingSlots, slot_bits
+from kvstore.node.views.node_status import MemberStatus
+from kvstore.node.views.report import NodeReport
+from tests.support.fake_node import FakeNode
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+SLOTS = 256
+
+
+class Site:
+    """A cluster of some nodes with three copies, in which some are dead; without sockets."""
+
+    def __init__(self, count: int = 5) -> None:
+        nodes = [Node(n, f"n{n}", f"h:{n}", f"h:{100 + n}") for n in range(1, count + 1)]
+        self.topology = found_topology("c1", "test", nodes, slot_count=SLOTS)
+        self.owners = owners_of(self.topology)
+        self.reports = {node.name: self.node_report(node.id, ()) for node in nodes}
+        self.offsets_ms: dict[str, int] = {}
+        self.away = ""
+        self.down: dict[str, str] = {}
+
+    def node_report(self, me: int, dead: Collection[int]) -> NodeReport:
+        """Report as a node does after the others have taken over what they can."""
+        up = {node.id for node in self.topology.nodes} - set(dead)
+        served = [
+            slot
+            for slot, owners in enumerate(self.owners)
+            if len(up.intersection(owners)) >= 2 and next(n for n in owners if n in up) == me
+        ]
+        held = [slot for slot, owners in enumerate(self.owners) if me in owners]
+        waiting = [
+            WaitingSlots([list(self.owners[slot])], slot_bits([slot]))
+            for slot in held
+            if len(up.intersection(self.owners[slot])) < 2
+        ]
+        figures = replace(
+            FakeNode().status(), name=f"n{me}", id=me, slots_held=len(held), keys_estimate=len(held)
+        )
+        down = {f"n{node}": "dead" for node in dead}
+        return NodeReport(
+            figures, [], [], slots=HeldSlots(slot_bits(served), 0, waiting), down=down
+        )
+
+    def kill(self, *dead: int) -> None:
+        self.down = {f"n{node}": "dead" for node in dead}
+        alive = [node.id for node in self.topology.nodes if node.id not in dead]
+        self.reports = {f"n{node}": self.node_report(node, dead) for node in alive}
+
+    def change(self, name: str, **changes: object) -> None:
+        report = self.reports[name]
+        self.reports[name] = replace(report, figures=replace(report.figures, **changes))
+
+    @property
+    def report(self) -> ClusterReport:
+        members = [
+            MemberStatus(
+                *(node.id, node.name, node.address, node.http_address, ""),
+                *(self.down.get(node.name, "alive"), 90_000, 0, 0),
+                away=node.name == self.away,
+            )
+            for node in self.topology.nodes
+        ]
+        asked = next(iter(self.reports))
+        found = combine(
+            asked, self.topology, members, self.reports, self.offsets_ms, lambda _: None
+        )
+        return diagnosed(found)
+
+
+def test_a_healthy_cluster() -> None:
+    report = Site().report
+    assert (report.level, report.problems) == ("good", [])
+    assert report.headline == f"Healthy: 5 nodes, {SLOTS} keys, 3 copies of each"
+    assert sum(node.slots_led for node in report.nodes) == SLOTS
+
+
+def test_two_dead_nodes_are_one_problem_with_cause_effect_and_remedy() -> None:
+    site = Site()
+    site.kill(2, 3)
+    report = site.report
+    stopped = sum({2, 3} <= set(owners) for owners in site.owners)
+    assert report.slots.stopped == stopped
+    assert sum(node.slots_led for node in report.nodes) + stopped == SLOTS
+    percent = round(100 * stopped / SLOTS)
+    assert report.problems == [
+        f"2 of 5 nodes are down: n2 and n3. {percent} % of the keys cannot be used until one of "
+        "them is back: start them, or check their network if they run (lost for good? `kvstore "
+        "accept-loss n2 n3`)"
+    ]
+    assert report.diagnosis[0].nodes == ["n2", "n3"]
+
+
+def test_slots_without_any_copy_are_counted_by_their_owners() -> None:
+    site = Site()
+    site.kill(2, 3, 4)
+    lost = [set(owners) for owners in site.owners if len({2, 3, 4} & set(owners)) >= 2]
+    assert {2, 3, 4} in lost, "no living node knows the members of this slot"
+    assert site.report.slots.stopped == len(lost)
+    assert "until 2 of them are back" in site.report.problems[0]
+
+
+def test_a_dead_node_that_the_others_replace_is_a_warning() -> None:
+    site = Site()
+    site.kill(5)
+    (problem,) = site.report.problems
+    assert problem.startswith(
+        "n5 is dead. The other nodes serve all keys: start it, or check its network if it runs "
+        "(disk lost? `kvstore replace n5 --name n5 --join h:1`)"
+    )
+    site.away = "n5"
+    (problem,) = site.report.problems
+    assert problem == (
+        "n5 is dead. Other nodes have taken over its copies: start it, or check its network if it "
+        "runs (gone for good? `kvstore leave n5`)"
+    )
+
+
+def test_a_node_that_answers_alone_does_not_call_the_others_dead_for_certain() -> None:
+    site = Site(3)
+    site.kill(2, 3)
+    assert site.report.headline == "2 of 3 nodes are down: n2 and n3, or n1 is cut off from them"
+    assert "No key can be used until one of them is back" in site.report.problems[0]
+
+
+def test_a_node_that_answers_is_alive_whatever_the_others_say() -> None:
+    site = Site()
+    site.down = {"n2": "suspect"}
+    site.reports["n1"] = replace(site.reports["n1"], down={"n2": "suspect"})
+    assert {node.state for node in site.report.nodes} == {"alive"}
+
+
+def test_a_node_of_an_older_release_does_not_stop_its_slots() -> None:
+    site = Site()
+    led = set(range(SLOTS)) - {slot for slot, owners in enumerate(site.owners) if owners[0] != 2}
+    site.reports["n2"] = replace(site.reports["n2"], slots=None)
+    members = [
+        MemberStatus(n.id, n.name, "", "", "", "alive", 0, 0, 0) for n in site.topology.nodes
+    ]
+    found = combine(
+        "n1", site.topology, members, site.reports, {}, lambda slot: 2 if slot in led else None
+    )
+    assert (found.slots.stopped, found.slots.changing) == (0, 0)
+    assert sum(node.slots_led for node in found.nodes) == SLOTS
+
+
+@pytest.mark.parametrize(
+    ("offsets_ms", "causes"),
+    [
+        ([0, 1_900, 0], []),
+        ([0, 300_000, -400], ["The clock of n2 is 5m0s ahead"]),
+        ([0, 300_000, 300_400], ["The clock of n1 is 5m0s behind"]),
+        ([0, 0, 0, -2_600, 9_000], ["The clock of n4 is 2s behind, and that of n5 is 9s ahead"]),
+        ([0, -4_000], ["The clocks of n1 and n2 are 4s apart"]),
+        ([0, 0, 4_000, 4_000], ["The clocks of n1 and n3 are 4s apart"]),
+    ],
+)
+def test_the_clock_that_differs_from_most_others_is_a_problem(
+    offsets_ms: list[int], causes: list[str]
+) -> None:
+    site = Site()
+    site.offsets_ms = {f"n{n}": offset for n, offset in enumerate(offsets_ms, 1)}
+    report = site.report
+    assert [one.cause for one in report.diagnosis] == causes
+    assert report.level == ("problem" if causes else "good"), "keys expire at the wrong time"
+
+
+def test_problems_of_single_nodes_name_them_and_the_worst_comes_first() -> None:
+    site = Site()
+    site.change("n1", sync_ms_mean=80.0, version="0.0.9")
+    site.change("n2", problems=["the disk is full"])
+    site.change("n3", problems=["the disk is full"])
+    site.change("n4", ready=False, not_ready_reason="2 slots have no primary that this node knows")
+    site.reports["n5"] = replace(
+        site.reports["n5"], slots=replace(site.reports["n5"].slots, short=3)
+    )
+    assert [one.cause for one in site.report.diagnosis] == [
+        "n4 is not ready: 2 slots have no primary that this node knows",
+        "1 % of the keys have fewer than 3 copies",
+        "The disk of n1 needs 80 ms for a sync",
+        "The nodes run different releases: 0.0.9 on n1; 0.1.0 on n2, n3, n4 and n5",
+        "n2 and n3: the disk is full",
+    ]
+
+
+def test_a_node_whose_certificate_is_refused_need_not_be_started() -> None:
+    site = Site()
+    site.kill(2)
+    why = "this node cannot connect to h:2: its certificate does not name h"
+    site.change("n1", problems=[why], refused_certificates=["h:2"])
+    refused, reason = site.report.diagnosis
+    assert refused.cause == "n2 is refused because of certificates"
+    assert "start" not in refused.remedy
+    assert reason.cause == f"n1: {why}"
+
+
+def test_a_node_of_an_older_release_says_only_in_words_which_certificate_it_refuses() -> None:
+    site = Site(2)
+    site.kill(2)
+    site.change("n1", problems=["this node cannot connect to h:2: its certificate has expired"])
+    assert site.report.headline == "n2 is refused because of certificates"
+
+
+def test_a_node_that_answers_is_not_dead_because_one_of_an_older_release_says_so() -> None:
+    site = Site(3)
+    site.change("n1", problems=["n2 is stopped", "no connection to n2"])
+    assert site.report.problems == ["n1: no connection to n2"]
+
+
+def test_with_certificates_a_silent_node_may_have_a_wrong_one() -> None:
+    """Nodes of older releases do not report that, nor can a node see that others refuse it."""
+    site = Site(3)
+    site.kill(2, 3)
+    site.change("n1", certificate_days=700.0)
+    (problem,) = site.report.problems
+    assert "start them, or check their network and certificates if they run" in problem
+
+
+def unlink(site: Site, *pairs: tuple[str, str]) -> None:
+    for pair in pairs:
+        for name, other in (pair, pair[::-1]):
+            report = site.reports[name]
+            site.reports[name] = replace(report, unlinked=[*report.unlinked, other])
+
+
+def test_a_cut_link_between_two_nodes_is_one_problem_that_names_their_addresses() -> None:
+    site = Site()
+    unlink(site, ("n1", "n4"))
+    (problem,) = site.report.diagnosis
+    assert problem.cause == "n1 and n4 do not reach each other"
+    assert problem.remedy == (
+        "check the network and the firewalls between h:1 and h:4; stop no node before that"
+    )
+
+
+def test_a_link_that_a_certificate_prevents_is_no_fault_of_the_network() -> None:
+    site = Site()
+    unlink(site, ("n1", "n4"))
+    site.change("n1", refused_certificates=["h:4"])
+    (problem,) = site.report.diagnosis
+    assert problem.cause == "n1 and n4 do not reach each other because of certificates"
+    assert "network" not in problem.remedy
+
+
+def test_each_cut_link_is_named() -> None:
+    site = Site()
+    unlink(site, ("n1", "n4"), ("n4", "n2"), ("n3", "n5"))
+    assert site.report.headline == "n4 does not reach n1 and n2, and n3 does not reach n5"
+
+
+def test_the_node_at_the_end_of_a_cut_link_does_not_take_the_other_end_for_silent() -> None:
+    """It gets no report from there, but a third node still reaches both."""
+    site = Site(3)
+    unlink(site, ("n1", "n3"))
+    silent = site.reports.pop("n3")
+    report = site.report
+    assert report.headline == "n1 and n3 do not reach each other"
+    assert [node.state for node in report.nodes] == ["alive"] * 3
+
+    site.reports["n2"] = replace(site.reports["n2"], unlinked=["n3"])
+    assert site.report.headline == "n3 does not answer", "nobody reaches it"
+    site.reports |= {"n1": replace(silent, unlinked=[]), "n2": replace(silent, unlinked=[])}
+    assert site.report.headline == "n3 does not answer", "it is frozen: the links still stand"
+
+
+@pytest.mark.parametrize(
+    ("own", "state", "effect", "remedy"),
+    [
+        (2, "full", "It takes no writes but deletes", "delete other files (17.0GiB"),
+        (16, "spent", "It does not catch up on writes that it missed", "delete keys, add a node"),
+    ],
+)
+def test_a_full_disk_says_how_much_is_left_and_where_it_went(
+    own: int, state: str, effect: str, remedy: str
+) -> None:
+    site = Site()
+    sizes = {"disk_total_bytes": 20 << 30, "disk_free_bytes": 1 << 30, "disk_bytes": own << 30}
+    site.change("n2", disk_state=state, disk_path="/data/n2", **sizes)
+    (problem,) = site.report.diagnosis
+    assert problem.cause == "The disk of n2 is full: 1.0GiB of 20.0GiB are free"
+    assert problem.effect.startswith(effect)
+    assert problem.remedy.startswith(remedy)
+    assert "/data/n2" in problem.remedy
+
+
+def test_every_problem_of_the_cluster_says_what_to_do() -> None:
+    site = Site()
+    site.kill(2)
+    found = site.report.diagnosis
+    site = Site()
+    site.reports.pop("n5")
+    found += site.report.diagnosis
+    site = Site()
+    site.change("n1", sync_ms_mean=80.0, version="0.0.9", ready=False)
+    site.change("n2", disk_state="full")
+    site.offsets_ms = {"n1": 0, "n2": 9_000}
+    site.reports["n5"] = replace(
+        site.reports["n5"], slots=replace(site.reports["n5"].slots, short=3)
+    )
+    found += site.report.diagnosis
+    unlink(site, ("n1", "n4"))
+    found += site.report.diagnosis
+    assert {problem.kind for problem in found} >= {*KINDS} - {"node", "no-quorum", "away-nodes"}
+    assert [problem.kind for problem in found if not problem.remedy] == []

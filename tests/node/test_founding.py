@@ -1,0 +1,115 @@
+"""Founders that start late found only the slots that the founding document gives them (R16)."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING
+
+import msgspec
+import pytest
+
+from kvstore.cluster.operations import Done, Found, Get, Put
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.topology.changes import Together, Weigh
+from kvstore.cluster.topology.system_slot import owners
+from kvstore.errors import SetupError
+from kvstore.node.dialling import PLAIN
+from kvstore.node.membership.founding import NoMember
+from kvstore.node.membership.founding import ask as ask_node
+from kvstore.wire.protocol import Request, RouteQuery
+from tests.support.cluster_harness import SLOT_COUNT, Cluster
+from tests.support.node_harness import CLIENT, HOST
+from tests.support.waiting import WAIT_S, until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from kvstore.cluster.operations import Operation
+    from tests.support.cluster_harness import Site
+
+TIMEOUT_MS = 10_000
+VALUE = msgspec.Raw(b"\x05")
+
+
+async def ask(site: Site, operations: list[Operation]) -> set[type]:
+    """Return the types of all answers."""
+    request = Request(1, 7, 1, False, TIMEOUT_MS, 0, operations, [])
+    return {type(result) for result in (await site.node.submit(request)).results}
+
+
+def _has_moved(cluster: Cluster) -> bool:
+    """Whether all nodes know the same topology, and all slots are where it wants them."""
+    reports = [site.node.membership.report() for site in cluster.up]
+    return all(report.arrived for report in reports) and len({r.topology for r in reports}) == 1
+
+
+async def test_the_error_says_that_a_founders_address_is_an_http_port() -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(answer, HOST, 0) as server:
+        address = f"{HOST}:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(
+            SetupError, match=f"the answer from {address} is not that of a node: .*HTTP port"
+        ):
+            await ask_node(address, CLIENT, RouteQuery(1), PLAIN)
+
+
+async def test_a_founder_with_an_empty_disk_ends_if_all_others_were_replaced(
+    tmp_path: Path,
+) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        first, second, last = sites = [cluster.add() for _ in range(3)]
+        await last.open()  # its disk gets a member id
+        await last.stop()
+        empty = shutil.copytree(last.directory, tmp_path / "empty")
+        founders = tuple(site.address for site in sites)
+        await asyncio.gather(*(site.start(founders) for site in sites))
+        for site in (first, second):
+            await site.stop()
+            new = cluster.wiped(site)
+            await new.join(last, replaces=site.name)
+            await until(lambda: _has_moved(cluster), "the new node has its copies")
+        await last.stop()
+        last.directory = empty
+        with pytest.raises(NoMember, match="all other founders have been replaced"):
+            async with asyncio.timeout(WAIT_S):
+                await last.start(founders)
+
+
+@pytest.mark.long
+async def test_a_slot_that_others_have_held_is_not_founded_again(tmp_path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        first, *others = sites = [cluster.add() for _ in range(5)]
+        for site in sites:
+            await site.open(tuple(site.address for site in sites))
+        early, late = others[:2], others[2:]
+        await asyncio.gather(*(site.enter() for site in (first, *early)))
+        founded = owners(first.topology)
+
+        async def led_by(present: list[Site]) -> set[int]:
+            """Return the slots of which these nodes are a majority, once they lead them."""
+            ids, leader_of = {site.node.id for site in present}, first.node.table.leader_of
+            slots = {n for n in range(SLOT_COUNT) if len(ids.intersection(founded[n])) > 1}
+            await until(lambda: all(leader_of(n) in ids for n in slots), "they lead them")
+            return slots
+
+        slots = await led_by([first, *early])
+        keys = [b"%d" % n for n in range(200) if slot_of(b"%d" % n, SLOT_COUNT) in slots]
+        assert await ask(first, [Put(key, VALUE) for key in keys]) == {Done}
+        heavier = Together(tuple(Weigh(site.name, 900.0) for site in late))
+        await first.node.membership.change(heavier, TIMEOUT_MS)
+        for site in early:
+            await site.stop()
+        await asyncio.gather(*(site.enter() for site in late))
+        await led_by([first, *late])
+        for site in early:
+            await site.start()
+        await asyncio.gather(*(site.node.wait_ready() for site in sites))
+        assert await ask(first, [Get(key) for key in keys]) == {Found}

@@ -1,0 +1,89 @@
+"""The failure detector on a real clock: the driver calls it when something is due."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from typing import TYPE_CHECKING
+
+from kvstore.cluster.gossip.messages import Ping, PingAck, PingNack, PingReq
+from kvstore.cluster.gossip.settings import SwimSettings
+from kvstore.cluster.gossip.swim import Sends, Swim
+from kvstore.node.gossip import GossipDriver
+from tests.simulation.network import Network
+from tests.simulation.process_loop import Process, Universe
+from tests.support.waiting import WAIT_S
+
+if TYPE_CHECKING:
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.gossip.messages import GossipMessage
+    from kvstore.wire.protocol import Gossip
+
+
+def now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
+
+
+class Links:
+    """Records the sent messages and their receivers."""
+
+    def __init__(self) -> None:
+        self.sent: asyncio.Queue[tuple[NodeId, GossipMessage]] = asyncio.Queue()
+
+    def send_gossip(self, node: NodeId, frame: Gossip) -> bool:
+        self.sent.put_nowait((node, frame.message))
+        return True
+
+
+async def test_a_helper_answers_in_time_though_its_own_period_is_long() -> None:
+    swim = Swim(1, SwimSettings(probe_interval_ms=3_600_000), random.Random(0), now_ms())
+    swim.join((2, 3), now_ms())
+    links = Links()
+    driver = GossipDriver(swim, links, lambda node, state: None, lambda: 1, lambda: None, now_ms)
+    driver.start()
+    target, ping = await links.sent.get()
+    assert isinstance(ping, Ping)
+    while not isinstance((await links.sent.get())[1], PingReq):  # the last thing due for an hour
+        pass
+    driver.receive(5 - target, PingAck(ping.number, []))
+    driver.receive(2, PingReq(77, 3, []))
+    async with asyncio.timeout(WAIT_S):
+        while not isinstance((await links.sent.get())[1], PingNack):
+            pass
+    driver.close()
+
+
+async def test_the_driver_sleeps_between_an_answered_probe_and_the_next() -> None:
+    """Each probe is answered at once, so the driver wakes up once in each of ten periods."""
+    looks = 0
+
+    class Counted(Swim):
+        def tick(self, now_ms: int) -> Sends:
+            nonlocal looks
+            looks += 1
+            return super().tick(now_ms)
+
+    universe = Universe()
+    network = Network(universe, random.Random(0), delay_seconds=0.001, slow_chance=0.0)
+    process = Process(universe, network, "n1")
+
+    def virtual_ms() -> int:
+        return round(universe.now * 1_000)
+
+    class Answering:
+        def send_gossip(self, node: NodeId, frame: Gossip) -> bool:
+            assert isinstance(frame.message, Ping)
+            process.call_soon(driver.receive, node, PingAck(frame.message.number, []))
+            return True
+
+    swim = Counted(1, SwimSettings(probe_interval_ms=100), random.Random(0), virtual_ms())
+    swim.join((2, 3), virtual_ms())
+    driver = process.run_within(
+        lambda: GossipDriver(
+            swim, Answering(), lambda node, state: None, lambda: 1, lambda: None, virtual_ms
+        )
+    )
+    process.call_soon(driver.start)
+    universe.run(1.05)
+    assert 10 <= looks <= 12

@@ -1,0 +1,57 @@
+"""Watches of a client that reaches the nodes only at the addresses in its URL."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from kvstore.client import AsyncClient, ClientCore
+from kvstore.client.transport.streams import StreamTransport
+from tests.support.cluster_harness import SLOT_COUNT, running_cluster
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from kvstore.client import AsyncWatch
+    from tests.support.cluster_harness import Cluster
+
+
+def outside(cluster: Cluster, tunnels: int) -> AsyncClient:
+    """Return a client behind a port mapping to this many of the nodes."""
+    mapped = {f"tunnel:{n + 1}": cluster.sites[n].address for n in range(tunnels)}
+
+    async def dial(make: Callable[[], Any], address: str) -> Any:
+        if address not in mapped:
+            raise ConnectionRefusedError
+        host, _, port = mapped[address].rpartition(":")
+        return (await asyncio.get_running_loop().create_connection(make, host, int(port)))[1]
+
+    transport = StreamTransport(connect_timeout=2, dial=dial)
+    return AsyncClient(ClientCore(list(mapped)), transport, timeout=30)
+
+
+async def values(watch: AsyncWatch, count: int) -> set[int]:
+    """Return the values of the next events."""
+    return {(await anext(watch)).value for _ in range(count)}
+
+
+@pytest.mark.parametrize("tunnels", [1, 3])
+async def test_a_watch_goes_through_the_nodes_of_the_url(tmp_path: Path, tunnels: int) -> None:
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        first, _, last = (site.node for site in cluster.sites)
+        async with outside(cluster, tunnels) as db, db.watch("k", timeout=30) as watch:
+            await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
+            assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
+            led = {slot for slot in range(SLOT_COUNT) if first.leader_of(slot) == last.id}
+            await cluster.sites[2].stop()
+            await until(
+                lambda: all(first.leader_of(slot) not in (None, last.id) for slot in led),
+                "its slots have new primaries",
+            )
+            await db.put_many({f"k{n}": -n for n in range(1, 4 * SLOT_COUNT)})
+            assert await values(watch, 4 * SLOT_COUNT - 1) == {-n for n in range(1, 4 * SLOT_COUNT)}
+        await until(lambda: not first._relay._tasks, "nothing is relayed any more")

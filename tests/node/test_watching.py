@@ -1,0 +1,195 @@
+"""The frames that a node sends to a watcher."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import msgspec
+import pytest
+
+from kvstore.cluster.limits import KEY_BYTES_MAX
+from kvstore.cluster.operations import Done, Put
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.records import unpack_version
+from kvstore.cluster.replication.outputs import WatchState
+from kvstore.node import watching
+from kvstore.wire.protocol import FROM_NOW, Refused, SlotChanged, SlotTold, Watch, Watched
+from tests.support.node_harness import SLOT_COUNT, Harness, Wire, running, working
+from tests.support.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+ALL = list(range(SLOT_COUNT))
+NOW = [FROM_NOW] * SLOT_COUNT
+VALUE = msgspec.Raw(msgspec.msgpack.encode("x" * 10_000))
+
+
+async def receive_items(wire: Wire, count: int) -> list[SlotChanged | SlotTold]:
+    """Return the next items of the watch."""
+    found: list[SlotChanged | SlotTold] = []
+    while len(found) < count:
+        frame = await wire.receive()
+        assert isinstance(frame, Watched), frame
+        found += frame.items
+    assert len(found) == count
+    return found
+
+
+@asynccontextmanager
+async def watching_connection(harness: Harness, prefix: bytes = b"") -> AsyncIterator[Wire]:
+    """Open a connection that watches all slots from now on."""
+    async with harness.client() as wire:
+        await wire.send(Watch(prefix, ALL, NOW))
+        begun = await receive_items(wire, SLOT_COUNT)
+        assert all(isinstance(item, SlotTold) for item in begun)
+        assert {item.slot for item in begun} == set(ALL)
+        yield wire
+
+
+@pytest.mark.parametrize(
+    ("watch", "says"),
+    [
+        (Watch(b"", [1, 2], [0]), "1 sequences for 2 slots"),
+        (Watch(b"", [], []), "names some slots"),
+        (Watch(b"", [SLOT_COUNT], [0]), "names some slots"),
+        (Watch(b"", [-1], [0]), "names some slots"),
+        (Watch(b"", [1], [-2]), "a number of 63 bits"),
+        (Watch(b"", [1], [1 << 63]), "a number of 63 bits"),
+        (Watch(b"x" * (KEY_BYTES_MAX + 1), [1], [0]), "prefix of over"),
+        (Watch(b"", [1, 1], [0, 0]), "watched twice"),
+    ],
+)
+async def test_an_invalid_watch_request_is_refused(watch: Watch, says: str) -> None:
+    async with working() as site:
+        async with site.harness.client() as wire:
+            await wire.send(watch)
+            assert says in (await wire.refusal()).detail
+        await site.unharmed({"request": 1})
+
+
+@pytest.mark.parametrize(
+    ("second", "says"),
+    [(Watch(b"a", [1], [0]), "watched twice"), (Watch(b"b", [2], [0]), "has one prefix")],
+)
+async def test_a_second_watch_request_that_contradicts_the_first_is_refused(
+    second: Watch, says: str
+) -> None:
+    async with working() as site:
+        async with site.harness.client() as wire:
+            await wire.send(Watch(b"a", [1], [FROM_NOW]), second)
+            frame = await wire.receive()
+            if isinstance(frame, Watched):
+                frame = await wire.receive()
+            assert isinstance(frame, Refused)
+            assert says in frame.detail
+        await site.unharmed({"request": 1})
+        assert site.harness.node.watching.count == 0
+
+
+async def test_every_64th_change_outside_the_prefix_moves_the_position() -> None:
+    async with (
+        running() as harness,
+        watching_connection(harness, b"{t}mine") as wire,
+        harness.client() as good,
+    ):
+        for _ in range(130):
+            await good.ask([Put(b"{t}other", VALUE)])
+        await good.ask([Put(b"{t}mine", VALUE)])
+        changes = [item for item in await receive_items(wire, 3) if isinstance(item, SlotChanged)]
+        sequences = [unpack_version(item.version).sequence for item in changes]
+        assert sequences == [64, 128, 131]
+        assert [[key for key, _ in item.changes] for item in changes] == [[], [], [b"{t}mine"]]
+
+
+async def test_an_idle_watch_gets_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "HEARTBEAT_MS", 10)
+    async with running() as harness, watching_connection(harness) as wire:
+        assert await wire.receive() == Watched([])
+        assert await wire.receive() == Watched([])
+
+
+async def test_a_watch_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "WATCHES_MAX", 1)
+    async with working() as site:
+        async with watching_connection(site.harness), site.harness.client() as wire:
+            await wire.send(Watch(b"", [1], [0]))
+            assert (await wire.refusal()).reason == "watches"
+        await site.unharmed({"watches": 1})
+
+
+async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 100_000)
+    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 100_000)
+    async with working() as site:
+        node = site.harness.node
+        async with watching_connection(site.harness) as wire:
+            for _ in range(5_000):
+                (done,) = await site.good.ask([Put(b"k", VALUE)])
+                assert isinstance(done, Done)
+                if not node.watching.count:
+                    break
+            assert node.watching.count == 0
+            heard = 0
+            while isinstance(frame := await wire.receive(), Watched):
+                heard += len(frame.items)
+            assert isinstance(frame, Refused)
+            assert (frame.reason, "continue from the last token" in frame.detail) == ("slow", True)
+            assert heard > 0
+            assert await wire.receive() is None
+        assert node.table.watches.memory.taken_bytes == 0
+        await site.unharmed({"slow_watcher": 1}, {b"k": bytes(VALUE)})
+
+
+async def test_a_watcher_that_does_not_read_the_reason_is_dropped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 10_000)
+    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 10_000)
+    monkeypatch.setattr(watching, "LINGER_MS", 20)
+    async with working() as site, watching_connection(site.harness):
+        while site.harness.node.watching.count:
+            await site.good.ask([Put(b"k", VALUE)])
+        server = site.harness.node.port
+        await until(lambda: server.connections == 1, "it is dropped")
+
+
+async def test_a_long_replay_does_not_disconnect_the_watcher(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The node sends missed changes as fast as the watcher reads them."""
+    monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 400_000)
+    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 20_000)
+    monkeypatch.setattr(watching, "FRAME_BYTES", 20_000)
+    async with working() as site, site.harness.client() as wire:
+        for _ in range(30):
+            await site.good.ask([Put(b"k%d" % n, VALUE) for n in range(100)])
+        await wire.send(Watch(b"k", ALL, [0] * SLOT_COUNT))
+        await asyncio.sleep(0.1)
+        started: set[int] = set()
+        changed = 0
+        while len(started) < SLOT_COUNT:
+            frame = await wire.receive()
+            assert isinstance(frame, Watched), frame
+            for item in frame.items:
+                if isinstance(item, SlotTold):
+                    assert item.state is WatchState.STARTED
+                    started.add(item.slot)
+                else:
+                    changed += len(item.changes)
+        assert changed == 3_000
+
+
+async def test_a_closed_watch_leaves_nothing_behind() -> None:
+    async with running() as harness, harness.client() as good:
+        async with watching_connection(harness):
+            pass
+        slot = harness.node.table.slots[slot_of(b"k", SLOT_COUNT)]
+        assert slot is not None
+        await until(lambda: getattr(slot.role, "feed", None) is None, "no feed")
+        await good.ask([Put(b"k", VALUE)])
+        assert harness.node.watching.count == 0

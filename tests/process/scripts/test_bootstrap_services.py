@@ -1,0 +1,135 @@
+"""`scripts/bootstrap_cluster.sh --service` on machines with nothing but Python and systemd."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.support import systemd_machines
+from tests.support.paths import ROOT
+from tests.support.systemd_machines import SystemdMachines
+from tests.support.waiting import wait_for
+
+pytestmark = [
+    pytest.mark.machines,
+    pytest.mark.timeout(1500),
+    pytest.mark.skipif(not systemd_machines.available(), reason="needs root, systemd and ip"),
+]
+
+NAME = "rkvm"
+SCRIPT = ROOT / "scripts" / "bootstrap_cluster.sh"
+
+
+class Operator:
+    """Somebody who runs the script on a machine of their own."""
+
+    def __init__(self, folder: Path, machines: SystemdMachines) -> None:
+        self.folder = folder
+        self._command = [SCRIPT, "--dir", folder, "--ssh", machines.ssh, "--timeout", "200"]
+
+    def run(self, *arguments: str) -> str:
+        environment = {name: v for name, v in os.environ.items() if not name.startswith("KVSTORE_")}
+        command = [*self._command, *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def members(self, url: str) -> list[str]:
+        command = [sys.executable, "-m", "kvstore", "members", "--url", url, "--output", "name"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
+
+
+def test_machines_are_set_up_restarted_repaired_added_and_replaced(tmp_path):
+    with SystemdMachines(tmp_path, 4, NAME, "198.18.86") as machines:
+        operator = Operator(tmp_path / "admin", machines)
+        first, second, third, fourth = machines.hosts
+
+        steps = operator.run("--service", "--dry-run", first, second, third)
+        assert steps.count("- useradd ") == 3
+        assert not operator.folder.exists()
+        assert not list((machines.root(first) / "opt").iterdir())
+
+        made = operator.run("--service", first, second, third, "--", "--slot-count", "64")
+        (token,) = re.findall(r"KVSTORE_TOKEN=(\S+)", made)
+        url = f"kv://{token}@{first}:7401,{second}:7401,{third}:7401/?certs={operator.folder}/certs"
+        with kvstore.connect(url, timeout=100) as db:
+            db.put("greeting", "hello")
+            for host in (first, second, third):
+                machines.switch_off(host)
+            for host in (first, second, third):
+                machines.switch_on(host)
+            assert db.get("greeting") == "hello"
+            assert machines.run(first, "systemctl is-enabled ringkv-backup.timer") == "enabled\n"
+            assert "listening" in machines.run(first, "journalctl --unit ringkv --output cat")
+
+            # A machine whose address comes late, such as that of a VPN.
+            address = f"{second}/24 dev {NAME}2b"
+            machines.run(second, f"ip address del {address}; systemctl restart ringkv")
+            journal = "journalctl --unit ringkv --output cat"
+            wait_for(lambda: "cannot listen" in machines.run(second, journal), "n2 tries to start")
+            machines.run(second, f"ip address add {address}")
+            operator.run()
+
+            machines.run(second, "systemctl stop ringkv; rm /etc/systemd/system/ringkv.service")
+            machines.run(second, "chown root:root /etc/ringkv/certs/node.key")
+            repaired = operator.run()
+            assert re.search("n2 started.*(?:\n  .*)+", repaired)[0] == (
+                f"n2 started on {second}:7401\n"
+                "  - write /etc/ringkv/certs/node.key\n"
+                "  - write /etc/systemd/system/ringkv.service\n"
+                "  - systemctl daemon-reload\n"
+                "  - systemctl enable --now ringkv"
+            )
+
+            assert f"n4 started on {fourth}:7401" in operator.run(first, second, third, fourth)
+            assert operator.members(url) == ["n1", "n2", "n3", "n4"]
+            assert "n4 stopped" in operator.run("--leave", "n4")
+            assert operator.members(url) == ["n1", "n2", "n3"]
+
+            machines.run(third, "systemctl stop ringkv")
+            operator.run("--replace", "n3")
+            assert operator.members(url) == ["n1", "n2", "n3"]
+
+            changed = operator.run("--", "--audit-log", "/var/log/ringkv/audit.log")
+            assert re.findall(r"n\d restarted", changed) == [f"n{n} restarted" for n in (1, 2, 3)]
+            assert db.get("greeting") == "hello"
+            assert machines.run(first, "ls /var/log/ringkv") == "audit.log\n"
+            assert "would be" not in operator.run("--dry-run")
+
+
+def test_processes_get_new_certificates_and_become_services(tmp_path):
+    """A cluster that began without services goes on serving with the same data."""
+    with SystemdMachines(tmp_path, 4, "rkvt", "198.18.89") as machines:
+        *hosts, other = machines.hosts
+        Operator(tmp_path / "other", machines).run("--service", other)
+        for host in hosts:  # ringkv is installed there, by whatever means
+            release = machines.root(other) / "opt"
+            subprocess.run(["cp", "-a", f"{release}/.", machines.root(host) / "opt"], check=True)
+
+        operator = Operator(tmp_path / "admin", machines)
+        program = ["--remote-kvstore", "/opt/ringkv/bin/kvstore"]
+        made = operator.run(*program, *hosts, "--", "--slot-count", "64")
+        (token,) = re.findall(r"KVSTORE_TOKEN=(\S+)", made)
+        certs = operator.folder / "certs"
+        addresses = ",".join(f"{host}:7401" for host in hosts)
+        with kvstore.connect(f"kv://{token}@{addresses}/?certs={certs}", timeout=100) as db:
+            db.put("greeting", "hello")
+            renew = [sys.executable, "-m", "kvstore", "certs", "renew", "--certs", certs]
+            subprocess.run(renew, check=True, capture_output=True)
+            assert operator.run(*program).count("has a new certificate") == 3
+            on_machine = machines.root(hosts[1]) / "kvstore-cluster/n2.certs/node.crt"
+            assert on_machine.read_bytes() == (certs / "n2/node.crt").read_bytes()
+            assert operator.run(*program).count("is already running") == 3
+
+            taken = operator.run("--service")
+            assert taken.count("is a service now") == 3
+            assert db.get("greeting") == "hello"
+            for host in hosts:
+                assert machines.run(host, "systemctl is-active ringkv") == "active\n"
+            assert "is a service now" not in operator.run()

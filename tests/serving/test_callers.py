@@ -1,0 +1,140 @@
+"""How a model gateway checks keys, against a real node."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer as Server
+
+import kvstore
+from kvstore.security.guard import Refusal
+from kvstore.security.node_security import NodeSecurity
+from kvstore.security.tokens import revoke_token
+from kvstore.serving import callers as module
+from kvstore.serving.callers import Callers
+from kvstore.serving.gateway import Gateway
+from kvstore.serving.problems import Problem
+from kvstore.serving.records import Limits, replica_key
+from kvstore.serving.replicas import Replicas
+from kvstore.serving.replies import TimeLimits
+from kvstore.serving.usage import Usage
+from tests.support.certificates import WAIT_MS, administration, certs, make_token
+from tests.support.cluster_harness import running_cluster
+from tests.support.waiting import WAIT_S, until
+
+__all__ = ["certs"]
+
+
+@asynccontextmanager
+async def store_with_keys(certs, tmp_path):
+    """Run a secure node with the keys of Ada and Bob, for the model "chat"."""
+    async with (
+        running_cluster(tmp_path, "", security=lambda: NodeSecurity(certs / "node")) as cluster,
+        administration(cluster.sites[0], certs) as record,
+    ):
+        (site,) = cluster.sites
+        keys = {n: await make_token(record, n, read=[b"model:{chat}"]) for n in ("ada", "bob")}
+
+        def is_valid(name):
+            return not isinstance(site.node.security.guard.admit(keys[name], "", "test"), Refusal)
+
+        async def revoke(name):
+            await record.change(lambda known: (revoke_token(known, name), None), WAIT_MS)
+            await until(lambda: not is_valid(name), "the node refuses the key")
+
+        await until(lambda: is_valid("bob"), "the node knows the keys")
+        url = f"kv://{site.address}/?certs={certs / 'client'}&connect_timeout={WAIT_S}"
+        callers = Callers(url)
+        yield SimpleNamespace(site=site, url=url, callers=callers, revoke=revoke, **keys)
+        tasks = [valid.rechecking for valid in callers._valid.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    monkeypatch.setattr(module, "_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(module, "_RECHECK_S", 0.05)
+
+
+async def status(store, key, model="chat"):
+    try:
+        await store.callers.admit(f"Bearer {key}", model)
+    except Problem as problem:
+        return problem.status
+    return 200
+
+
+async def test_keys_and_models_are_only_text(certs, tmp_path):
+    async with store_with_keys(certs, tmp_path) as store:
+        file = tmp_path / "ada.token"
+        file.write_text(store.ada)
+        for key in (f"@{file}", f"@{file}.missing", f"{store.ada}@", "a.\udcff", "a." * 10**6):
+            assert await status(store, key) == 401
+        for model in ("may not", "chat}", "../chat", "chat?", "c" * 10_000):
+            assert await status(store, "a.b", model) == 401
+            assert await status(store, store.ada, model) == 404
+        assert await status(store, store.ada) == 200
+
+
+async def test_an_idle_key_that_was_revoked_stays_refused_in_an_outage(
+    certs, tmp_path, monkeypatch
+):
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.ada) == await status(store, store.bob) == 200
+        await store.revoke("bob")
+        await until(lambda: store.bob not in store.callers._valid, "the gateway notices")
+        monkeypatch.setattr(module, "_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(module, "_FRESH_S", 0)
+        store.callers._valid[store.ada].db._driver.timeout = 0.1
+        await store.callers._valid[store.ada].check()  # none with the long timeout is under way
+        await store.site.stop()
+        assert await status(store, store.bob) == 401
+        assert await status(store, store.ada) == await status(store, store.ada, "") == 200
+        assert await status(store, "never.seen") == 503
+
+
+async def test_requests_wait_for_a_check_that_is_overdue(certs, tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "_RECHECK_S", WAIT_S)  # as in a gateway that was frozen
+    monkeypatch.setattr(module, "_FRESH_S", 0.5)
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.bob) == 200
+        await store.revoke("bob")
+        await until(lambda: store.callers._valid[store.bob].is_overdue, "the answer is old")
+        leaving = asyncio.create_task(status(store, store.bob))
+        await asyncio.sleep(0)
+        leaving.cancel()
+        assert await asyncio.gather(*(status(store, store.bob) for _ in range(20))) == [401] * 20
+
+
+async def test_a_stream_ends_when_its_key_is_revoked(certs, tmp_path):
+    async def endless(request):
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        await response.prepare(request)
+        while True:
+            await response.write(b'data: {"choices": [{"text": "word"}]}\n\n')
+            await asyncio.sleep(0.05)
+
+    app = web.Application()
+    app.router.add_post("/v1/completions", endless)
+    async with (
+        store_with_keys(certs, tmp_path) as store,
+        Server(app) as replica,
+        aiohttp.ClientSession() as http,
+        kvstore.connect_async(store.url) as db,
+    ):
+        replicas, usage = Replicas(), Usage(db, {}, Limits())
+        record = {"model": "chat", "url": f"http://127.0.0.1:{replica.port}", "secret": "s"}
+        replicas.update(replica_key("chat", "one"), record | {"revision": 1})
+        times = TimeLimits(first_text=WAIT_S, silence=WAIT_S)
+        gateway = Gateway(db, http, replicas, store.callers, usage, times, wait_s=WAIT_S)
+        question = {"model": "chat", "prompt": "Go on", "stream": True}
+        async with gateway.ask("completions", question, f"Bearer {store.bob}") as answer:
+            await store.revoke("bob")
+            *words, last = [event async for event in answer.events()]
+        assert all("choices" in event for event in words)
+        assert last["error"]["code"] == "invalid_api_key"

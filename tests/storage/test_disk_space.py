@@ -1,0 +1,136 @@
+"""When a disk counts as full, without rapid changes around the limit."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from random import Random
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from kvstore.cluster.slot_table import SlotTable
+from kvstore.node.clock import SystemClock
+from kvstore.node.views.health import LOOK_INTERVAL_MS, Health
+from kvstore.storage.disk_space import DiskSpace
+from kvstore.storage.engine import Table
+from kvstore.storage.memory import MemoryEngine
+from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.tick_store import TickStore
+from tests.support.waiting import wait_for
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+MIB = 1_048_576
+
+
+class Clock(SystemClock):
+    """A clock that jumps to the next check of the disk whenever it is read."""
+
+    time_ms = 0
+
+    def now_ms(self) -> int:
+        self.time_ms += LOOK_INTERVAL_MS
+        return self.time_ms
+
+
+def test_a_disk_is_full_below_its_reserve_until_an_eighth_more_is_free(tmp_path: Path) -> None:
+    free = iter((800, 800, 799, 800, 899, 900, 899, 800, 799))
+    space = DiskSpace(tmp_path, 800, free.__next__)
+    seen = [space.look() for _ in range(8)]
+    assert seen == [False, True, True, True, False, False, False, True]
+    assert space.free_bytes == 799
+
+
+def test_the_reserve_counts_as_spent_when_half_of_it_is_used(tmp_path: Path) -> None:
+    free = iter((800, 400, 399, 449, 450))
+    space = DiskSpace(tmp_path, 800, free.__next__)
+    assert [(space.look(), space.spent) for _ in range(4)] == [
+        (True, False),
+        (True, True),
+        (True, True),
+        (True, False),
+    ]
+
+
+def test_what_the_engine_needs_beyond_half_of_the_reserve_is_not_free(tmp_path: Path) -> None:
+    merges = iter((400, 500, 2_000, 0))
+    space = DiskSpace(tmp_path, 800, lambda: 1_000, merge_bytes=merges.__next__)
+    assert [(space.look(), space.free_bytes) for _ in range(4)] == [
+        (False, 1_000),
+        (False, 900),
+        (True, 0),
+        (False, 1_000),
+    ]
+
+
+def test_without_a_reserve_a_disk_is_never_full(tmp_path: Path) -> None:
+    assert not DiskSpace(tmp_path, 0, lambda: 0).look()
+
+
+def test_a_small_disk_has_a_small_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The usual reserve of half a gigabyte is larger than some volumes."""
+    for size, reserve in ((300, 30), (5_000, 500), (500_000, 512)):
+        found = SimpleNamespace(total=size * MIB, free=size * MIB)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _, found=found: found)
+        assert DiskSpace(tmp_path, None).reserve_bytes == reserve * MIB
+
+
+def test_a_real_disk_is_full_only_with_a_reserve_beyond_its_size(tmp_path: Path) -> None:
+    space = DiskSpace(tmp_path, 1)
+    assert not space.look()
+    assert space.free_bytes > 1
+    assert DiskSpace(tmp_path, 1 << 60).look()
+
+
+def test_a_disk_that_does_not_answer_keeps_its_figure(tmp_path: Path) -> None:
+    """The node's timer asks it, and everything else waits for that timer."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    space = DiskSpace(disk, 1)
+    before = space.free_bytes
+    disk.rmdir()
+    assert not space.look()
+    assert space.free_bytes == before
+
+
+def test_a_data_directory_that_was_deleted_under_its_node_is_a_problem(tmp_path: Path) -> None:
+    """Writes still succeed, but into files that have no name any more."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    engine = MemoryEngine()
+    table = SlotTable(1, 1, TickStore(engine), Random(0))
+    health = Health(table, DiskSpace(disk, 1), engine, str, Clock())
+    health.tick()
+    assert not health.problems()
+    disk.rmdir()
+    health.tick()
+    assert "was deleted or moved" in health.problems()[0]
+
+
+@pytest.mark.long
+def test_deletes_make_room_on_a_full_disk(tmp_path: Path) -> None:
+    """Deletes of large values are too few to fill a write buffer, which alone would free the
+    space."""
+    engine = RocksEngine(tmp_path / "db", cache_bytes=8 * MIB)
+    space = DiskSpace(tmp_path, 10 * MIB, lambda: 190 * MIB - engine.stats().disk_bytes)
+    table = SlotTable(1, 1, TickStore(MemoryEngine()), Random(0))
+    health = Health(table, space, engine, str, Clock())
+
+    def is_full() -> bool:
+        health.tick()
+        return space.full
+
+    keys = [bytes((number,)) for number in range(185)]
+    for key in keys:
+        batch = engine.batch()
+        batch.put(Table.RECORDS, key, os.urandom(MIB))
+        engine.write(batch)
+    wait_for(is_full, "it is full")
+    batch = engine.batch()
+    batch.change(Table.RECORDS, [(key, None) for key in keys])
+    engine.write(batch)
+    wait_for(lambda: not is_full(), "there is room")
+    engine.close()

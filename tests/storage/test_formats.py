@@ -1,0 +1,50 @@
+"""Stores of all releases open completely: `stores/` has a small directory of each format."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore.cluster.large_values import PART_BYTES
+from kvstore.storage.opening import read_store
+from tests.support.archives import AS_DATA
+
+STORES = Path(__file__).parent / "stores"
+LARGE = bytes(range(256)) * 4_200
+SMALL = {
+    **{f"city:{number}": {"number": number} for number in range(1, 20)},
+    "hits": 42,
+    "page": b"<p>",
+    "text": "x" * 5_000,
+    b"\x00\xff": b"bytes",
+}
+
+
+@pytest.mark.parametrize("name", ["format-2", "format-3", "format-4", "primary-zone"])
+def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
+    with tarfile.open(STORES / f"{name}.tar.xz") as archive:
+        archive.extractall(tmp_path, **AS_DATA)
+    directory = tmp_path / name
+    with read_store(directory):
+        pass
+    for _ in range(2):  # the second time it has this release's format
+        with kvstore.open(directory, timeout=60) as db:
+            found = dict(db.scan())
+            large = found.pop("large", None)
+            assert found == SMALL
+            if name != "format-2":
+                assert large == kvstore.LargeValue(len(LARGE), "")
+                assert db.get("large") == LARGE
+            page, text = db.get_entry("page"), db.get_entry("text")
+            assert page is not None
+            assert page.content_type == "text/html"
+            assert text is not None
+            assert text.expires_at is not None
+            db.put("new", LARGE)
+            assert db.delete("new")
+    assert json.loads((directory / "IDENTITY").read_text())["format"] == 4
+    assert len(LARGE) > PART_BYTES

@@ -1,0 +1,55 @@
+"""On a Python that is too new for `rocksdict`, ringkv is installed without it."""
+
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+import kvstore
+from kvstore.cli.doctor import python_check
+from kvstore.cli.local.local_cluster import LocalCluster
+from kvstore.cli.main import cli
+from kvstore.storage.installed import NEWEST_PYTHON
+from kvstore.storage.opening import read_store
+from tests.support.paths import ROOT
+
+EVERYTHING = """
+import sys
+sys.modules["rocksdict"] = None
+from kvstore import *
+from kvstore.cli.main import cli
+for name in cli.list_commands(None):
+    cli.get_command(None, name)
+"""
+
+
+def test_all_exports_and_commands_are_imported_without_it():
+    subprocess.run([sys.executable, "-c", EVERYTHING], check=True)
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        kvstore.open,
+        lambda path: read_store(path).__enter__(),
+        lambda path: LocalCluster(path, 1, 1, 2, []),
+        lambda path: cli.main(["serve", "--data-dir", str(path)], standalone_mode=False),
+    ],
+    ids=["open", "read", "up", "serve"],
+)
+def test_what_needs_a_node_says_why_not_and_makes_nothing(start, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "rocksdict", None)
+    monkeypatch.setattr("kvstore.storage.installed.NEWEST_PYTHON", (3, 10))
+    with pytest.raises(kvstore.SetupError, match=r"not built for Python 3\.\d+, so only"):
+        start(tmp_path / "data")
+    assert not list(tmp_path.iterdir())
+    assert python_check("CPython").state == "warn"
+
+
+def test_the_package_and_make_agree_on_the_newest_python():
+    too_new = NEWEST_PYTHON[1] + 1
+    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    (engine,) = (line for line in needed if line.startswith("rocksdict"))
+    assert engine.endswith(f"python_version < '3.{too_new}'")
+    assert f"sys.version_info < (3, {too_new})" in (ROOT / "Makefile").read_text()

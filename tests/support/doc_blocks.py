@@ -1,0 +1,64 @@
+"""Finds the blocks of code in a page of the manual, and runs them as they are pasted."""
+
+from __future__ import annotations
+
+import codeop
+import io
+import re
+import subprocess
+from contextlib import redirect_stdout
+from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, Example, OutputChecker
+
+BLOCK = re.compile(
+    r"^```(?P<kind>python|bash)\n(?P<source>.*?)^```\n(?:\s*^```text\n(?P<output>.*?)^```\n)?",
+    re.MULTILINE | re.DOTALL,
+)
+
+
+def run(blocks, cluster, session):
+    for block in blocks:
+        source = with_ports_of(cluster, block["source"])
+        printed = in_python(source, session) if block["kind"] == "python" else in_bash(source)
+        if block["output"] is not None:
+            assert_prints(printed, block["output"])
+
+
+def with_ports_of(cluster, source):
+    """The block, with the test's nodes and folder in place of those that the page names."""
+    source = source.replace("/backups/ringkv", "backups/ringkv")
+    for number, node in enumerate(cluster.nodes, 1):
+        source = source.replace(f"127.0.0.1:740{number}", node.address)
+        source = source.replace(f"127.0.0.1:840{number}", f"127.0.0.1:{node.http_port}")
+    return source
+
+
+def in_python(source, session):
+    assert_can_be_pasted(source)
+    with redirect_stdout(io.StringIO()) as printed:
+        exec(compile(source, "block", "exec"), session)
+    return printed.getvalue()
+
+
+def assert_can_be_pasted(source):
+    """Python's prompt ends a statement at a blank line, and wants one behind each `for`."""
+    statement = []
+    for line in [*source.splitlines(), ""]:
+        statement.append(line)
+        if codeop.compile_command("\n".join(statement)) is not None:
+            statement = []
+    assert not statement
+
+
+def in_bash(source):
+    done = subprocess.run(
+        ["bash", "-euo", "pipefail", "-c", source], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def assert_prints(printed, output):
+    flags = ELLIPSIS | NORMALIZE_WHITESPACE
+    checker = OutputChecker()
+    difference = checker.output_difference(Example("", output), printed, flags)
+    assert checker.check_output(output, printed, flags), difference

@@ -1,0 +1,20 @@
+"""Starts `kvstore redis` as a real process."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import contextmanager
+
+
+@contextmanager
+def gateway(url):
+    """Run `kvstore redis`; yields its port."""
+    command = [sys.executable, "-m", "kvstore", "redis", "--url", url, "--port", "0"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            ready = process.stderr.readline()
+            assert "is ready" in ready, ready
+            yield int(ready.split()[1].rpartition(":")[2])
+        finally:
+            process.terminate()
