@@ -1,5 +1,6 @@
 """Settings for all tests."""
 
+import asyncio
 import os
 import signal
 from pathlib import Path
@@ -9,6 +10,7 @@ from hypothesis import settings
 
 import kvstore
 from kvstore.system import raise_open_files
+from tests.support.blocking import Blocking
 
 # By default hypothesis fails an example that takes 200 ms, which happens on a busy machine.
 # `make test` tries the same examples each time; `make test-all` searches for new ones.
@@ -80,3 +82,13 @@ def models(db, tmp_path):
     for key, _ in list(db.scan("model")):
         db.delete(key)
     return Registry(db, cache=tmp_path / "cache")
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def connect(request):
+    """`kvstore.connect`, and then `connect_async` behind the same interface: a test runs twice."""
+    if request.param == "blocking":
+        yield kvstore.connect
+        return
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        yield lambda *args, **options: Blocking(kvstore.connect_async(*args, **options), runner)

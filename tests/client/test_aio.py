@@ -1,4 +1,4 @@
-"""The asyncio client against real sockets, and in-process."""
+"""What only the asyncio client does: tasks, cancellation and event loops."""
 
 from __future__ import annotations
 
@@ -21,15 +21,12 @@ from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Get
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import (
-    BadRequest,
     ClientClosed,
     DeadlineExceeded,
-    OutcomeUnknown,
-    PartialFailure,
     Unavailable,
     VersionConflict,
 )
-from kvstore.wire.protocol import Refused, Request, Response, Routes
+from kvstore.wire.protocol import Request, Response, Routes
 from tests.support.fake_cluster import FakeCluster, ReceivedRequest
 from tests.support.waiting import until
 
@@ -127,34 +124,6 @@ async def test_tasks_share_one_connection_a_node(cluster: FakeCluster, db: Async
     assert cluster.route_queries <= 3, "the same"
 
 
-async def test_a_request_whose_answer_is_lost_is_done_once(
-    cluster: FakeCluster, db: AsyncClient
-) -> None:
-    await db.put("n", 0)
-    for fault, expected in (("drop", 1), ("serve-drop", 2)):
-        cluster.requests.clear()
-        cluster.faults.append(lambda _, fault=fault: fault)  # type: ignore[misc]
-        assert await db.incr("n") == expected
-        first, second = (noted.request for noted in cluster.requests)
-        assert (first.retry, second.retry) == (False, True)
-        assert (second.client, second.number, second.seen) == (
-            first.client,
-            first.number,
-            first.seen,
-        )
-
-
-async def test_faults_become_errors_in_time(cluster: FakeCluster, db: AsyncClient) -> None:
-    await db.get("k")
-    cluster.rule = lambda _: "silent"
-    with pytest.raises(DeadlineExceeded):
-        await db.get("k", timeout=0.2)
-    with pytest.raises(OutcomeUnknown):
-        await db.put("k", 1, timeout=0.2)
-    with pytest.raises(PartialFailure):
-        await db.put_many({"a": 1, "b": 2}, timeout=0.2)
-
-
 async def test_a_call_that_waits_for_its_turn_ends_in_time_and_sends_nothing_later() -> None:
     with FakeCluster(1) as fake:
         transport = StreamTransport(connect_timeout=1, in_flight_max=1)
@@ -207,13 +176,6 @@ async def test_a_silent_node_is_left(cluster: FakeCluster, db: AsyncClient) -> N
     assert await db.get("k") == 50
 
 
-async def test_a_killed_node_costs_no_error(cluster: FakeCluster, db: AsyncClient) -> None:
-    await db.put_many({f"k{i}": 0 for i in range(30)})
-    cluster.stop(1)
-    await db.put_many({f"k{i}": 1 for i in range(30)})
-    assert set((await db.get_many([f"k{i}" for i in range(30)])).values()) == {1}
-
-
 async def test_a_cancelled_call_does_not_affect_later_calls(
     cluster: FakeCluster, db: AsyncClient
 ) -> None:
@@ -239,27 +201,6 @@ async def test_cancelling_the_first_call_does_not_affect_the_others(cluster: Fak
         tasks[0].cancel()
         answers = await asyncio.gather(*tasks, return_exceptions=True)
         assert answers[1:] == [1, 2, 3, 4]
-
-
-async def test_refusals_and_outages() -> None:
-    with FakeCluster(1) as fake:
-        fake.refuse = Refused("cluster", "this is another cluster")
-        async with connect_async(fake.url) as db:
-            with pytest.raises(Unavailable, match="another cluster"):
-                await db.get("k")
-        url = fake.url
-    async with connect_async(url, timeout=0.3) as db:
-        with pytest.raises(Unavailable, match="refused"):
-            await db.get("k")
-
-
-async def test_use_after_close(cluster: FakeCluster) -> None:
-    db = connect_async(cluster.url)
-    await db.put("k", 1)
-    await db.close()
-    await db.close()
-    with pytest.raises(ClientClosed):
-        await db.get("k")
 
 
 async def test_close_ends_calls_under_way(cluster: FakeCluster) -> None:
@@ -305,18 +246,6 @@ def test_a_client_that_was_made_before_a_fork_serves_every_process(cluster: Fake
     """A web server that loads the program before it forks its workers does this."""
     subprocess.run([sys.executable, "-c", FORKING, cluster.url], check=True)
     assert len({noted.request.client for noted in cluster.requests}) == 3
-
-
-async def test_large_values_go_both_ways(db: AsyncClient) -> None:
-    values = {f"big-{i}": bytes([i]) * 900_000 for i in range(16)}
-    await db.put_many(values, timeout=20)
-    assert await db.get_many(list(values)[:8], timeout=20) == dict(list(values.items())[:8])
-
-
-async def test_one_text_is_not_a_list_of_keys(db: AsyncClient) -> None:
-    for call in (db.get_many("abc"), db.delete_many("abc"), db.batch({"a": 1}, deletes="a")):
-        with pytest.raises(BadRequest, match="not one key"):
-            await call
 
 
 SYNC_ONLY = {"mapping"}
