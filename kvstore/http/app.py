@@ -17,7 +17,7 @@ from itertools import chain, count
 from typing import TYPE_CHECKING, Final
 
 from kvstore.http import admin, batch, dashboard, keys, listing, openapi, topology, watching
-from kvstore.http.access import CALLER, check_site, cors_headers, identify, preflight_headers
+from kvstore.http.access import CALLER, CORS, check_site, identify
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.conditions import refuse_unsupported
 from kvstore.http.context import ENTRY_POINT, AppContext, Call, Route, timeout_of
@@ -141,9 +141,9 @@ class App:
         cors: dict[str, str] = {}
         if "Origin" in headers:
             origins = self.settings.cors_origins
-            cors = cors_headers(headers, origins)
+            cors = CORS.headers(headers, origins)
             if method == "OPTIONS" and cors:
-                allowed = preflight_headers(headers, origins)
+                allowed = CORS.preflight(headers, origins)
                 return Answer(status=204, headers=allowed, request_id=request_id)
         response: Answer | web.StreamResponse
         try:

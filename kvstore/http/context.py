@@ -17,7 +17,7 @@ from aiohttp import web
 
 from kvstore.cluster.large_values import is_hidden
 from kvstore.cluster.limits import KEY_BYTES_MAX
-from kvstore.http.access import cors_headers
+from kvstore.http.access import CORS
 from kvstore.http.forms import JSON
 from kvstore.http.idempotency import operation_id_of
 from kvstore.http.messages import Answer
@@ -102,7 +102,7 @@ class Call(msgspec.Struct, frozen=True):
     def stream_headers(self) -> dict[str, str]:
         """Headers for an answer that its handler begins: `App.answer` adds them to all others."""
         origins = self.context.settings.cors_origins
-        return {"X-Request-Id": self.request_id} | cors_headers(self.request.headers, origins)
+        return {"X-Request-Id": self.request_id} | CORS.headers(self.request.headers, origins)
 
     def idempotency(self, content: bytes = b"") -> OwnId | None:
         """Return the operation id for the `Idempotency-Key`; None without the header.

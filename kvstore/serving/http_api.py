@@ -64,7 +64,7 @@ class HttpApi:
             return self._sites.preflight(request.headers)
         try:
             if handler is not _page:
-                self._sites.check(request.headers)
+                self._sites.check(request)
             response: web.StreamResponse = await handler(request)
         except Problem as problem:
             response = _json(problem.body, problem.status, problem.headers)

@@ -1,0 +1,93 @@
+"""Recognise cross-site requests, and answer the origins that ``--cors-origin`` admits.
+
+A browser sends requests for any page that is open in it, and a page can give its own host name our
+address (DNS rebinding). Two checks keep such pages out, also where no token is asked for:
+
+* the request must come from a page of this address, or of an admitted origin;
+* the host name that the page was loaded from must be one of ours.
+
+Programs that are not browsers are not concerned. The nodes and the model gateway both use this.
+"""
+
+from __future__ import annotations
+
+import socket
+from functools import cache
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvstore.setting_values import ip_address
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping
+
+
+class Cors(NamedTuple):
+    """What pages of admitted origins may do on one kind of server."""
+
+    methods: str
+    request_headers: str
+    response_headers: str
+
+    def headers(self, request: Mapping[str, str], origins: Collection[str]) -> dict[str, str]:
+        """Return the headers that let a page of an admitted origin read the answer."""
+        origin = request.get("Origin")
+        if origin is None or origin not in origins:
+            return {}
+        return {
+            "Access-Control-Allow-Origin": origin,
+            "Access-Control-Expose-Headers": self.response_headers,
+            "Vary": "Origin",
+        }
+
+    def preflight(self, request: Mapping[str, str], origins: Collection[str]) -> dict[str, str]:
+        """Return the headers for a browser that asks before it sends a cross-site request."""
+        allowed = self.headers(request, origins)
+        return allowed and allowed | {
+            "Access-Control-Allow-Methods": self.methods,
+            "Access-Control-Allow-Headers": self.request_headers,
+            "Access-Control-Max-Age": "600",
+        }
+
+
+def refusal(
+    method: str, headers: Mapping[str, str], origins: Collection[str], names: Iterable[str] = ()
+) -> str | None:
+    """Return why a browser's request is refused, or None.
+
+    Args:
+        method: The request's.
+        headers: The request's.
+        origins: The admitted ones, such as ``https://app.example.com``. Their host names are ours.
+        names: More host names of this server.
+    """
+    site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+    if origin is not None and origin in origins:
+        return None
+    host = headers.get("Host", "")
+    is_visit = headers.get("Sec-Fetch-Mode") == "navigate" and method == "GET"
+    own_origins = None, f"http://{host}", f"https://{host}"
+    is_ours = site in ("same-origin", "none") if site else origin in own_origins
+    if not (is_ours or is_visit):
+        return "Only pages of this address may send this; --cors-origin admits those of others."
+    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
+    if not _is_ours(name.strip("[]").lower(), origins, names):
+        return (
+            f"This server does not go by the name {name!r:.80}; --cors-origin adds a name, such as "
+            f"https://{name:.80}."
+        )
+    return None
+
+
+def _is_ours(name: str, origins: Collection[str], names: Iterable[str]) -> bool:
+    """Whether a host name is ours. An IP address is: other sites can only redirect names to us."""
+    return (
+        ip_address(name) is not None
+        or name in ("localhost", _machine(), *names)
+        or name.endswith(".localhost")
+        or name in (origin.partition("://")[2].partition(":")[0] for origin in origins)
+    )
+
+
+@cache
+def _machine() -> str:
+    return socket.gethostname().lower()
