@@ -310,7 +310,7 @@ async def test_the_moves_view_names_the_node_that_slots_wait_for(tmp_path: Path)
 
 
 async def test_large_values_are_measured_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Regression: one iteration of the loop read a thousand values of 1 MiB to predict the size of a
+    """Regression: one iteration of the loop read 1,000 values of 1 MiB to predict the size of a
     plan."""
     large = msgspec.Raw(msgspec.msgpack.encode(bytes(1_000_000)))
     async with running() as harness, harness.client() as client:

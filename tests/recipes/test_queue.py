@@ -1,4 +1,4 @@
-"""Queues on a store in this process; tests/process/recipes/test_recipes.py has kills and freezes."""
+"""Queues on a store in this process; tests/process/recipes has kills and freezes."""
 
 from __future__ import annotations
 

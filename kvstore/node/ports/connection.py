@@ -373,7 +373,7 @@ class Connection(asyncio.Protocol):
             self._write(*pieces)
 
     def send_soon(self, frame: Frame) -> None:
-        """Send at the end of this event loop iteration, with other frames; otherwise like `send`."""
+        """Send with other frames at the end of this loop iteration; otherwise like `send`."""
         self.send_bytes_soon(encode_frame(frame))
 
     def send_bytes_soon(self, data: bytes) -> None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 import pytest
 
 from scripts.common.cluster import free_ports
-from tests.process.scripts.test_bootstrap import SMALL, Bootstrap, members
+from tests.support.bootstrap import SMALL, Bootstrap, members
 from tests.support.waiting import wait_for
 
 SSHD = shutil.which("sshd", path=f"{os.defpath}:/usr/sbin")
