@@ -42,10 +42,11 @@ fi
 _WITH_PYTHON: Final = f"""{_AS_ROOT}
 for python in python3 python3.14 python3.13 python3.12 python3.11 none; do
     if [ $python = none ]; then
-        echo "Python 3.11 or newer is needed. Install it there, as python3 or python3.11" >&2
+        echo "A node needs Python 3.11 to 3.14. Install it there, as python3 or python3.11" >&2
         exit 1
     fi
-    $python -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && break
+    $python -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null &&
+        break
 done
 exec $root $python -c """
 

@@ -15,7 +15,7 @@ CHECKOUT: Final = Path(__file__).parents[2]
 RELEASES: Final = ("8135979", "168cff4", "19ca2bc", "2328b7a")
 """The commits that were released, the oldest first."""
 
-LAST_RELEASE: Final = "19ca2bc"
+LAST_RELEASE: Final = RELEASES[-1]
 
 OLDEST_RELEASE: Final = "168cff4"
 """The oldest one from which `docs/upgrading.md` promises an upgrade in one step."""

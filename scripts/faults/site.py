@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -120,7 +121,7 @@ class Site:
     def check_script(self, noted: list[str]) -> None:
         """Check that the bootstrap script finds all nodes well, although its list is old."""
         (self.cluster.directory / "hosts").write_text("\n".join(noted))
-        program = f"{sys.executable} -m kvstore"
+        program = shlex.join([sys.executable, "-m", "kvstore"])
         options = ["--dir", str(self.cluster.directory), "--kvstore", program, "--ssh", "false"]
         command = [sys.executable, "-m", "scripts.bootstrap", *options, "--dry-run"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)

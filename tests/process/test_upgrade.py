@@ -68,7 +68,7 @@ def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_primaries_move_into_a_zone_when_all_nodes_are_upgraded_and_the_way_back_stays(tmp_path):
-    old = prefix_for(LAST_RELEASE, tmp_path)
+    old = prefix_for("19ca2bc", tmp_path)
     cluster = cluster_with([], tmp_path)
     n1, _, n3 = cluster.nodes
     n3.prefix = old
@@ -96,7 +96,7 @@ def test_primaries_move_into_a_zone_when_all_nodes_are_upgraded_and_the_way_back
 
 @pytest.mark.long
 def test_earlier_nodes_keep_copies_of_batches_that_they_would_refuse(tmp_path):
-    old = prefix_for(LAST_RELEASE, tmp_path)
+    old = prefix_for("19ca2bc", tmp_path)
     cluster = cluster_with(old, tmp_path)
     upgraded = cluster.nodes[0]
     upgraded.prefix = []
