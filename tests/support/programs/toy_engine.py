@@ -1,85 +1,234 @@
-"""An engine: a small HTTP server with OpenAI's interface, which answers from a model's files.
+"""An engine: a small HTTP server that answers from a model's files, and behaves as vLLM does.
 
 ::
 
     python toy_engine.py FOLDER PORT [LOG]
 
 A model is the file ``facts.json``: texts, each with what is known about it. The answer is about the
-first text that the prompt contains. ``delay_s`` in that file is the pause before each word, and
-with ``broken`` the engine does not start. LOG says that a client left before the end.
+first text that the prompt contains. LOG says that a client left before the end. These entries of
+the file are settings:
+
+``delay_s``     the pause before each word
+``broken``      the engine does not start
+``names``       it answers only to these names, as with ``--served-model-name``
+``embeds``      it is an embedding model: it has /v1/embeddings and /v1/rerank, and no chat
+``continues``   false: it refuses ``continue_final_message`` with 422, as transformers does
+
+These prompts are faults:
+
+``die``         the process ends
+``fail``        the computing process dies: this request and all later ones get 500
+``hang``        the request gets no answer
+``wrong``       the request is refused with 400; in a stream, by an event after status 200
+``break``       a stream ends with an error event of code 500 after its first word
+``tool``        a stream has only comments for a second, as while a parser holds back a tool call
 """
 
 import json
 import os
 import sys
+import threading
 import time
+import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 FOLDER, PORT, *LOG = sys.argv[1:]
 FACTS = json.loads(Path(FOLDER, "facts.json").read_text())
 DELAY_S = FACTS.pop("delay_s", 0)
+NAMES = FACTS.pop("names", None)
+EMBEDS = FACTS.pop("embeds", False)
+CONTINUES = FACTS.pop("continues", True)
+HAS_FAILED = threading.Event()
+RESPONSES = set()
+"""The ids that ``previous_response_id`` can name."""
+
+
+def text_of(content):
+    """Return the text of a prompt, or of the last one of its messages."""
+    if isinstance(content, list):
+        return text_of(content[-1])
+    if isinstance(content, dict):
+        return text_of(content.get("content") or content.get("text", ""))
+    return str(content)
+
+
+def error(status, message):
+    return {"error": {"message": message, "type": "Error", "param": None, "code": status}}
 
 
 class Handler(BaseHTTPRequestHandler):
     """Answers prompts. HTTP/1.0 ends an answer with the connection."""
 
+    def do_GET(self):
+        if self.path == "/v1/models":
+            self.whole({"object": "list", "data": [{"id": name} for name in NAMES or [FOLDER]]})
+        else:
+            self.whole({}, 404 if self.path != "/health" else 503 if HAS_FAILED.is_set() else 200)
+
     def do_POST(self):
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        is_chat = self.path == "/v1/chat/completions"
-        prompt = body["messages"][-1]["content"] if is_chat else body["prompt"]
+        self.body = body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        answer = (EMBEDDING if EMBEDS else GENERATING).get(self.path)
+        messages, said = body.get("messages"), ""
+        if body.get("continue_final_message") and body.get("add_generation_prompt") is False:
+            messages, said = messages[:-1], messages[-1]["content"]
+        self.prompt = text_of(messages or body.get("prompt") or body.get("input") or "")
+        self.act_on(self.prompt)
+        found = next((t for name, t in FACTS.items() if name in self.prompt), "I do not know.")
+        most = body.get("max_tokens") or body.get("max_output_tokens")
+        self.words = [f"{word} " for word in found.split()][len(said.split()) :][:most]
+        self.prompt_tokens = len(self.prompt.split()) + len(said.split())
+        if answer is None:
+            self.whole({"detail": "Not Found"}, 404)
+        elif NAMES and body["model"] not in NAMES:
+            self.refuse(404, f"The model `{body['model']}` does not exist.")
+        elif HAS_FAILED.is_set():
+            self.refuse(500, "EngineCore encountered an issue.")
+        elif "continue_final_message" in body and not CONTINUES:
+            self.refuse(422, "Unexpected fields in the request")
+        elif self.prompt == "wrong":
+            self.refuse(400, "this schema is not supported", in_stream=body.get("stream"))
+        else:
+            try:
+                answer(self)
+            except ConnectionError:  # the client has left
+                if LOG:
+                    Path(*LOG).write_text("a client has left")
+
+    def act_on(self, prompt):
         if prompt == "die":
             os._exit(1)
-        found = next((text for name, text in FACTS.items() if name in prompt), "I do not know.")
-        words = [f"{word} " for word in found.split()][: body.get("max_tokens")]
-        usage = {"prompt_tokens": len(prompt.split()), "completion_tokens": len(words)}
+        if prompt == "fail":
+            HAS_FAILED.set()
+        if prompt == "hang":
+            threading.Event().wait()
+
+    def complete(self):
+        is_chat = self.path == "/v1/chat/completions"
+        usage = {"prompt_tokens": self.prompt_tokens, "completion_tokens": len(self.words)}
         usage["total_tokens"] = sum(usage.values())
-        about = {"id": "1", "created": 0, "model": body["model"]}
+        about = {"id": uuid.uuid4().hex, "created": 0, "model": self.body["model"]}
         about["object"] = "chat.completion" if is_chat else "text_completion"
-        self.send_response(200)
-        if body.get("stream"):
-            self.stream(about, words, usage, is_chat)
-            return
-        time.sleep(DELAY_S * len(words))
-        text = "".join(words)
-        said = {"message": {"role": "assistant", "content": text}} if is_chat else {"text": text}
-        choices = [{"index": 0, "finish_reason": "stop", **said}]
-        self.send_header("Content-Type", "application/json")
+        if not self.body.get("stream"):
+            text = "".join(self.slowly())
+            message = {"role": "assistant", "content": text}
+            said = {"message": message} if is_chat else {"text": text}
+            choices = [{"index": 0, "finish_reason": "stop", **said}]
+            return self.whole({**about, "choices": choices, "usage": usage})
+
+        def piece(text, finish_reason=None, **delta):
+            said = {"delta": {**delta, "content": text}} if is_chat else {"text": text}
+            self.event({**about, "choices": [{"index": 0, **said, "finish_reason": finish_reason}]})
+
+        self.head("text/event-stream")
+        piece("", role="assistant")
+        for word in self.slowly():
+            piece(word)
+            if self.prompt == "break":
+                self.event(error(500, "EngineCore encountered an issue."))
+                break
+        else:
+            piece("", "stop")
+            if (self.body.get("stream_options") or {}).get("include_usage"):
+                self.event({**about, "choices": [], "usage": usage})
+        self.wfile.write(b"data: [DONE]\n\n")
+        return None
+
+    def respond(self):
+        if (previous := self.body.get("previous_response_id")) and previous not in RESPONSES:
+            return self.refuse(404, f"Response with id '{previous}' not found.")
+        about = {"id": f"resp_{uuid.uuid4().hex}", "object": "response"}
+        about |= {"model": self.body["model"], "output": []}
+        RESPONSES.add(about["id"])
+        content = [{"type": "output_text", "text": "".join(self.words), "annotations": []}]
+        whole = {**about, "output": [{"type": "message", "role": "assistant", "content": content}]}
+        whole["usage"] = {"input_tokens": self.prompt_tokens, "output_tokens": len(self.words)}
+        if not self.body.get("stream"):
+            return self.whole(whole)
+        self.head("text/event-stream")
+        self.named("response.created", response=about)
+        for word in self.slowly():
+            self.named("response.output_text.delta", delta=word)
+        return self.named("response.completed", response=whole)
+
+    def message(self):
+        about = {"id": "msg_1", "type": "message", "role": "assistant", "model": self.body["model"]}
+        usage = {"input_tokens": self.prompt_tokens, "output_tokens": len(self.words)}
+        if not self.body.get("stream"):
+            content = [{"type": "text", "text": "".join(self.slowly())}]
+            return self.whole({**about, "content": content, "usage": usage})
+        self.head("text/event-stream")
+        first = {**about, "content": [], "usage": {**usage, "output_tokens": 0}}
+        self.named("message_start", message=first)
+        self.named("content_block_start", index=0, content_block={"type": "text", "text": ""})
+        for word in self.slowly():
+            self.named("content_block_delta", index=0, delta={"type": "text_delta", "text": word})
+        self.named("content_block_stop", index=0)
+        used = {"output_tokens": len(self.words)}
+        self.named("message_delta", delta={"stop_reason": "end_turn"}, usage=used)
+        return self.named("message_stop")
+
+    def count_tokens(self):
+        self.whole({"input_tokens": self.prompt_tokens})
+
+    def embed(self):
+        data = [{"object": "embedding", "index": 0, "embedding": [len(self.prompt), 0.5]}]
+        usage = {"prompt_tokens": self.prompt_tokens, "total_tokens": self.prompt_tokens}
+        self.whole({"object": "list", "model": self.body["model"], "data": data, "usage": usage})
+
+    def rerank(self):
+        documents = self.body["documents"]
+        scores = [float(self.body["query"] in text) for text in documents]
+        results = [{"index": n, "relevance_score": score} for n, score in enumerate(scores)]
+        usage = {"total_tokens": len(" ".join(documents).split())}
+        self.whole({"model": self.body["model"], "results": results, "usage": usage})
+
+    def slowly(self):
+        for word in self.words:
+            time.sleep(DELAY_S)
+            yield word
+            if self.prompt == "tool" and self.body.get("stream") and word is self.words[0]:
+                for _ in range(10):
+                    time.sleep(0.1)
+                    self.wfile.write(b":\n\n")
+
+    def refuse(self, status, message, in_stream=False):
+        if not in_stream:
+            return self.whole(error(status, message), status)
+        self.head("text/event-stream")
+        self.event(error(status, message))
+        self.wfile.write(b"data: [DONE]\n\n")
+        return None
+
+    def head(self, kind, status=200):
+        self.send_response(status)
+        self.send_header("Content-Type", kind)
         self.end_headers()
-        self.wfile.write(json.dumps({**about, "choices": choices, "usage": usage}).encode())
 
-    def stream(self, about, words, usage, is_chat):
-        self.send_header("Content-Type", "text/event-stream")
-        self.end_headers()
+    def whole(self, document, status=200):
+        self.head("application/json", status)
+        self.wfile.write(json.dumps(document).encode())
 
-        def send(choices, **more):
-            event = json.dumps({**about, "choices": choices, **more})
-            self.wfile.write(f"data: {event}\n\n".encode())
+    def event(self, document, before=""):
+        self.wfile.write(f"{before}data: {json.dumps(document)}\n\n".encode())
 
-        def piece(text, **more):
-            return [
-                {
-                    "index": 0,
-                    **({"delta": {"content": text}} if is_chat else {"text": text}),
-                    **more,
-                }
-            ]
-
-        try:
-            send(piece(""))
-            for word in words:
-                time.sleep(DELAY_S)
-                send(piece(word))
-            send(piece("", finish_reason="stop"))
-            send([], usage=usage)
-            self.wfile.write(b"data: [DONE]\n\n")
-        except ConnectionError:  # the client has left
-            Path(*LOG).write_text("a client has left")
+    def named(self, kind, **fields):
+        self.event({"type": kind, **fields}, f"event: {kind}\n")
 
     def log_message(self, *_):
         pass
 
 
+GENERATING = {
+    "/v1/chat/completions": Handler.complete,
+    "/v1/completions": Handler.complete,
+    "/v1/responses": Handler.respond,
+    "/v1/messages": Handler.message,
+    "/v1/messages/count_tokens": Handler.count_tokens,
+}
+EMBEDDING = {"/v1/embeddings": Handler.embed, "/v1/rerank": Handler.rerank}
+
 if FACTS.pop("broken", False):
     sys.exit("this model is broken")
+ThreadingHTTPServer.request_queue_size = 128
 ThreadingHTTPServer(("127.0.0.1", int(PORT)), Handler).serve_forever()
