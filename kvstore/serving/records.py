@@ -27,6 +27,12 @@ import msgspec
 PREFIX: Final = "model-service:{all}:"
 USAGE: Final = "model-usage:"
 
+CANARY: Final = "canary"
+"""The alias of the revision that gets a share of the conversations."""
+
+EXTERNAL: Final = -1
+"""In place of a revision, for an engine that somebody else starts: its files are not known."""
+
 T = TypeVar("T")
 
 
@@ -39,6 +45,12 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         secret: What they show there, so that nobody else can use it.
         revision: The revision that it serves; 0 while it takes no requests.
         alias: "canary", if the replica follows another revision than the current one.
+        wanted: The revision that it should serve; 0 for none. None if the replica does not know
+            yet, or is of a release that does not tell.
+        reason: Why it does not serve the wanted revision.
+        failures: How many of its attempts to serve a revision have failed since it began.
+        names: Further names that its engine answers to, such as those of LoRA adapters.
+        continues: Whether its engine can continue a chat answer that another one has begun.
     """
 
     model: str
@@ -46,6 +58,11 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     secret: str
     revision: int = 0
     alias: str = ""
+    wanted: int | None = None
+    reason: str = ""
+    failures: int = 0
+    names: tuple[str, ...] = ()
+    continues: bool = False
 
 
 class GatewayRecord(msgspec.Struct, frozen=True):

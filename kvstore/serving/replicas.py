@@ -1,9 +1,9 @@
 """The replicas as a gateway knows them, and the choice among them.
 
 A conversation goes to the replica that has answered it before, because that one has its beginning
-in the cache: consistent hashing with bounded loads (`kvstore.hash_ring`). All gateways choose alike
-without asking each other. Each counts its own requests alone, which is enough: if no gateway
-overloads a replica, all of them together do not.
+in the cache: consistent hashing with bounded loads (`kvstore.hash_ring`). Gateways choose alike
+without asking each other (`conversations`). Each counts its own requests alone, which is enough: if
+no gateway overloads a replica, all of them together do not.
 """
 
 from __future__ import annotations
@@ -13,15 +13,14 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.hash_ring import HashRing
-from kvstore.serving.records import PREFIX, ReplicaRecord, canary_key, read
+from kvstore.serving.conversations import CALLS_FREE, Conversation, Conversations
+from kvstore.serving.records import CANARY, EXTERNAL, PREFIX, ReplicaRecord, read
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Callable, Collection
 
-CANARY: Final = "canary"
-
-CALLS_FREE: Final = 4
-"""So many requests at once are never too many for a replica: engines compute them together."""
+_RETURN_S: Final = 600.0
+"""A model that is not in the store is known for so long after its last replica has ended."""
 
 _REST_S, _REST_S_MAX = 0.5, 300.0
 """How long a replica that failed gets nothing, if there are others: longer after each failure."""
@@ -65,56 +64,119 @@ class Replicas:
     def __init__(self) -> None:
         self._by_model: dict[str, dict[str, KnownReplica]] = {}
         self._shares: dict[str, Any] = {}
+        self._expected: dict[str, float] = {}
+        """Until when a replica with an external engine may return, by model."""
+        self._names: dict[str, set[str]] = {}
+        """The further names of each model. They stay while its replicas are away."""
+        self._owners: dict[str, list[str]] = {}
+        """The models with a further name."""
+        self._conversations = Conversations()
 
     def update(self, key: str, value: Any) -> None:
         """Take a changed record; None for one that is gone."""
         kind, _, rest = key.removeprefix(PREFIX).partition(":")
         model, _, name = rest.partition(":")
         if kind == "canary":
-            self._shares[canary_key(model)] = value
+            self._shares[model] = value
         if kind != "replica":
             return
         record = read(ReplicaRecord, value)
         known = self._by_model.setdefault(model, {})
-        if record is None or not record.revision:
-            known.pop(name, None)
+        if record is None or (record.wanted == 0 and not record.revision):
+            gone = known.pop(name, None)
+            if gone is not None and gone.record.wanted == EXTERNAL:
+                self._expected[model] = time.monotonic() + _RETURN_S
         elif name in known and known[name].record.secret == record.secret:
+            if not known[name].record.revision:  # it has a new engine
+                known[name].note_success()
             known[name].record = record
         else:  # it is new, or was started again
             known[name] = KnownReplica(name, record)
+        self._update_names(model)
+
+    def _update_names(self, model: str) -> None:
+        records = [replica.record for replica in self._by_model[model].values()]
+        names = {name for record in records if not record.alias for name in record.names}
+        before = self._names.get(model, set())
+        if names != before and any(record.revision for record in records):
+            self._names[model] = names
+            for name in names - before:
+                self._owners.setdefault(name, []).append(model)
+            for name in before - names:
+                self._owners[name].remove(model)
+                if not self._owners[name]:
+                    del self._owners[name]
 
     def models(self) -> list[str]:
-        """List the models that some replica has served since this gateway began."""
-        return sorted(self._by_model)
+        """List the models that some replica serves, or is about to."""
+        return sorted(filter(self._exists, self._by_model))
+
+    def _exists(self, model: str) -> bool:
+        return bool(self._by_model.get(model)) or time.monotonic() < self._expected.get(model, 0)
+
+    def names(self, model: str) -> list[str]:
+        """List the further names under which callers reach the engines of a model."""
+        return sorted(name for name in self._names.get(model, ()) if self.model_of(name) == model)
+
+    def model_of(self, name: str) -> str:
+        """Return the model whose engines have a name; else the name itself.
+
+        A model's own name comes first. A name that the engines of two models have means neither.
+        """
+        owners = self._owners.get(name, [])
+        if len(owners) > 1:
+            owners = list(filter(self._exists, owners))
+        return owners[0] if len(owners) == 1 and not self._exists(name) else name
+
+    def named(self, model: str, name: str) -> KnownReplica | None:
+        """Return a certain replica of a model, if it takes requests."""
+        replica = self._by_model.get(model, {}).get(name)
+        return replica if replica is not None and replica.record.revision else None
 
     def choose(
-        self, model: str, conversation: str, but: Collection[KnownReplica] = ()
+        self,
+        model: str,
+        conversation: Conversation | str,
+        but: Collection[KnownReplica] = (),
+        *,
+        name: str = "",
+        where: Callable[[KnownReplica], bool] | None = None,
     ) -> KnownReplica | None:
         """Return the replica for a request; None if there is none.
 
         Args:
             model: The name of the model.
-            conversation: What the requests of a conversation have in common.
+            conversation: That of the request, or its key.
             but: Replicas that were asked already.
+            name: What the caller has asked for, if that is a further name of the model.
+            where: Says which replicas will do.
         """
-        known = self._group(model, conversation)
-        left = {name: replica for name, replica in known.items() if replica not in but}
-        if not left:
-            return None
-        loads = {name: replica.calls for name, replica in left.items() if not replica.rests}
-        ring = HashRing(loads or left)
-        return left[ring.node(conversation, loads, free=CALLS_FREE)]
+        able = [
+            replica
+            for replica in self._by_model.get(model, {}).values()
+            if replica.record.revision
+            and (name in ("", model) or name in replica.record.names)
+            and (where is None or where(replica))
+        ]
+        current = [replica for replica in able if not replica.record.alias]
+        canaries = [replica for replica in able if replica.record.alias == CANARY]
+        if isinstance(conversation, str):
+            conversation = Conversation(conversation)
+        keys = self._conversations.keys(conversation, lambda key: _calls(current, key))
+        share = self._shares.get(model) or 0.0
+        has_canary = canaries and share > 0 and _fraction(keys.revision) < share
+        group = canaries if has_canary else current
+        left = {replica.name: replica for replica in group if replica not in but}
+        if len(left) <= 1:
+            return next(iter(left.values()), None)
+        loads = {replica.name: replica.calls for replica in left.values() if not replica.rests}
+        return left[HashRing(loads or left).node(keys.replica, loads, free=CALLS_FREE)]
 
-    def _group(self, model: str, conversation: str) -> Mapping[str, KnownReplica]:
-        """Return the replicas for a conversation: those of the canary, or all others."""
-        known = self._by_model.get(model, {})
-        share = self._shares.get(canary_key(model)) or 0.0
-        has_canary = share > 0 and _fraction(conversation) < share
-        alias = CANARY if has_canary else ""
-        group = {name: replica for name, replica in known.items() if replica.record.alias == alias}
-        if has_canary and not group:
-            return {name: replica for name, replica in known.items() if not replica.record.alias}
-        return group
+
+def _calls(replicas: list[KnownReplica], key: str) -> int:
+    """Return how many requests the first replica for a key is answering."""
+    calls = {replica.name: replica.calls for replica in replicas}
+    return calls[HashRing(calls).node(key)] if calls else 0
 
 
 def _fraction(conversation: str) -> float:

@@ -1,0 +1,191 @@
+"""Which requests belong together, so that one replica and one revision answer them.
+
+Clients seldom say so. But each turn of a conversation repeats the turns before it, so its
+*opening*, the messages up to the first one of the user, identifies it. That needs no memory, and
+all gateways agree on it. Two kinds of traffic need more, which each gateway learns by itself:
+
+- Agents and few-shot prompts all have the same opening. When a beginning was seen to go on in
+  several ways, the message after it tells the conversations apart.
+- Questions about a long *document* have different openings, and the replica that has the document
+  in its cache should answer them all. A long system prompt looks the same, but all replicas should
+  share its load. So a document keeps its requests together until many conversations use it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+T = TypeVar("T")
+
+SESSION_HEADERS: Final = ("X-Session-Id", "Session-Id", "session_id")
+
+PROMPT_CHARACTERS: Final = 1_000
+"""So much of a prompt without messages is its opening."""
+
+DOCUMENT_BYTES: Final = 2_048
+"""A text of this length is a document, and so much of it identifies it."""
+
+SEVERAL: Final = 4
+"""A beginning that so many conversations have is shared, and identifies none of them."""
+
+CALLS_FREE: Final = 16
+"""So many requests at once are never too many for a replica: engines compute them together."""
+
+_STEPS_MAX: Final = 256
+"""Conversations are told apart by their first so many messages."""
+
+_REMEMBERED_MAX: Final = 50_000
+
+
+class Conversation(NamedTuple):
+    """What a request shows of its conversation.
+
+    Attributes:
+        opening: What all its requests have in common.
+        steps: A digest of the request up to the end of the opening, and up to each later message.
+        document: A digest of the long text that it begins with; empty without one.
+    """
+
+    opening: str
+    steps: tuple[str, ...] = ()
+    document: str = ""
+
+
+class Keys(NamedTuple):
+    """The keys that a request is hashed by: one chooses the revision, and one the replica."""
+
+    revision: str
+    replica: str
+
+
+class _Message(msgspec.Struct):
+    role: Any = None
+
+
+def conversation_of(
+    body: Mapping[str, Any], headers: Mapping[str, str] | None = None
+) -> Conversation:
+    """Return the conversation of a request to any endpoint. Its fields may be `msgspec.Raw`."""
+    try:
+        return _named(body, headers or {}) or _unnamed(body)
+    except (ValueError, RecursionError):  # the engine will say what is wrong with it
+        return Conversation("")
+
+
+def _named(body: Mapping[str, Any], headers: Mapping[str, str]) -> Conversation | None:
+    metadata = _decoded(body.get("metadata"))
+    names = (
+        _decoded(body.get("prompt_cache_key")),
+        *map(headers.get, SESSION_HEADERS),
+        _decoded(body.get("user")),
+        metadata.get("user_id") if isinstance(metadata, dict) else None,
+    )
+    return next((Conversation(str(name)) for name in names if name), None)
+
+
+def _unnamed(body: Mapping[str, Any]) -> Conversation:
+    said = body.get("messages") or body.get("input")
+    if said is None:
+        prompt = str(_decoded(body.get("prompt") or body.get("query")))
+        opening, rest = prompt[:PROMPT_CHARACTERS], prompt[PROMPT_CHARACTERS:]
+        lines = map(_bytes, [opening, *rest.split("\n", _STEPS_MAX)])
+        steps = _digests(lines)
+        return Conversation(opening, steps, steps[0]) if rest else Conversation(opening)
+    try:
+        messages = msgspec.json.decode(_json(said), type=list[msgspec.Raw])
+        roles = (msgspec.json.decode(each, type=_Message).role for each in messages)
+        first = next((at for at, role in enumerate(roles) if role == "user"), 0)
+    except msgspec.ValidationError:  # a text, or texts to embed
+        messages, first = [msgspec.Raw(_json(said))], 0
+    system = [body[name] for name in ("system", "instructions") if name in body]
+    parts = [_decoded(each) for each in (*system, *messages[: first + 1])]
+    text = msgspec.json.encode(parts)
+    before = len(text) - len(msgspec.json.encode(parts[-1:]))  # the system prompt ends here
+    end = before + DOCUMENT_BYTES if len(text) - before > DOCUMENT_BYTES else before
+    document = _digests([text[:end]])[0] if end >= DOCUMENT_BYTES else ""
+    steps = _digests([text, *messages[first + 1 : first + _STEPS_MAX]])
+    return Conversation(text.decode(), steps, document)
+
+
+def _decoded(value: Any) -> Any:
+    return msgspec.json.decode(value) if isinstance(value, msgspec.Raw) else value
+
+
+def _json(value: Any) -> msgspec.Raw | bytes:
+    return value if isinstance(value, msgspec.Raw) else msgspec.json.encode(value)
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode("utf-8", "surrogatepass")
+
+
+def _digests(parts: Iterable[Any]) -> tuple[str, ...]:
+    """Return a digest of the first part, of the first two, and so on."""
+    digest, found = blake2b(digest_size=8), []
+    for part in parts:
+        digest.update(part)
+        found.append(digest.hexdigest())
+    return tuple(found)
+
+
+class Conversations:
+    """What a gateway has learned from recent requests. Its memory is bounded."""
+
+    def __init__(self) -> None:
+        self._sequels: OrderedDict[str, tuple[str, ...]] = OrderedDict()
+        """The steps that have followed a step."""
+        self._users: OrderedDict[str, tuple[str, ...]] = OrderedDict()
+        """The conversations with several turns that have begun with a document."""
+        self._stays: OrderedDict[str, bool] = OrderedDict()
+        """Whether a conversation goes to the replica of its document."""
+        self._document, self._in_a_row = "", 0
+
+    def keys(self, conversation: Conversation, calls: Callable[[str], int]) -> Keys:
+        """Learn from a request, and return its keys.
+
+        Args:
+            conversation: That of the request.
+            calls: Returns how many requests the replica for a key is answering.
+        """
+        opening, steps, document = conversation
+        own = 0
+        for at in range(1, len(steps)):
+            if _count(self._sequels, steps[at - 1], steps[at]) >= SEVERAL:
+                own = at
+        identity = steps[own] if own else opening
+        self._in_a_row = self._in_a_row + 1 if document == self._document else 1
+        self._document = document
+        if not document:
+            return Keys(identity, identity)
+        if own + 1 < len(steps):
+            _count(self._users, document, steps[own])
+        load = calls(document)
+        stays = self._stays.get(steps[own])
+        if stays is None:
+            is_shared = len(self._users.get(document, ())) >= SEVERAL
+            stays = not is_shared and min(self._in_a_row - 1, load) < SEVERAL
+        stays = _remember(self._stays, steps[own], stays and load < CALLS_FREE)
+        return Keys(identity, document if stays else identity)
+
+
+def _count(seen: OrderedDict[str, tuple[str, ...]], key: str, value: str) -> int:
+    """Note a value of a key; return how many different ones it has had, up to `SEVERAL`."""
+    values = seen.get(key, ())
+    if len(values) < SEVERAL and value not in values:
+        values = (*values, value)
+    return len(_remember(seen, key, values))
+
+
+def _remember(recent: OrderedDict[str, T], key: str, value: T) -> T:
+    recent[key] = value
+    recent.move_to_end(key)
+    if len(recent) > _REMEMBERED_MAX:
+        recent.popitem(last=False)
+    return value
