@@ -13,12 +13,15 @@ from __future__ import annotations
 
 import math
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeGuard
 
 from kvstore.errors import BadRequest
+from kvstore.names import name_text, plain_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
+
+    from kvstore.names import Name
 
 LOAD_FACTOR: Final = 1.25
 """A node may have so many times the average load."""
@@ -36,17 +39,18 @@ class HashRing:
     'cache1'
 
     Args:
-        nodes: Their names, in any order.
+        nodes: Their names, in any order, or a single name. Only different letters or different
+            digits, as in ``"abc"``, are a node each. Bytes and members of enums mean their text.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:
-        self.nodes: Final = frozenset(nodes)
+        self.nodes: Final = frozenset([nodes] if _is_one_name(nodes) else nodes)
 
-    def order(self, key: str) -> list[str]:
+    def order(self, key: Name) -> list[str]:
         """Return all nodes: the one of this key, then those that stand in for it."""
         return sorted(self.nodes, key=lambda node: _score(node, key), reverse=True)
 
-    def node(self, key: str, loads: Mapping[str, int] | None = None, *, free: int = 0) -> str:
+    def node(self, key: Name, loads: Mapping[str, int] | None = None, *, free: int = 0) -> str:
         """Return the node of a key.
 
         Args:
@@ -67,6 +71,14 @@ class HashRing:
         return next(node for node in self.order(key) if loads.get(node, 0) < most)
 
 
-def _score(node: str, key: str) -> tuple[bytes, str]:
-    text = f"{len(node)}:{node}{key}".encode("utf-8", "surrogatepass")
+def _is_one_name(nodes: object) -> TypeGuard[str]:
+    if type(nodes) is not str:
+        return isinstance(plain_name(nodes), str)
+    is_list = (nodes.isalpha() or nodes.isdigit()) and len(set(nodes)) == len(nodes)
+    return bool(nodes) and not is_list
+
+
+def _score(node: str, key: Name) -> tuple[bytes, str]:
+    node = plain_name(node)
+    text = f"{len(node)}:{node}{name_text(key)}".encode("utf-8", "surrogatepass")
     return blake2b(text, digest_size=8).digest(), node

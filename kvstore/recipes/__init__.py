@@ -7,7 +7,7 @@ Each function takes a client, blocking or asyncio, and returns a recipe of the s
     with recipes.lock(db, "nightly-training") as lock:
         start_training(fence=lock.fence)
 
-docs/recipes.md has whole programs.
+A name is text; bytes and members of enums mean their text. docs/recipes.md has whole programs.
 """
 
 from __future__ import annotations
@@ -16,22 +16,65 @@ from typing import TYPE_CHECKING, Any, overload
 
 from kvstore.client import AsyncClient, Client
 from kvstore.client.lowlevel import seconds_of
-from kvstore.recipes import aio, sync
+from kvstore.names import name_text
+from kvstore.recipes.aio import (
+    AsyncAnnouncement,
+    AsyncElection,
+    AsyncFailedJob,
+    AsyncJob,
+    AsyncLease,
+    AsyncLiveCopy,
+    AsyncQueue,
+    AsyncRateLimit,
+    AsyncSemaphore,
+)
 from kvstore.recipes.aio.line import this_process
 from kvstore.recipes.allowance import Allowance
 from kvstore.recipes.errors import JobLost, LeaseLost, NotAcquired
+from kvstore.recipes.sync import (
+    Announcement,
+    Election,
+    FailedJob,
+    Job,
+    Lease,
+    LiveCopy,
+    Queue,
+    RateLimit,
+    Semaphore,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.client import Key
     from kvstore.client.lowlevel import Seconds
+    from kvstore.names import Name
 
 __all__ = [
     "Allowance",
+    "Announcement",
+    "AsyncAnnouncement",
+    "AsyncElection",
+    "AsyncFailedJob",
+    "AsyncJob",
+    "AsyncLease",
+    "AsyncLiveCopy",
+    "AsyncLock",
+    "AsyncQueue",
+    "AsyncRateLimit",
+    "AsyncSemaphore",
+    "Election",
+    "FailedJob",
+    "Job",
     "JobLost",
+    "Lease",
     "LeaseLost",
+    "LiveCopy",
+    "Lock",
     "NotAcquired",
+    "Queue",
+    "RateLimit",
+    "Semaphore",
     "announce",
     "election",
     "lease",
@@ -42,6 +85,9 @@ __all__ = [
     "semaphore",
 ]
 
+Lock = Lease
+AsyncLock = AsyncLease
+
 
 @overload
 def lease(
@@ -51,7 +97,7 @@ def lease(
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> sync.Lease: ...
+) -> Lease: ...
 @overload
 def lease(
     client: AsyncClient,
@@ -60,7 +106,7 @@ def lease(
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> aio.AsyncLease: ...
+) -> AsyncLease: ...
 def lease(
     client: Client | AsyncClient,
     key: str,
@@ -68,7 +114,7 @@ def lease(
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> sync.Lease | aio.AsyncLease:
+) -> Lease | AsyncLease:
     """Keep a key for as long as this process lives.
 
     While `is_held` is true, the key is in the store with this owner's value, and no other lease on
@@ -92,17 +138,15 @@ def lease(
             an ``async def``.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncLease(client, key, value, ttl=seconds_of(ttl), on_lost=on_lost)
-    return sync.Lease(client, key, value, ttl=seconds_of(ttl), on_lost=on_lost)
+        return AsyncLease(client, key, value, ttl=seconds_of(ttl), on_lost=on_lost)
+    return Lease(client, key, value, ttl=seconds_of(ttl), on_lost=on_lost)
 
 
 @overload
-def lock(client: Client, name: str, *, ttl: Seconds = 10.0) -> sync.Lease: ...
+def lock(client: Client, name: Name, *, ttl: Seconds = 10.0) -> Lease: ...
 @overload
-def lock(client: AsyncClient, name: str, *, ttl: Seconds = 10.0) -> aio.AsyncLease: ...
-def lock(
-    client: Client | AsyncClient, name: str, *, ttl: Seconds = 10.0
-) -> sync.Lease | aio.AsyncLease:
+def lock(client: AsyncClient, name: Name, *, ttl: Seconds = 10.0) -> AsyncLease: ...
+def lock(client: Client | AsyncClient, name: Name, *, ttl: Seconds = 10.0) -> Lease | AsyncLease:
     """Let one process at a time do something, first come, first served.
 
     A process that dies loses the lock after ``ttl`` seconds. A process that was frozen may act once
@@ -118,35 +162,35 @@ def lock(
         name: The name of the lock.
         ttl: Seconds after which the lock of a process that died is free.
     """
-    return lease(client, f"lock:{name}", this_process(), ttl=ttl)
+    return lease(client, f"lock:{name_text(name)}", this_process(), ttl=ttl)
 
 
 @overload
 def election(
     client: Client,
-    name: str,
+    name: Name,
     candidate: Any,
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> sync.Election: ...
+) -> Election: ...
 @overload
 def election(
     client: AsyncClient,
-    name: str,
+    name: Name,
     candidate: Any,
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> aio.AsyncElection: ...
+) -> AsyncElection: ...
 def election(
     client: Client | AsyncClient,
-    name: str,
+    name: Name,
     candidate: Any,
     *,
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
-) -> sync.Election | aio.AsyncElection:
+) -> Election | AsyncElection:
     """Choose one leader among many candidates.
 
     ``with`` waits until this candidate leads. Leadership ends with the block, or when `is_held`
@@ -161,19 +205,19 @@ def election(
         on_lost: Called once if leadership is lost; it may be an ``async def``.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncElection(client, name, candidate, ttl=seconds_of(ttl), on_lost=on_lost)
-    return sync.Election(client, name, candidate, ttl=seconds_of(ttl), on_lost=on_lost)
+        return AsyncElection(client, name, candidate, ttl=seconds_of(ttl), on_lost=on_lost)
+    return Election(client, name, candidate, ttl=seconds_of(ttl), on_lost=on_lost)
 
 
 @overload
-def semaphore(client: Client, name: str, places: int, *, ttl: Seconds = 10.0) -> sync.Semaphore: ...
+def semaphore(client: Client, name: Name, places: int, *, ttl: Seconds = 10.0) -> Semaphore: ...
 @overload
 def semaphore(
-    client: AsyncClient, name: str, places: int, *, ttl: Seconds = 10.0
-) -> aio.AsyncSemaphore: ...
+    client: AsyncClient, name: Name, places: int, *, ttl: Seconds = 10.0
+) -> AsyncSemaphore: ...
 def semaphore(
-    client: Client | AsyncClient, name: str, places: int, *, ttl: Seconds = 10.0
-) -> sync.Semaphore | aio.AsyncSemaphore:
+    client: Client | AsyncClient, name: Name, places: int, *, ttl: Seconds = 10.0
+) -> Semaphore | AsyncSemaphore:
     """Let at most ``places`` callers in at a time.
 
     Each place is a `lease`: the place of a process that died is free again after ``ttl`` seconds.
@@ -186,27 +230,27 @@ def semaphore(
         ttl: Seconds after which the place of a process that died is free.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncSemaphore(client, name, places, ttl=seconds_of(ttl))
-    return sync.Semaphore(client, name, places, ttl=seconds_of(ttl))
+        return AsyncSemaphore(client, name, places, ttl=seconds_of(ttl))
+    return Semaphore(client, name, places, ttl=seconds_of(ttl))
 
 
 @overload
 def queue(
-    client: Client, name: str, *, ttl: Seconds = 30.0, attempts: int = 5, pause: float = 5.0
-) -> sync.Queue: ...
+    client: Client, name: Name, *, ttl: Seconds = 30.0, attempts: int = 5, pause: float = 5.0
+) -> Queue: ...
 @overload
 def queue(
-    client: AsyncClient, name: str, *, ttl: Seconds = 30.0, attempts: int = 5, pause: float = 5.0
-) -> aio.AsyncQueue: ...
+    client: AsyncClient, name: Name, *, ttl: Seconds = 30.0, attempts: int = 5, pause: float = 5.0
+) -> AsyncQueue: ...
 def queue(
     client: Client | AsyncClient,
-    name: str,
+    name: Name,
     *,
     ttl: Seconds = 30.0,
     attempts: int = 5,
     pause: float = 5.0,
-) -> sync.Queue | aio.AsyncQueue:
-    """Share out jobs among workers; each job is done once.
+) -> Queue | AsyncQueue:
+    """Share out jobs among workers, with at-least-once delivery.
 
     A job stays in the queue until a worker has called ``done``, and one call of ``done`` succeeds.
     Jobs are taken in the order in which they were put; many workers at the same moment take any of
@@ -226,26 +270,26 @@ def queue(
         pause: Seconds before the second attempt.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncQueue(client, name, ttl=seconds_of(ttl), attempts=attempts, pause=pause)
-    return sync.Queue(client, name, ttl=seconds_of(ttl), attempts=attempts, pause=pause)
+        return AsyncQueue(client, name, ttl=seconds_of(ttl), attempts=attempts, pause=pause)
+    return Queue(client, name, ttl=seconds_of(ttl), attempts=attempts, pause=pause)
 
 
 @overload
 def rate_limit(
-    client: Client, name: str, limit: int, seconds: float, *, timeout: float | None = None
-) -> sync.RateLimit: ...
+    client: Client, name: Name, limit: int, seconds: float, *, timeout: float | None = None
+) -> RateLimit: ...
 @overload
 def rate_limit(
-    client: AsyncClient, name: str, limit: int, seconds: float, *, timeout: float | None = None
-) -> aio.AsyncRateLimit: ...
+    client: AsyncClient, name: Name, limit: int, seconds: float, *, timeout: float | None = None
+) -> AsyncRateLimit: ...
 def rate_limit(
     client: Client | AsyncClient,
-    name: str,
+    name: Name,
     limit: int,
     seconds: float,
     *,
     timeout: float | None = None,
-) -> sync.RateLimit | aio.AsyncRateLimit:
+) -> RateLimit | AsyncRateLimit:
     """Allow ``limit`` calls within ``seconds``, counted over all processes.
 
     ``allow()`` says yes or no. ``ask()`` also says how many calls are left, and how long to wait.
@@ -267,21 +311,21 @@ def rate_limit(
         timeout: Seconds for each request to the cluster; None is the client's timeout.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncRateLimit(client, name, limit, seconds, timeout=timeout)
-    return sync.RateLimit(client, name, limit, seconds, timeout=timeout)
+        return AsyncRateLimit(client, name, limit, seconds, timeout=timeout)
+    return RateLimit(client, name, limit, seconds, timeout=timeout)
 
 
 @overload
 def announce(
     client: Client, key: str, value: Any = True, *, ttl: Seconds = 10.0
-) -> sync.Announcement: ...
+) -> Announcement: ...
 @overload
 def announce(
     client: AsyncClient, key: str, value: Any = True, *, ttl: Seconds = 10.0
-) -> aio.AsyncAnnouncement: ...
+) -> AsyncAnnouncement: ...
 def announce(
     client: Client | AsyncClient, key: str, value: Any = True, *, ttl: Seconds = 10.0
-) -> sync.Announcement | aio.AsyncAnnouncement:
+) -> Announcement | AsyncAnnouncement:
     """Keep a key in the store until the end of a ``with`` block, whatever happens meanwhile.
 
     This is for services that others must find. The key is a `lease`. If it is lost, for example
@@ -295,24 +339,24 @@ def announce(
         ttl: Seconds after which the key of a process that died expires.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncAnnouncement(client, key, value, ttl=seconds_of(ttl))
-    return sync.Announcement(client, key, value, ttl=seconds_of(ttl))
+        return AsyncAnnouncement(client, key, value, ttl=seconds_of(ttl))
+    return Announcement(client, key, value, ttl=seconds_of(ttl))
 
 
 @overload
 def live_copy(
     client: Client, prefix: str, *, on_change: Callable[[Key], object] | None = None
-) -> sync.LiveCopy: ...
+) -> LiveCopy: ...
 @overload
 def live_copy(
     client: AsyncClient, prefix: str, *, on_change: Callable[[Key], object] | None = None
-) -> aio.AsyncLiveCopy: ...
+) -> AsyncLiveCopy: ...
 def live_copy(
     client: Client | AsyncClient,
     prefix: str,
     *,
     on_change: Callable[[Key], object] | None = None,
-) -> sync.LiveCopy | aio.AsyncLiveCopy:
+) -> LiveCopy | AsyncLiveCopy:
     """Keep a copy of all keys below a prefix, which follows each change.
 
     Inside its ``with`` block the copy is a mapping in the memory of this process. Reading it asks
@@ -323,8 +367,10 @@ def live_copy(
         prefix: What the keys begin with. With a whole ``{tag}``, as in ``config:{web}:``, one node
             sends the changes, and otherwise all nodes do.
         on_change: Called with each key that got another value, or is gone, from the task or thread
-            that follows. It may be an ``async def``. A renewed `lease` is no change.
+            that follows. It may be an ``async def``. A renewed `lease` is no change. If it raises,
+            the error is logged and the copy goes on; only for the keys that exist at the start,
+            ``with`` raises the error.
     """
     if isinstance(client, AsyncClient):
-        return aio.AsyncLiveCopy(client, prefix, on_change=on_change)
-    return sync.LiveCopy(client, prefix, on_change=on_change)
+        return AsyncLiveCopy(client, prefix, on_change=on_change)
+    return LiveCopy(client, prefix, on_change=on_change)

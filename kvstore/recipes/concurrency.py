@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
+import sys
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -17,21 +19,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+log = logging.getLogger("kvstore.recipes")
+
 
 class Renewal:
-    """Calls ``renew`` in a thread of its own, until it returns False or `stop` is called."""
+    """Calls ``renew`` in a thread of its own, until it returns False or `stop` is called.
+
+    When Python is ending, as in a last ``__del__``, threads neither start nor end: nothing is
+    renewed then.
+    """
 
     def __init__(self, renew: Callable[[], bool], pause: Callable[[], float]) -> None:
         self._renew = renew
         self._pause = pause
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvstore lease", daemon=True)
-        self._thread.start()
+        if not sys.is_finalizing():
+            self._thread.start()
 
     def stop(self) -> None:
         """Return when no renewal is under way any more."""
-        self._stopping.set()
-        self._thread.join()
+        if not sys.is_finalizing():
+            self._stopping.set()
+            self._thread.join()
 
     def _run(self) -> None:
         while not self._stopping.wait(self._pause()):
@@ -76,6 +86,28 @@ async def async_call(function: Callable[[], object]) -> None:
     result = function()
     if inspect.isawaitable(result):
         await result
+
+
+def notify(callback: Callable[[], object], what: str) -> None:
+    """Call a callback of the user from the background, where an error can only be logged."""
+    try:
+        call(callback)
+    except BaseException as error:
+        in_main = threading.current_thread() is threading.main_thread()
+        if in_main and not isinstance(error, Exception):  # the program is to end
+            raise
+        log.exception("%s raised an error", what)
+
+
+async def async_notify(callback: Callable[[], object], what: str) -> None:
+    """Call a callback of the user from the background, where an error can only be logged."""
+    try:
+        await async_call(callback)
+    except (Exception, asyncio.CancelledError) as error:
+        task = asyncio.current_task()
+        if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+            raise  # this task was cancelled, and not something that the callback awaited
+        log.exception("%s raised an error", what)
 
 
 def caller() -> object:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
@@ -20,13 +21,15 @@ from kvstore.models.aio.uploads import AsyncUpload
 from kvstore.models.files import FileInfo, Files, Progress, named_files, no_such_file
 from kvstore.models.index import Index, Revision, check_new_name, decode_index
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
+from kvstore.names import former_text, name_text, plain_name
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import AsyncIterator, Iterable, Mapping
+    from collections.abc import AsyncIterator, Iterable
 
     from kvstore.client import AsyncClient
     from kvstore.models.concurrency import AsyncFile
+    from kvstore.names import Name
 
 
 class AsyncRegistry:
@@ -45,7 +48,7 @@ class AsyncRegistry:
 
     async def publish(
         self,
-        name: str,
+        name: Name,
         files: Files,
         *,
         metrics: Mapping[str, float] | None = None,
@@ -61,7 +64,7 @@ class AsyncRegistry:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
             files: A folder, a file, several files, or names with their files or bytes.
             metrics: Such as ``{"accuracy": 0.97}``.
-            tags: Any words.
+            tags: Any words. The items of a mapping become ``name=value``.
             keep: Remove older revisions, so that this many remain, and also the current one, the
                 one that was current before it, and those with an alias. A revision that is being
                 downloaded stays until the download is done.
@@ -70,6 +73,7 @@ class AsyncRegistry:
         Raises:
             BadRequest: a file or name cannot be published; nothing was stored.
         """
+        name = await self._stored_name(name)
         if keep is not None and keep < 1:
             raise BadRequest(f"keep at least 1 revision, not {keep}")
         check_new_name(name)
@@ -78,8 +82,8 @@ class AsyncRegistry:
             number=0,
             created=datetime.now(UTC),
             size=0,
-            metrics={str(metric): float(value) for metric, value in (metrics or {}).items()},
-            tags=[tags] if isinstance(tags, str) else [str(tag) for tag in tags],
+            metrics={name_text(metric): float(value) for metric, value in (metrics or {}).items()},
+            tags=_tag_texts(tags),
             files_id=uuid.uuid4().hex,
         )
         try:
@@ -93,7 +97,7 @@ class AsyncRegistry:
             with suppress(KVError):  # the next `publish` does it
                 await self._records.remove_garbage(name)
 
-    async def promote(self, name: str, number: int | str, *, alias: str | None = None) -> Revision:
+    async def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
 
         Args:
@@ -105,60 +109,69 @@ class AsyncRegistry:
         Raises:
             NoSuchRevision: there is no such revision.
         """
+        name = await self._stored_name(name)
         return await self._records.change(name, lambda index: index.promote(number, alias))
 
-    async def demote(self, name: str, alias: str) -> None:
+    async def demote(self, name: Name, alias: str) -> None:
         """Take an alias away. Services that watch it keep what they have.
 
         Raises:
             NoSuchRevision: no revision has this alias.
         """
+        name = await self._stored_name(name)
         await self._records.change(name, lambda index: index.demote(alias))
 
-    async def delete(self, name: str, number: int) -> None:
+    async def delete(self, name: Name, number: int) -> None:
         """Delete a revision. If it is being downloaded, its files stay until that is done.
 
         Raises:
             NoSuchRevision: there is no such revision.
             BadRequest: it is current, or has an alias.
         """
+        name = await self._stored_name(name)
         await self._records.change(name, lambda index: index.delete(number))
         await self._records.remove_garbage(name)
 
-    async def delete_model(self, name: str) -> None:
+    async def delete_model(self, name: Name) -> None:
         """Delete a model with all its revisions, also the current one.
 
         Raises:
             NoSuchRevision: it has none.
         """
+        name = await self._stored_name(name)
         await self._records.change(name, Index.delete_all)
         await self._records.remove_garbage(name)
 
-    async def rollback(self, name: str) -> Revision:
+    async def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
         Raises:
             NoSuchRevision: no other revision was current before.
         """
+        name = await self._stored_name(name)
         return await self._records.change(name, Index.roll_back)
 
-    async def current(self, name: str, alias: str | None = None) -> Revision | None:
+    async def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         return index.marked(alias)
 
-    async def aliases(self, name: str) -> dict[str, int]:
+    async def aliases(self, name: Name) -> dict[str, int]:
         """Return the aliases of a model, with the numbers of their revisions."""
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         return index.aliases
 
-    async def revisions(self, name: str) -> list[Revision]:
+    async def revisions(self, name: Name) -> list[Revision]:
         """List the revisions of a model, oldest first."""
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         return index.revisions
 
-    async def earlier(self, name: str) -> list[Revision]:
+    async def earlier(self, name: Name) -> list[Revision]:
         """List the revisions that were current before the present one, the latest first."""
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         numbers = dict.fromkeys(reversed(index.earlier))
         return [index.find(number) for number in numbers if number != index.current]
@@ -167,7 +180,7 @@ class AsyncRegistry:
         """List the models that have revisions."""
         return [name for name, has_revisions in await self._all_names() if has_revisions]
 
-    async def watch(self, name: str, alias: str | None = None) -> AsyncIterator[Revision]:
+    async def watch(self, name: Name, alias: str | None = None) -> AsyncIterator[Revision]:
         """Iterate over the current revision: the present one, and each that is promoted later.
 
         If several are promoted while the caller is busy, the newest is enough. This waits through
@@ -177,6 +190,7 @@ class AsyncRegistry:
             name: The name of the model.
             alias: Follow the revisions with this alias instead, such as "canary".
         """
+        name = await self._stored_name(name)
         seen = None
         async with self._client.watch(index_key(name)) as events:
             index = await self._records.index(name)
@@ -193,17 +207,19 @@ class AsyncRegistry:
                         index = decode_index(name, event.value)
                     event = await events.poll(0)
 
-    async def files(self, name: str, number: int | str | None = None) -> list[FileInfo]:
+    async def files(self, name: Name, number: int | str | None = None) -> list[FileInfo]:
         """List the files of a revision; by default of the current one."""
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         return await self._records.files(index.find(number))
 
-    async def open(self, name: str, path: str, number: int | str | None = None) -> AsyncFile:
+    async def open(self, name: Name, path: str, number: int | str | None = None) -> AsyncFile:
         """Open a file of a revision. Only the parts that the caller reads are fetched.
 
         Raises:
             FileNotFoundError: the revision has no such file.
         """
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         return await self._open(name, index.find(number), path)
 
@@ -216,7 +232,7 @@ class AsyncRegistry:
         raise no_such_file(path, name, revision.number)
 
     async def tensor(
-        self, name: str, path: str, tensor: str, number: int | str | None = None
+        self, name: Name, path: str, tensor: str, number: int | str | None = None
     ) -> Tensor:
         """Read a single tensor of a ``.safetensors`` file, without the rest of the file.
 
@@ -227,6 +243,7 @@ class AsyncRegistry:
             FileNotFoundError: the revision has no such file, and no index for it.
             BadRequest: there is no such tensor, or the file is of another format.
         """
+        name = await self._stored_name(name)
         index = await self._records.index(name)
         revision = index.find(number)
         try:
@@ -254,7 +271,7 @@ class AsyncRegistry:
 
     async def download(
         self,
-        name: str,
+        name: Name,
         number: int | str | None = None,
         *,
         to: str | os.PathLike[str] | None = None,
@@ -280,6 +297,7 @@ class AsyncRegistry:
             NoSuchRevision: there is no such revision.
             FileNotFoundError: the revision has no such file.
         """
+        name = await self._stored_name(name)
         return await self._downloads.download(name, number, to, file, progress)
 
     async def clean(self, limit: int | None = None) -> list[Path]:
@@ -297,6 +315,16 @@ class AsyncRegistry:
                 await self._records.remove_garbage(name, always=True)
         return await self._downloads.clean(limit)
 
+    async def _stored_name(self, name: Name) -> str:
+        """Return the text of a name, or its former spelling if only that has revisions."""
+        text, former = name_text(name), former_text(name)
+        if former is not None:
+            with suppress(AuthError, BadRequest):  # not this caller's, or no name of a model
+                older = await self._records.index(former)
+                if older.revisions and not (await self._records.index(text)).revisions:
+                    return former
+        return text
+
     async def _all_names(self) -> list[tuple[str, bool]]:
         """Return the names of all models, and whether they have revisions."""
         found = []
@@ -304,3 +332,12 @@ class AsyncRegistry:
             has_revisions = isinstance(index, dict) and bool(index.get("revisions"))
             found.append((str(key)[len(INDEX) + 1 : -1], has_revisions))
         return sorted(found)
+
+
+def _tag_texts(tags: Iterable[object]) -> list[str]:
+    if isinstance(tag := plain_name(tags), str):
+        return [tag]
+    if isinstance(tags, Mapping):
+        pairs = ((name_text(name), value) for name, value in tags.items())
+        return [name if value is None else f"{name}={name_text(value)}" for name, value in pairs]
+    return [name_text(tag) for tag in tags]

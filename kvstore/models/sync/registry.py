@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import uuid
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
@@ -20,13 +21,15 @@ from kvstore.models.sync.downloads import Downloads
 from kvstore.models.sync.reader import Reader
 from kvstore.models.sync.records import INDEX, Records, index_key
 from kvstore.models.sync.uploads import Upload
+from kvstore.names import former_text, name_text, plain_name
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator
 
     from kvstore.client import Client
     from kvstore.models.concurrency import File
+    from kvstore.names import Name
 
 
 class Registry:
@@ -45,7 +48,7 @@ class Registry:
 
     def publish(
         self,
-        name: str,
+        name: Name,
         files: Files,
         *,
         metrics: Mapping[str, float] | None = None,
@@ -61,7 +64,7 @@ class Registry:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
             files: A folder, a file, several files, or names with their files or bytes.
             metrics: Such as ``{"accuracy": 0.97}``.
-            tags: Any words.
+            tags: Any words. The items of a mapping become ``name=value``.
             keep: Remove older revisions, so that this many remain, and also the current one, the
                 one that was current before it, and those with an alias. A revision that is being
                 downloaded stays until the download is done.
@@ -70,6 +73,7 @@ class Registry:
         Raises:
             BadRequest: a file or name cannot be published; nothing was stored.
         """
+        name = self._stored_name(name)
         if keep is not None and keep < 1:
             raise BadRequest(f"keep at least 1 revision, not {keep}")
         check_new_name(name)
@@ -78,8 +82,8 @@ class Registry:
             number=0,
             created=datetime.now(UTC),
             size=0,
-            metrics={str(metric): float(value) for metric, value in (metrics or {}).items()},
-            tags=[tags] if isinstance(tags, str) else [str(tag) for tag in tags],
+            metrics={name_text(metric): float(value) for metric, value in (metrics or {}).items()},
+            tags=_tag_texts(tags),
             files_id=uuid.uuid4().hex,
         )
         try:
@@ -93,7 +97,7 @@ class Registry:
             with suppress(KVError):  # the next `publish` does it
                 self._records.remove_garbage(name)
 
-    def promote(self, name: str, number: int | str, *, alias: str | None = None) -> Revision:
+    def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
 
         Args:
@@ -105,60 +109,69 @@ class Registry:
         Raises:
             NoSuchRevision: there is no such revision.
         """
+        name = self._stored_name(name)
         return self._records.change(name, lambda index: index.promote(number, alias))
 
-    def demote(self, name: str, alias: str) -> None:
+    def demote(self, name: Name, alias: str) -> None:
         """Take an alias away. Services that watch it keep what they have.
 
         Raises:
             NoSuchRevision: no revision has this alias.
         """
+        name = self._stored_name(name)
         self._records.change(name, lambda index: index.demote(alias))
 
-    def delete(self, name: str, number: int) -> None:
+    def delete(self, name: Name, number: int) -> None:
         """Delete a revision. If it is being downloaded, its files stay until that is done.
 
         Raises:
             NoSuchRevision: there is no such revision.
             BadRequest: it is current, or has an alias.
         """
+        name = self._stored_name(name)
         self._records.change(name, lambda index: index.delete(number))
         self._records.remove_garbage(name)
 
-    def delete_model(self, name: str) -> None:
+    def delete_model(self, name: Name) -> None:
         """Delete a model with all its revisions, also the current one.
 
         Raises:
             NoSuchRevision: it has none.
         """
+        name = self._stored_name(name)
         self._records.change(name, Index.delete_all)
         self._records.remove_garbage(name)
 
-    def rollback(self, name: str) -> Revision:
+    def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
         Raises:
             NoSuchRevision: no other revision was current before.
         """
+        name = self._stored_name(name)
         return self._records.change(name, Index.roll_back)
 
-    def current(self, name: str, alias: str | None = None) -> Revision | None:
+    def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""
+        name = self._stored_name(name)
         index = self._records.index(name)
         return index.marked(alias)
 
-    def aliases(self, name: str) -> dict[str, int]:
+    def aliases(self, name: Name) -> dict[str, int]:
         """Return the aliases of a model, with the numbers of their revisions."""
+        name = self._stored_name(name)
         index = self._records.index(name)
         return index.aliases
 
-    def revisions(self, name: str) -> list[Revision]:
+    def revisions(self, name: Name) -> list[Revision]:
         """List the revisions of a model, oldest first."""
+        name = self._stored_name(name)
         index = self._records.index(name)
         return index.revisions
 
-    def earlier(self, name: str) -> list[Revision]:
+    def earlier(self, name: Name) -> list[Revision]:
         """List the revisions that were current before the present one, the latest first."""
+        name = self._stored_name(name)
         index = self._records.index(name)
         numbers = dict.fromkeys(reversed(index.earlier))
         return [index.find(number) for number in numbers if number != index.current]
@@ -167,7 +180,7 @@ class Registry:
         """List the models that have revisions."""
         return [name for name, has_revisions in self._all_names() if has_revisions]
 
-    def watch(self, name: str, alias: str | None = None) -> Iterator[Revision]:
+    def watch(self, name: Name, alias: str | None = None) -> Iterator[Revision]:
         """Iterate over the current revision: the present one, and each that is promoted later.
 
         If several are promoted while the caller is busy, the newest is enough. This waits through
@@ -177,6 +190,7 @@ class Registry:
             name: The name of the model.
             alias: Follow the revisions with this alias instead, such as "canary".
         """
+        name = self._stored_name(name)
         seen = None
         with self._client.watch(index_key(name)) as events:
             index = self._records.index(name)
@@ -193,17 +207,19 @@ class Registry:
                         index = decode_index(name, event.value)
                     event = events.poll(0)
 
-    def files(self, name: str, number: int | str | None = None) -> list[FileInfo]:
+    def files(self, name: Name, number: int | str | None = None) -> list[FileInfo]:
         """List the files of a revision; by default of the current one."""
+        name = self._stored_name(name)
         index = self._records.index(name)
         return self._records.files(index.find(number))
 
-    def open(self, name: str, path: str, number: int | str | None = None) -> File:
+    def open(self, name: Name, path: str, number: int | str | None = None) -> File:
         """Open a file of a revision. Only the parts that the caller reads are fetched.
 
         Raises:
             FileNotFoundError: the revision has no such file.
         """
+        name = self._stored_name(name)
         index = self._records.index(name)
         return self._open(name, index.find(number), path)
 
@@ -215,7 +231,7 @@ class Registry:
                 return Reader(self._client, layout[path]).for_caller(entry)
         raise no_such_file(path, name, revision.number)
 
-    def tensor(self, name: str, path: str, tensor: str, number: int | str | None = None) -> Tensor:
+    def tensor(self, name: Name, path: str, tensor: str, number: int | str | None = None) -> Tensor:
         """Read a single tensor of a ``.safetensors`` file, without the rest of the file.
 
         If the model is in several files, `path` is the name that it would have as one file, such as
@@ -225,6 +241,7 @@ class Registry:
             FileNotFoundError: the revision has no such file, and no index for it.
             BadRequest: there is no such tensor, or the file is of another format.
         """
+        name = self._stored_name(name)
         index = self._records.index(name)
         revision = index.find(number)
         try:
@@ -252,7 +269,7 @@ class Registry:
 
     def download(
         self,
-        name: str,
+        name: Name,
         number: int | str | None = None,
         *,
         to: str | os.PathLike[str] | None = None,
@@ -278,6 +295,7 @@ class Registry:
             NoSuchRevision: there is no such revision.
             FileNotFoundError: the revision has no such file.
         """
+        name = self._stored_name(name)
         return self._downloads.download(name, number, to, file, progress)
 
     def clean(self, limit: int | None = None) -> list[Path]:
@@ -295,6 +313,16 @@ class Registry:
                 self._records.remove_garbage(name, always=True)
         return self._downloads.clean(limit)
 
+    def _stored_name(self, name: Name) -> str:
+        """Return the text of a name, or its former spelling if only that has revisions."""
+        text, former = name_text(name), former_text(name)
+        if former is not None:
+            with suppress(AuthError, BadRequest):  # not this caller's, or no name of a model
+                older = self._records.index(former)
+                if older.revisions and not (self._records.index(text)).revisions:
+                    return former
+        return text
+
     def _all_names(self) -> list[tuple[str, bool]]:
         """Return the names of all models, and whether they have revisions."""
         found = []
@@ -302,3 +330,12 @@ class Registry:
             has_revisions = isinstance(index, dict) and bool(index.get("revisions"))
             found.append((str(key)[len(INDEX) + 1 : -1], has_revisions))
         return sorted(found)
+
+
+def _tag_texts(tags: Iterable[object]) -> list[str]:
+    if isinstance(tag := plain_name(tags), str):
+        return [tag]
+    if isinstance(tags, Mapping):
+        pairs = ((name_text(name), value) for name, value in tags.items())
+        return [name if value is None else f"{name}={name_text(value)}" for name, value in pairs]
+    return [name_text(tag) for tag in tags]

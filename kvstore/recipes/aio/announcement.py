@@ -23,6 +23,10 @@ class AsyncAnnouncement:
         self._lease = AsyncLease(client, key, value, ttl=ttl)
         self._keeping: AsyncRenewal | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the announcement as one that has not begun."""
+        return self.__dict__ | {"_keeping": None}
+
     async def __aenter__(self) -> Self:
         await self._keep()
         self._keeping = AsyncRenewal(self._keep, lambda: self._lease.ttl / 10)

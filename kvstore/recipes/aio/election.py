@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from kvstore.names import name_text
 from kvstore.recipes.aio.lease import AsyncLease
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.client import AsyncClient
+    from kvstore.names import Name
 
 
 class AsyncElection(AsyncLease):
@@ -18,13 +20,13 @@ class AsyncElection(AsyncLease):
     def __init__(
         self,
         client: AsyncClient,
-        name: str,
+        name: Name,
         candidate: Any,
         *,
         ttl: float = 10.0,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        super().__init__(client, f"election:{name}", candidate, ttl=ttl, on_lost=on_lost)
+        super().__init__(client, f"election:{name_text(name)}", candidate, ttl=ttl, on_lost=on_lost)
 
     async def leader(self) -> Any:
         """Return the ``candidate`` of the present leader, or None while there is none."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, VersionConflict
 from kvstore.recipes.clock import boot_time
-from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_caller, uncancelled
+from kvstore.recipes.concurrency import AsyncRenewal, async_caller, async_notify, uncancelled
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -175,7 +175,7 @@ class AsyncHold:
         self.version, self._valid_until = "", 0.0
         self._renewal = None  # it ends now, and nobody must wait for it in `on_lost`
         if self._on_lost is not None:
-            await async_call(self._on_lost)
+            await async_notify(self._on_lost, f"on_lost of the lease on {self.key!r}")
         return False
 
 

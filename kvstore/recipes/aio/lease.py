@@ -46,12 +46,22 @@ class AsyncLease:
         self._hold: AsyncHold | None = None
         self._losers: WeakSet[Any] = WeakSet()
         """Tasks or threads that lost the lease to another one that shares this object."""
-        self._line = AsyncLine(
-            client,
-            line_of(key),
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the lease as one that is not held: the key stays with this process."""
+        return self.__dict__ | {"_hold": None, "_losers": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__ = state | {"_losers": WeakSet()}
+
+    @property
+    def _line(self) -> AsyncLine[AsyncHold]:
+        return AsyncLine(
+            self._client,
+            line_of(self.key),
             attempt=self._take,
             give_back=AsyncHold.release,
-            watch=lambda: AsyncKeyWatch(client, key, [key]),
+            watch=lambda: AsyncKeyWatch(self._client, self.key, [self.key]),
             frees=lambda event: event.type != "put",
             silence=lambda: self.ttl + 0.1,
         )

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvstore.client import LargeValue
 from kvstore.errors import ClientClosed, KVError
-from kvstore.recipes.concurrency import AsyncRenewal, async_call
+from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_notify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,7 +43,8 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         self._watch = await self._client.watch(self._prefix).__aenter__()  # before reading
         try:
             async for key, value in self._client.scan(self._prefix):
-                await self._set(key, value)
+                if self._set(key, value) and self._on_change is not None:
+                    await async_call(partial(self._on_change, key))  # its error is the caller's
         except BaseException:
             self._watch.close()
             raise
@@ -91,17 +93,20 @@ class AsyncLiveCopy(Mapping["Key", Any]):
 
     async def _apply(self, event: WatchEvent) -> None:
         if event.type == "put":
-            await self._set(event.key, event.value)
+            if self._set(event.key, event.value):
+                await self._tell(event.key)
         elif event.type == "delete":
             await self._remove(event.key)
         elif event.type == "reset":
             self._doubtful |= {key for key in self._values if event.covers(key)}
 
-    async def _set(self, key: Key, value: Any) -> None:
+    def _set(self, key: Key, value: Any) -> bool:
+        """Keep a value, and return whether it is a change: a renewed lease is none."""
         self._doubtful.discard(key)
-        if key not in self._values or self._values[key] != value:  # a renewed lease is no news
+        is_change = key not in self._values or not _is_same(self._values[key], value)
+        if is_change:
             self._values[key] = value
-            await self._tell(key)
+        return is_change
 
     async def _remove(self, key: Key) -> None:
         if key in self._values:
@@ -110,4 +115,27 @@ class AsyncLiveCopy(Mapping["Key", Any]):
 
     async def _tell(self, key: Key) -> None:
         if self._on_change is not None:
-            await async_call(partial(self._on_change, key))
+            await async_notify(partial(self._on_change, key), f"on_change of the key {key!r}")
+
+
+def _is_same(old: Any, new: Any) -> bool:
+    """Compare values exactly: for ``==``, 0 is False and 0.0, and NaN is not NaN."""
+    pairs = [(old, new)]
+    while pairs:
+        old, new = pairs.pop()
+        if type(old) is not type(new):
+            return False
+        if isinstance(old, dict):
+            if set(map(repr, old)) != set(map(repr, new)) or old.keys() != new.keys():
+                return False
+            pairs += [(value, new[key]) for key, value in old.items()]
+        elif isinstance(old, list):
+            if len(old) != len(new):
+                return False
+            pairs += zip(old, new, strict=True)
+        elif isinstance(old, float):
+            if old.hex() != new.hex():
+                return False
+        elif old != new or (isinstance(old, LargeValue) and not old.sha256):  # content unknown
+            return False
+    return True

@@ -8,10 +8,12 @@ one node can do: some thousand jobs a second.
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.lowlevel import async_run_flow
-from kvstore.errors import BadRequest
+from kvstore.errors import AuthError, BadRequest
+from kvstore.names import former_text, name_text
 from kvstore.recipes.aio.hold import check_ttl
 from kvstore.recipes.aio.job import DIGITS, AsyncJob
 from kvstore.recipes.aio.line import AsyncLine
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from kvstore.client import AsyncClient
+    from kvstore.names import Name
 
 _ALL: Final = 1_000_000
 """More keys than a queue can have."""
@@ -75,7 +78,7 @@ class AsyncQueue:
     def __init__(
         self,
         client: AsyncClient,
-        name: str,
+        name: Name,
         *,
         ttl: float = 30.0,
         attempts: int = 5,
@@ -85,7 +88,7 @@ class AsyncQueue:
         if attempts < 1 or not pause > 0:
             raise BadRequest(f"give 1 attempt or more, and a pause, not {attempts} and {pause} s")
         self.client = client
-        self.prefix = f"queue:{{{name}}}:"
+        self.prefix = f"queue:{{{name_text(name)}}}:"
         self.ttl = ttl
         self.attempts = attempts
         self.pause = pause
@@ -98,14 +101,25 @@ class AsyncQueue:
         """When the next search must begin in front."""
         self._busy = 0
         """The number of jobs that could not be taken when it last looked."""
-        self._line = AsyncLine(
-            client,
+        self._former: AsyncQueue | None = None
+        """The queue in which earlier releases put the jobs, if they spelt the name differently."""
+        if (former := former_text(name)) is not None:
+            self._former = AsyncQueue(client, former, ttl=ttl, attempts=attempts, pause=pause)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the queue without this worker's position, whose time is that of this machine."""
+        return self.__dict__ | {"_after": "", "_front_at": 0.0}
+
+    @property
+    def _line(self) -> AsyncLine[AsyncJob]:
+        return AsyncLine(
+            self.client,
             f"{self.prefix}idle-",
             attempt=self._take,
             give_back=AsyncJob.give_back,
-            watch=lambda: client.watch(f"{self.prefix}job:"),
+            watch=lambda: self.client.watch(f"{self.prefix}job:"),
             frees=lambda event: event.type == "put",
-            silence=lambda: self._silence,
+            silence=lambda: self._silence if self._former is None else _LOOK_AGAIN_S,
         )
 
     async def put(self, value: Any, *, delay: float = 0) -> None:
@@ -142,10 +156,17 @@ class AsyncQueue:
     async def waiting(self) -> int:
         """Count the jobs that are not done, including those that workers have taken."""
         (jobs,) = await self._list(("job", "", _ALL))
+        if self._former is not None:
+            with suppress(AuthError):  # a token may allow the present name only
+                return len(jobs) + await self._former.waiting()
         return len(jobs)
 
     async def failed(self) -> AsyncIterator[AsyncFailedJob]:
         """Iterate over the jobs that were set aside, oldest first."""
+        if self._former is not None:
+            with suppress(AuthError):
+                async for job in self._former.failed():  # noqa: UP028, RUF100 - also for asyncio
+                    yield job
         async for key, about in self.client.scan(f"{self.prefix}error:"):
             number = key.rpartition(":")[2]
             value = await self.client.get(f"{self.prefix}failed:{number}")
@@ -162,6 +183,10 @@ class AsyncQueue:
         Where many workers want a job at the same moment, each takes any of the first ones: the more
         it meets others, the more it chooses from.
         """
+        if self._former is not None:
+            with suppress(AuthError):
+                if (older := await self._former._take()) is not None:
+                    return older
         while free := await self._free():
             number, was_tried = random.choice(free[: self._crowd])
             job = AsyncJob(self, number)

@@ -6,10 +6,12 @@ import time
 from typing import TYPE_CHECKING
 
 from kvstore.errors import BadRequest
+from kvstore.names import name_text
 from kvstore.recipes.allowance import Allowance, seconds_to_wait
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
+    from kvstore.names import Name
 
 
 class AsyncRateLimit:
@@ -18,7 +20,7 @@ class AsyncRateLimit:
     def __init__(
         self,
         client: AsyncClient,
-        name: str,
+        name: Name,
         limit: int,
         seconds: float,
         *,
@@ -27,7 +29,7 @@ class AsyncRateLimit:
         if limit < 1 or not seconds > 0:
             raise BadRequest(f"a rate limit is 1 call or more in a time, not {limit} in {seconds}")
         self._client = client
-        self._prefix = f"rate:{{{name}}}:"
+        self._prefix = f"rate:{{{name_text(name)}}}:"
         self._limit = limit
         self._seconds = seconds
         self._timeout = timeout

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import random
 from functools import partial
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from kvstore.client.lowlevel import AsyncKeyWatch
 from kvstore.errors import BadRequest, VersionConflict
+from kvstore.names import name_text
 from kvstore.recipes.aio.hold import AsyncHold, check_ttl
 from kvstore.recipes.aio.line import AsyncLine, line_of, this_process
 from kvstore.recipes.concurrency import async_caller
@@ -15,28 +16,37 @@ from kvstore.recipes.errors import NotAcquired
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
+    from kvstore.names import Name
 
 
 class AsyncSemaphore:
     """Places for a number of callers. `kvstore.recipes.semaphore` makes it, and describes it."""
 
-    def __init__(self, client: AsyncClient, name: str, places: int, *, ttl: float = 10.0) -> None:
+    def __init__(self, client: AsyncClient, name: Name, places: int, *, ttl: float = 10.0) -> None:
         if places < 1:
             raise BadRequest(f"a semaphore has 1 place or more, not {places}")
         check_ttl(ttl)
         self._client = client
         self._ttl = ttl
-        self._keys = [f"semaphore:{name}:{place}" for place in range(places)]
+        self._stem = f"semaphore:{name_text(name)}"
+        self._keys = [f"{self._stem}:{place}" for place in range(places)]
         self._holds: dict[object, AsyncHold] = {}
         """The place of each thread or task that has one."""
-        self._line = AsyncLine(
-            client,
-            line_of(f"semaphore:{name}"),
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the semaphore without its places, which stay with this process."""
+        return self.__dict__ | {"_holds": {}}
+
+    @property
+    def _line(self) -> AsyncLine[AsyncHold]:
+        return AsyncLine(
+            self._client,
+            line_of(self._stem),
             attempt=self._take,
             give_back=AsyncHold.release,
-            watch=lambda: AsyncKeyWatch(client, f"semaphore:{name}:", self._keys),
+            watch=lambda: AsyncKeyWatch(self._client, f"{self._stem}:", self._keys),
             frees=lambda event: event.type != "put",
-            silence=lambda: ttl + 0.1,
+            silence=lambda: self._ttl + 0.1,
         )
 
     async def __aenter__(self) -> Self:

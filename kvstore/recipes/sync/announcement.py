@@ -22,6 +22,10 @@ class Announcement:
         self._lease = Lease(client, key, value, ttl=ttl)
         self._keeping: Renewal | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the announcement as one that has not begun."""
+        return self.__dict__ | {"_keeping": None}
+
     def __enter__(self) -> Self:
         self._keep()
         self._keeping = Renewal(self._keep, lambda: self._lease.ttl / 10)

@@ -5,12 +5,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from kvstore.names import name_text
 from kvstore.recipes.sync.lease import Lease
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.client import Client
+    from kvstore.names import Name
 
 
 class Election(Lease):
@@ -19,13 +21,13 @@ class Election(Lease):
     def __init__(
         self,
         client: Client,
-        name: str,
+        name: Name,
         candidate: Any,
         *,
         ttl: float = 10.0,
         on_lost: Callable[[], object] | None = None,
     ) -> None:
-        super().__init__(client, f"election:{name}", candidate, ttl=ttl, on_lost=on_lost)
+        super().__init__(client, f"election:{name_text(name)}", candidate, ttl=ttl, on_lost=on_lost)
 
     def leader(self) -> Any:
         """Return the ``candidate`` of the present leader, or None while there is none."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, VersionConflict
 from kvstore.recipes.clock import boot_time
-from kvstore.recipes.concurrency import Renewal, call, caller
+from kvstore.recipes.concurrency import Renewal, caller, notify
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -176,7 +176,7 @@ class Hold:
         self.version, self._valid_until = "", 0.0
         self._renewal = None  # it ends now, and nobody must wait for it in `on_lost`
         if self._on_lost is not None:
-            call(self._on_lost)
+            notify(self._on_lost, f"on_lost of the lease on {self.key!r}")
         return False
 
 

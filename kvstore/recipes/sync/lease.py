@@ -47,12 +47,22 @@ class Lease:
         self._hold: Hold | None = None
         self._losers: WeakSet[Any] = WeakSet()
         """Tasks or threads that lost the lease to another one that shares this object."""
-        self._line = Line(
-            client,
-            line_of(key),
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the lease as one that is not held: the key stays with this process."""
+        return self.__dict__ | {"_hold": None, "_losers": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__ = state | {"_losers": WeakSet()}
+
+    @property
+    def _line(self) -> Line[Hold]:
+        return Line(
+            self._client,
+            line_of(self.key),
             attempt=self._take,
             give_back=Hold.release,
-            watch=lambda: KeyWatch(client, key, [key]),
+            watch=lambda: KeyWatch(self._client, self.key, [self.key]),
             frees=lambda event: event.type != "put",
             silence=lambda: self.ttl + 0.1,
         )

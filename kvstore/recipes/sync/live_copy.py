@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvstore.client import LargeValue
 from kvstore.errors import ClientClosed, KVError
-from kvstore.recipes.concurrency import Renewal, call
+from kvstore.recipes.concurrency import Renewal, call, notify
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,7 +44,8 @@ class LiveCopy(Mapping["Key", Any]):
         self._watch = self._client.watch(self._prefix).__enter__()  # before reading
         try:
             for key, value in self._client.scan(self._prefix):
-                self._set(key, value)
+                if self._set(key, value) and self._on_change is not None:
+                    call(partial(self._on_change, key))  # its error is the caller's
         except BaseException:
             self._watch.close()
             raise
@@ -92,17 +94,20 @@ class LiveCopy(Mapping["Key", Any]):
 
     def _apply(self, event: WatchEvent) -> None:
         if event.type == "put":
-            self._set(event.key, event.value)
+            if self._set(event.key, event.value):
+                self._tell(event.key)
         elif event.type == "delete":
             self._remove(event.key)
         elif event.type == "reset":
             self._doubtful |= {key for key in self._values if event.covers(key)}
 
-    def _set(self, key: Key, value: Any) -> None:
+    def _set(self, key: Key, value: Any) -> bool:
+        """Keep a value, and return whether it is a change: a renewed lease is none."""
         self._doubtful.discard(key)
-        if key not in self._values or self._values[key] != value:  # a renewed lease is no news
+        is_change = key not in self._values or not _is_same(self._values[key], value)
+        if is_change:
             self._values[key] = value
-            self._tell(key)
+        return is_change
 
     def _remove(self, key: Key) -> None:
         if key in self._values:
@@ -111,4 +116,27 @@ class LiveCopy(Mapping["Key", Any]):
 
     def _tell(self, key: Key) -> None:
         if self._on_change is not None:
-            call(partial(self._on_change, key))
+            notify(partial(self._on_change, key), f"on_change of the key {key!r}")
+
+
+def _is_same(old: Any, new: Any) -> bool:
+    """Compare values exactly: for ``==``, 0 is False and 0.0, and NaN is not NaN."""
+    pairs = [(old, new)]
+    while pairs:
+        old, new = pairs.pop()
+        if type(old) is not type(new):
+            return False
+        if isinstance(old, dict):
+            if set(map(repr, old)) != set(map(repr, new)) or old.keys() != new.keys():
+                return False
+            pairs += [(value, new[key]) for key, value in old.items()]
+        elif isinstance(old, list):
+            if len(old) != len(new):
+                return False
+            pairs += zip(old, new, strict=True)
+        elif isinstance(old, float):
+            if old.hex() != new.hex():
+                return False
+        elif old != new or (isinstance(old, LargeValue) and not old.sha256):  # content unknown
+            return False
+    return True

@@ -9,10 +9,12 @@ one node can do: some thousand jobs a second.
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client.lowlevel import run_flow
-from kvstore.errors import BadRequest
+from kvstore.errors import AuthError, BadRequest
+from kvstore.names import former_text, name_text
 from kvstore.recipes.clock import boot_time
 from kvstore.recipes.errors import NotAcquired
 from kvstore.recipes.same_slot import Keys, list_atomically
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from kvstore.client import Client
+    from kvstore.names import Name
 
 _ALL: Final = 1_000_000
 """More keys than a queue can have."""
@@ -74,7 +77,7 @@ class Queue:
     def __init__(
         self,
         client: Client,
-        name: str,
+        name: Name,
         *,
         ttl: float = 30.0,
         attempts: int = 5,
@@ -84,7 +87,7 @@ class Queue:
         if attempts < 1 or not pause > 0:
             raise BadRequest(f"give 1 attempt or more, and a pause, not {attempts} and {pause} s")
         self.client = client
-        self.prefix = f"queue:{{{name}}}:"
+        self.prefix = f"queue:{{{name_text(name)}}}:"
         self.ttl = ttl
         self.attempts = attempts
         self.pause = pause
@@ -97,14 +100,25 @@ class Queue:
         """When the next search must begin in front."""
         self._busy = 0
         """The number of jobs that could not be taken when it last looked."""
-        self._line = Line(
-            client,
+        self._former: Queue | None = None
+        """The queue in which earlier releases put the jobs, if they spelt the name differently."""
+        if (former := former_text(name)) is not None:
+            self._former = Queue(client, former, ttl=ttl, attempts=attempts, pause=pause)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle the queue without this worker's position, whose time is that of this machine."""
+        return self.__dict__ | {"_after": "", "_front_at": 0.0}
+
+    @property
+    def _line(self) -> Line[Job]:
+        return Line(
+            self.client,
             f"{self.prefix}idle-",
             attempt=self._take,
             give_back=Job.give_back,
-            watch=lambda: client.watch(f"{self.prefix}job:"),
+            watch=lambda: self.client.watch(f"{self.prefix}job:"),
             frees=lambda event: event.type == "put",
-            silence=lambda: self._silence,
+            silence=lambda: self._silence if self._former is None else _LOOK_AGAIN_S,
         )
 
     def put(self, value: Any, *, delay: float = 0) -> None:
@@ -141,10 +155,17 @@ class Queue:
     def waiting(self) -> int:
         """Count the jobs that are not done, including those that workers have taken."""
         (jobs,) = self._list(("job", "", _ALL))
+        if self._former is not None:
+            with suppress(AuthError):  # a token may allow the present name only
+                return len(jobs) + self._former.waiting()
         return len(jobs)
 
     def failed(self) -> Iterator[FailedJob]:
         """Iterate over the jobs that were set aside, oldest first."""
+        if self._former is not None:
+            with suppress(AuthError):
+                for job in self._former.failed():  # noqa: UP028, RUF100 - also for asyncio
+                    yield job
         for key, about in self.client.scan(f"{self.prefix}error:"):
             number = key.rpartition(":")[2]
             value = self.client.get(f"{self.prefix}failed:{number}")
@@ -161,6 +182,10 @@ class Queue:
         Where many workers want a job at the same moment, each takes any of the first ones: the more
         it meets others, the more it chooses from.
         """
+        if self._former is not None:
+            with suppress(AuthError):
+                if (older := self._former._take()) is not None:
+                    return older
         while free := self._free():
             number, was_tried = random.choice(free[: self._crowd])
             job = Job(self, number)

@@ -7,10 +7,12 @@ import time
 from typing import TYPE_CHECKING
 
 from kvstore.errors import BadRequest
+from kvstore.names import name_text
 from kvstore.recipes.allowance import Allowance, seconds_to_wait
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.names import Name
 
 
 class RateLimit:
@@ -19,7 +21,7 @@ class RateLimit:
     def __init__(
         self,
         client: Client,
-        name: str,
+        name: Name,
         limit: int,
         seconds: float,
         *,
@@ -28,7 +30,7 @@ class RateLimit:
         if limit < 1 or not seconds > 0:
             raise BadRequest(f"a rate limit is 1 call or more in a time, not {limit} in {seconds}")
         self._client = client
-        self._prefix = f"rate:{{{name}}}:"
+        self._prefix = f"rate:{{{name_text(name)}}}:"
         self._limit = limit
         self._seconds = seconds
         self._timeout = timeout

@@ -1,0 +1,46 @@
+"""What the name of a lock, a queue, a limit, a model or a node of a hash ring means."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import Enum
+from typing import TypeVar
+
+Name = str | bytes | Enum
+
+T = TypeVar("T")
+
+
+def plain_name(name: T) -> str | T:
+    r"""Return the text of bytes or of a member of an enum; any other name comes back as it is.
+
+    >>> Task = Enum("Task", {"REPORT": "report", "BACKUP": 2})
+    >>> plain_name(Task.REPORT), plain_name(b"report")
+    ('report', 'report')
+    >>> plain_name(42), plain_name(Task.BACKUP), plain_name(bytes([255]))  # these have no text
+    (42, <Task.BACKUP: 2>, b'\xff')
+    """
+    content: object = name
+    if isinstance(name, Enum):
+        content = str.__str__(name) if isinstance(name, str) else name.value
+    if type(content) is str:
+        return content
+    if isinstance(content, bytes | bytearray):
+        with suppress(UnicodeDecodeError):
+            return content.decode()
+    return name
+
+
+def name_text(name: object) -> str:
+    """Return a name as it stands in keys."""
+    return f"{plain_name(name)}"
+
+
+def former_text(name: object) -> str | None:
+    """Return how earlier releases wrote a name into keys; None if they wrote `name_text`.
+
+    >>> former_text(b"report"), former_text("report")
+    ("b'report'", None)
+    """
+    former = f"{name}"
+    return None if former == name_text(name) else former

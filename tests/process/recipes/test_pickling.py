@@ -1,0 +1,41 @@
+"""Recipes go to a spawned worker, without what their process holds."""
+
+import multiprocessing
+import operator
+import pickle
+from concurrent.futures import ProcessPoolExecutor
+
+import pytest
+
+import kvstore
+from kvstore import recipes
+
+
+def test_a_spawned_worker_shares_a_queue_and_a_lock(db):
+    queue, lock = recipes.queue(db, "spawned"), recipes.lock(db, "spawned")
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as worker, lock:
+        worker.submit(queue.put, "job").result()
+        with pytest.raises(recipes.NotAcquired):
+            worker.submit(lock.acquire, 0).result()
+        assert not worker.submit(operator.attrgetter("is_held"), lock).result()
+        worker.submit(lock.release).result()
+        assert db.get(lock.key)
+    with queue.take(timeout=0) as job:
+        assert job.value == "job"
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda db: recipes.lease(db, "pickled"),
+        lambda db: recipes.election(db, "pickled", "me"),
+        lambda db: recipes.semaphore(db, "pickled", 1),
+        lambda db: recipes.announce(db, "pickled"),
+    ],
+    ids=["lease", "election", "semaphore", "announcement"],
+)
+async def test_a_copy_does_not_hold_what_the_original_holds(cluster, db, make):
+    with make(db) as held:
+        assert not pickle.loads(pickle.dumps(held)).is_held
+    async with kvstore.connect_async(cluster.url, timeout=60) as client, make(client) as held:
+        assert not pickle.loads(pickle.dumps(held)).is_held
