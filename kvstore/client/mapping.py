@@ -135,10 +135,10 @@ class KeyMapping(MutableMapping[str, Any]):
 
     def popitem(self) -> tuple[str, Any]:
         """Delete some key and return it with its value."""
-        for key in self:
-            value = self.pop(key, _MISSING)
-            if value is not _MISSING:
-                return key, value
+        while self:  # keys may have come behind the scan
+            for key in self:
+                with suppress(KeyError):  # another caller was faster
+                    return key, self.pop(key)
         raise KeyError("there are no keys")
 
     def setdefault(self, key: str, default: Any = None, /) -> Any:

@@ -127,3 +127,19 @@ def test_a_mapping_loses_no_write_of_another_client(
     assert jobs.popitem() == ("", 2)
     with pytest.raises(KeyError):
         jobs.popitem()
+
+
+def test_popitem_takes_another_key_if_it_loses_the_race_for_one(db: Client, monkeypatch) -> None:
+    work = db.mapping("work:")
+    work["a"] = 1
+    get_entry = db.get_entry
+
+    def after_another_worker(key):
+        if db.delete("work:a"):
+            work["b"] = 2
+        return get_entry(key)
+
+    monkeypatch.setattr(db, "get_entry", after_another_worker)
+    assert work.popitem() == ("b", 2)
+    with pytest.raises(KeyError):
+        work.popitem()
