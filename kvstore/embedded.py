@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import sys
 import threading
 import time
 from concurrent.futures import CancelledError, Future
@@ -63,6 +64,7 @@ LOST_SECONDS_MAX: Final = 2.0
 """The usual store closes within some milliseconds."""
 
 CLOSED: Final = "the store was closed"
+_ENDING: Final = "Python is ending. Use the store in an atexit function, not in __del__"
 
 _closing: Final[list[threading.Thread]] = []
 """They close stores that nobody has any more."""
@@ -114,6 +116,8 @@ def start_store(
             "a store does not open without assertions, they guard the data: "
             "start python without -O, and unset PYTHONOPTIMIZE"
         )
+    if sys.is_finalizing():  # no thread starts any more
+        raise SetupError(f"the store cannot be opened: {_ENDING}")
     if os.fspath(path).startswith("kv://"):
         raise BadRequest(f"{path!r:.200} is the address of a cluster: use kvstore.connect")
     if durability not in ("disk", "os"):
@@ -160,8 +164,8 @@ class EmbeddedTransport:
             raise
         self._in_process = InProcessTransport(self._node)
         self._closed = False
-        self._at_exit = _weakly(self.close)
-        atexit.register(self._at_exit)  # the engine's thread must end before Python does
+        # The engine's thread must end before Python does.
+        self._at_exit = _after_exit_functions(_weakly(self.close))
 
     def __del__(self) -> None:
         """Close a store that nobody has any more, as after a function that opened it.
@@ -227,8 +231,11 @@ class EmbeddedTransport:
         """Run a coroutine on the event loop, and let it finish; None if the store is closed.
 
         Raises:
-            ClientClosed: this is a forked child.
+            ClientClosed: this is a forked child, or Python is ending.
         """
+        if sys.is_finalizing():
+            coroutine.close()
+            raise ClientClosed(f"the store is closed: {_ENDING}")
         if self._process != os.getpid():
             coroutine.close()
             raise ClientClosed(
@@ -252,7 +259,7 @@ class EmbeddedTransport:
 
     def close(self) -> None:
         """Stop the node and unlock the directory."""
-        if self._process != os.getpid():
+        if self._process != os.getpid() or sys.is_finalizing():
             return
         with self._entering:
             if self._closed:
@@ -401,6 +408,33 @@ class EmbeddedLinks:
         """See `kvstore.client.exchange.Links`."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._links.close)
+
+
+class _OnRelease:
+    """Calls a function when the last reference to this object is gone."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def __del__(self) -> None:
+        self._function()
+
+
+def _after_exit_functions(function: Callable[[], None]) -> Callable[[object], None]:
+    """Call a function after all `atexit` functions, even those that were registered earlier.
+
+    `atexit` calls the newest function first. But it releases their arguments only after the last
+    call, and threads still run then.
+
+    Returns:
+        What `atexit.unregister` takes; that calls the function at once.
+    """
+
+    def keep(_argument: object) -> None:
+        pass
+
+    atexit.register(keep, _OnRelease(function))
+    return keep
 
 
 def _weakly(method: Callable[..., None]) -> Callable[..., None]:

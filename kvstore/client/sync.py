@@ -28,7 +28,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from kvstore.client.exchange import Flow, Transport
-    from kvstore.client.large_values.files import ValueFile, ValueReader, ValueWriter
+    from kvstore.client.large_values.files import (
+        ValueFile,
+        ValueReader,
+        ValueWriter,
+    )
     from kvstore.client.outcomes import Entry, Key
     from kvstore.client.watch.watch import Watch
 

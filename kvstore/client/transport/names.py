@@ -8,13 +8,17 @@ event loop's own ``getaddrinfo`` has no such sharing, and asyncio's is awaited w
 Each new connection looks the name up again, because its address may have changed. Only an answer
 that took long is kept for as long again: if the first name server of a machine is dead, an answer
 takes five seconds. Callers have given up by then, and come back a moment later.
+
+When Python is ending, no thread starts any more. Then the caller asks the name server itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import codecs
 import errno
 import socket
+import sys
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
@@ -30,6 +34,8 @@ if TYPE_CHECKING:
 
 SLOW_S: Final = 1.0
 """An answer that took longer is kept."""
+
+codecs.lookup("idna")  # sockets import it on first use, which fails in a `__del__` at exit
 
 
 class _Lookup:
@@ -94,14 +100,19 @@ def is_numeric(host: str) -> bool:
 
 
 def _looked_up(host: str, port: int) -> Future[Places]:
-    with _lock:
-        lookup = _lookups.get((host, port))
-        if lookup is None or monotonic() > lookup.until:
-            lookup = _lookups[host, port] = _Lookup()
-            name = f"resolve {host}"
-            arguments = (host, port, lookup)
-            threading.Thread(target=_look_up, args=arguments, name=name, daemon=True).start()
-        return lookup.answer
+    if not sys.is_finalizing():  # Python 3.11 would wait for ever for the thread to start
+        with _lock, suppress(RuntimeError):  # Python 3.12 refuses it in `atexit` functions
+            lookup = _lookups.get((host, port))
+            if lookup is None or monotonic() > lookup.until:
+                lookup = _Lookup()
+                name = f"resolve {host}"
+                arguments = (host, port, lookup)
+                threading.Thread(target=_look_up, args=arguments, name=name, daemon=True).start()
+                _lookups[host, port] = lookup
+            return lookup.answer
+    answer: Future[Places] = Future()
+    answer.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+    return answer
 
 
 def _look_up(host: str, port: int, lookup: _Lookup) -> None:

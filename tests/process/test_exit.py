@@ -1,0 +1,52 @@
+"""Programs that write their last state while Python ends."""
+
+import subprocess
+import sys
+
+import pytest
+
+import kvstore
+
+
+def run(program, *arguments):
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "atexit.register(lambda: db.put('last', 1)); import kvstore; db = kvstore.open(path)",
+        "import kvstore; db = kvstore.open(path); atexit.register(db.put, 'last', 1)",
+    ],
+)
+def test_an_embedded_store_is_open_for_all_exit_functions(tmp_path, program):
+    assert run(f"import atexit, sys; path = sys.argv[1]; {program}", tmp_path) == ""
+    with kvstore.open(tmp_path) as db:
+        assert db.get("last") == 1
+
+
+IN_DEL = """
+import sys, kvstore
+from kvstore import recipes
+class State:
+    def __init__(self): self.db, self.lock = kvstore.{}(sys.argv[1], timeout=1_000), recipes.lock
+    def __del__(self):
+        with self.db, self.lock(self.db, "at exit"):
+            self.db.put("written at exit", 1)
+state = State()
+"""
+
+
+def test_after_them_it_refuses_at_once_and_says_why(tmp_path):
+    assert "ClientClosed: the store is closed: Python is ending" in run(
+        IN_DEL.format("open"), tmp_path
+    )
+
+
+def test_a_last_del_connects_to_a_node_by_its_name(cluster, db):
+    assert run(IN_DEL.format("connect"), cluster.url.replace("127.0.0.1", "localhost")) == ""
+    assert db.get("written at exit") == 1
+    assert db.get("lock:at exit") is None
