@@ -18,7 +18,7 @@ checks that they are well-formed. Only `Incr` decodes them.
 Nodes of the first release do not know the fields `Incr.ttl_ms` and `Touch.expect`, nor
 `KEEP_TTL_MS`. They would ignore such a field and carry out another operation than the client wants.
 So an operation that uses one of them also has a value that these nodes refuse: see `incr_with_ttl`
-and `touch_if`.
+and `touch_if`. So has a scan of a range, which release 2328b7a does not know: see `scan_within`.
 """
 
 from __future__ import annotations
@@ -156,6 +156,10 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     With ``unconfirmed`` the primary answers without asking other members, which saves a round trip.
     The page may then be old, or show writes that never commit.
 
+    With ``start``, ``stop`` or ``reverse`` this is a *range*: only ``start <= key < stop``, where
+    an empty bound is none. With ``reverse`` the highest key comes first, and the page continues
+    below ``after``. Read `keys_max`, not ``limit``, which is negative for a range.
+
     Nodes of earlier releases ignore the fields that they do not know, and give a page of ``slot``.
     """
 
@@ -167,6 +171,31 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     heads: bool = False
     slots: bytes = b""
     unconfirmed: bool = False
+    start: bytes = b""
+    stop: bytes = b""
+    reverse: bool = False
+
+    @property
+    def keys_max(self) -> int:
+        """The most keys of the page."""
+        return -self.limit if self.start or self.stop or self.reverse else self.limit
+
+    def bounds(self) -> tuple[bytes, bytes]:
+        """Return the lowest key that is left, and the bound above all of them (empty: none)."""
+        begin = max(self.prefix, self.start)
+        if not self.after:
+            return begin, self.stop
+        if self.reverse:
+            return begin, min(self.after, self.stop or self.after)
+        return max(begin, self.after + b"\0"), self.stop
+
+
+def scan_within(scan: Scan, start: bytes, stop: bytes, reverse: bool) -> Scan:
+    """Return the scan of a range, which nodes of earlier releases refuse for its limit."""
+    if not (start or stop or reverse):
+        return scan
+    limit = -scan.keys_max
+    return msgspec.structs.replace(scan, limit=limit, start=start, stop=stop, reverse=reverse)
 
 
 Write = Put | Delete | Incr | Touch | Atomic

@@ -31,21 +31,23 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     Raises:
         Damage: a record on the page fails its checksum (R18).
     """
-    begin = max(op.prefix, op.after + b"\0" if op.after else b"")
+    (begin, stop), limit = op.bounds(), op.keys_max
     keys: list[bytes] = []
     records: list[bytes] = []
     expired: list[bytes] = []
     room, more = SCAN_PAGE_BYTES_MAX, True
-    enough = min(op.limit + 1, PAGE_KEYS_MAX)
+    enough = min(limit + 1, PAGE_KEYS_MAX)
     while more and room > 0 and len(keys) < enough and len(expired) < EXPIRY_TICK_KEYS_MAX:
-        count = min(op.limit + 1 - len(keys), EXPIRY_TICK_KEYS_MAX)
-        rows = ctx.store.scan(slot.prefix, begin, count, room, op.prefix)
+        count = min(limit + 1 - len(keys), EXPIRY_TICK_KEYS_MAX)
+        rows = ctx.store.scan(slot.prefix, begin, count, room, op.prefix, stop, op.reverse)
         room -= sum([len(key) + len(record) for key, record in rows])
         more = len(rows) == count or room <= 0
         if op.values and not are_intact([record for _, record in rows]):
             for key, record in rows:
                 check_intact(key, record)
-        if more:
+        if more and op.reverse:
+            stop = rows[-1][0]
+        elif more:
             begin = rows[-1][0] + b"\0"
         gone = {key for key, record in rows if record[FLAGS_AT] and is_expired(record, ctx.unix_ms)}
         if gone:
@@ -57,4 +59,4 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
             records += [record[:end] for _, record in rows]
     if expired:
         delete_expired(slot, primary, expired, ctx)
-    return Page(keys[: op.limit], records[: op.limit], more)
+    return Page(keys[:limit], records[:limit], more)

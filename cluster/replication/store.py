@@ -68,14 +68,17 @@ class Store(Protocol):
         limit: int,
         size: int | None = None,
         within: bytes = b"",
+        stop: bytes = b"",
+        reverse: bool = False,
         *,
         hidden: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return up to ``limit`` records in key order, starting at the user key ``begin``.
 
         With a ``size``, stop after the record that reaches this many bytes, prefixes included. With
-        ``within``, return only keys that begin with it. With ``hidden``, also return the records
-        that the store itself uses (`cluster.large_values`).
+        ``within``, return only keys that begin with it, and with ``stop`` only those below it. With
+        ``reverse``, begin with the highest of these keys. With ``hidden``, which is not for
+        ``reverse``, also return the records that the store itself uses (`cluster.large_values`).
         """
 
     def unused(self, beginnings: list[bytes], used_max: int) -> list[bytes]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from functools import cache, lru_cache
-from itertools import takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -141,15 +140,14 @@ class BackupTransport:
 
     def _page(self, scan: Scan) -> Page:
         rows = self._rows(scan.slot)
-        begin = bisect_left(rows, scan.prefix, key=_KEY)
-        if scan.after:
-            begin = max(begin, bisect_right(rows, scan.after, key=_KEY))
-        some = list(
-            takewhile(lambda row: row[0].startswith(scan.prefix), rows[begin : begin + scan.limit])
-        )
+        begin, stop = scan.bounds()
+        end = bisect_right(rows, scan.prefix, key=lambda row: row[0][: len(scan.prefix)])
+        if stop:
+            end = bisect_left(rows, stop, hi=end, key=_KEY)
+        places = range(bisect_left(rows, begin, key=_KEY), end)
+        some = [rows[at] for at in (places[::-1] if scan.reverse else places)[: scan.keys_max]]
         records = [record for _, record in some] if scan.values else []
-        more = len(some) == scan.limit  # perhaps; then the next page is empty
-        return Page([key for key, _ in some], records, more)
+        return Page([key for key, _ in some], records, len(places) > len(some))
 
     def _read_slot(self, slot: int) -> list[Row]:
         """Return the records of a slot that had not expired at the time of the backup."""

@@ -20,6 +20,7 @@ import click
 from kvstore.cli.files.transfer import PIECE_BYTES, TransferBar, download, upload
 from kvstore.cli.formats import entry_object
 from kvstore.cli.output import (
+    OUTPUT_FORMATS,
     Duration,
     ExitStatus,
     cluster_options,
@@ -29,6 +30,7 @@ from kvstore.cli.output import (
     print_columns,
 )
 from kvstore.client import LargeValue
+from kvstore.client.ranges import KeyRange, checked_range
 from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, ValueTooLarge, WrongType
@@ -140,6 +142,16 @@ def _print_version(version: str) -> None:
     click.echo("OK" if is_for_people() else version)
 
 
+def _output_file(_: click.Context, __: click.Parameter, name: str | None) -> Path | None:
+    """Refuse the bare name of a format, which is what -o takes in other commands."""
+    if name in OUTPUT_FORMATS:
+        raise click.BadParameter(
+            f"for `get`, -o names a file, not a format. To print JSON, use --json; "
+            f"to write a file named {name}, use -o ./{name}"
+        )
+    return None if name is None else Path(name)
+
+
 @click.command()
 @cluster_options
 @click.argument("key")
@@ -151,7 +163,8 @@ def _print_version(version: str) -> None:
     "-o",
     "--output-file",
     "path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=click.Path(dir_okay=False),
+    callback=_output_file,
     metavar="FILE",
     help="Write to FILE. Run the same command again to continue after an interruption.",
 )
@@ -282,15 +295,13 @@ def _delete_below(client: Client, prefix: str, *, is_sure: bool) -> ExitStatus:
     """
     begin = key_argument(prefix)
     if not is_sure:
-        count = sum(len(keys) for keys, _ in scan_pages(client, begin, None, values=False))
+        count = client.count(begin)
         found = f"{count:,} {'key begins' if count == 1 else 'keys begin'} with {prefix!r}"
         if count and not sys.stdin.isatty():
             raise BadRequest(f"{found}; nothing was deleted: add --yes to delete them")
         if count and not click.confirm(f"{found}. Delete?", err=True):
             return ExitStatus.OK
-    deleted = 0
-    for keys, _ in scan_pages(client, begin, None, values=False):
-        deleted += client.delete_many(keys)
+    deleted = client.delete_prefix(begin)
     click.echo(deleted)
     return ExitStatus.OK if deleted else ExitStatus.NOT_FOUND
 
@@ -364,6 +375,9 @@ def touch(
 @cluster_options
 @output_option
 @click.argument("prefix", default="")
+@click.option("--start", metavar="KEY", default="", help="Only keys from this one on.")
+@click.option("--stop", metavar="KEY", default="", help="Only keys below this one.")
+@click.option("--reverse", is_flag=True, help="The highest key first.")
 @click.option(
     "--limit", type=click.IntRange(min=1), metavar="COUNT", help="The most keys to print."
 )
@@ -371,16 +385,27 @@ def touch(
     "--skip-stopped", is_flag=True, help="Go on if slots do not answer, and name them at the end."
 )
 def scan(
-    url: str, timeout: float, output: str, prefix: str, limit: int | None, skip_stopped: bool
+    url: str,
+    timeout: float,
+    output: str,
+    prefix: str,
+    start: str,
+    stop: str,
+    reverse: bool,
+    limit: int | None,
+    skip_stopped: bool,
 ) -> None:
     """List the keys that begin with PREFIX, with their values. Without PREFIX, list all keys.
 
     -o json prints one JSON object per line, which `kvstore load` can read. -o name prints only the
     keys. -o wide prints versions and whole values.
+
+    If PREFIX has a whole {tag}, the keys are sorted, and --start, --stop and --reverse can be used.
     """
+    within = checked_range(key_argument(prefix), key_argument(start), key_argument(stop), reverse)
     with connect(url, timeout) as client:
         pages = scan_pages(
-            client, key_argument(prefix), limit, values=output != "name", skips=skip_stopped
+            client, key_argument(prefix), within, limit, values=output != "name", skips=skip_stopped
         )
         number = -1
         for number, (keys, entries) in enumerate(pages):
@@ -405,17 +430,25 @@ def scan(
             f"kvstore: no key begins with {prefix!r}. A prefix has no wildcards: try `{command}`",
             err=True,
         )
+    elif number < 0 and (start or stop):
+        click.echo(f"kvstore: no key in this range begins with {prefix!r}", err=True)
     elif number < 0:
         found = f"no key begins with {prefix!r}" if prefix else "there are no keys yet"
         click.echo(f"kvstore: {found}", err=True)
 
 
 def scan_pages(
-    client: Client, prefix: str | bytes, limit: int | None, *, values: bool, skips: bool = False
+    client: Client,
+    prefix: str | bytes,
+    within: KeyRange,
+    limit: int | None,
+    *,
+    values: bool,
+    skips: bool,
 ) -> Iterator[tuple[list[str | bytes], list[Entry]]]:
     """Yield the pages of a scan, up to `limit` keys in all, without empty pages."""
     driver = client._driver
-    walk = Walk(driver.core, prefix, values=values, skips=skips)
+    walk = Walk(driver.core, prefix, values=values, within=within, skips=skips)
     left = limit
     while not walk.ended and left != 0:
         room = 1_000 if left is None else min(left, 1_000)

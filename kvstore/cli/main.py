@@ -6,7 +6,8 @@ the server.
 Options come from the command line, then from the environment (`KVSTORE_...`), then from the
 configuration file. The configuration file is TOML with one table per command, such as
 ``[get] url = "kv://..."``. ``url``, ``timeout`` and ``output`` may also stand at its top, where
-they apply to every command that has them. Unknown names in the file are refused.
+they apply to every command that has them. Unknown names in the file are refused. On the command
+line, the same three options may stand before the command.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _COMMANDS: Final = {
     "delete": ("kvstore.cli.data", "delete keys"),
     "incr": ("kvstore.cli.data", "add to a number"),
     "touch": ("kvstore.cli.data", "set or remove a key's time to live"),
-    "scan": ("kvstore.cli.data", "list keys by prefix"),
+    "scan": ("kvstore.cli.data", "list keys by prefix, or a range of them"),
     "watch": ("kvstore.cli.watch", "print changes to keys as they happen"),
     "cp": ("kvstore.cli.files.copy", "copy files and folders to keys, and back"),
     "load": ("kvstore.cli.files.load", "import a file of many keys"),
@@ -75,7 +76,7 @@ _OTHER_NAMES: Final = {
 """Names that other tools use for our commands. Spelling alone would suggest "get" for "set"."""
 
 _SHARED_OPTIONS: Final = ("output", "timeout", "url")
-"""Options that may stand at the top of the configuration file."""
+"""Options that may stand at the top of the configuration file, and before the command."""
 
 CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
@@ -104,9 +105,12 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Suggest a command when the name is misspelt, or is another tool's name for it."""
+        """Find the command, and pass it the options that stand before it.
+
+        Suggest a command when the name is misspelt, or is another tool's name for it.
+        """
         try:
-            return super().resolve_command(ctx, args)
+            name, command, rest = super().resolve_command(ctx, args)
         except click.UsageError as error:
             import difflib
 
@@ -116,6 +120,21 @@ class Commands(click.Group):
                 raise
             message = f"{error.message} Did you mean {meant!r}?"
             raise click.UsageError(message, ctx) from error
+        return name, command, _with_shared_options(ctx, command, rest)
+
+
+def _with_shared_options(
+    ctx: click.Context, command: click.Command | None, args: list[str]
+) -> list[str]:
+    """Put the options from before a command first among its own, or those of its subcommand."""
+    given = [
+        word
+        for option in ctx.command.params
+        if option.name in _SHARED_OPTIONS and ctx.params.get(option.name) is not None
+        for word in (option.opts[0], ctx.params[option.name])
+    ]
+    at = 1 if isinstance(command, click.Group) and args and args[0] in command.commands else 0
+    return [*args[:at], *given, *args[at:]]
 
 
 def read_config(path: Path) -> dict[str, Any]:
@@ -163,8 +182,11 @@ def _check_names(given: Iterable[str], known: Collection[str], what: str) -> Non
     show_default=True,
     help="TOML file with default options for the commands.",
 )
+@click.option("--url", metavar="URL", help="The same as --url after the command.")
+@click.option("--timeout", metavar="TIME", help="The same as --timeout after the command.")
+@click.option("-o", "--output", metavar="FORMAT", help="The same as --output after the command.")
 @click.pass_context
-def cli(ctx: click.Context, config: Path) -> None:
+def cli(ctx: click.Context, /, config: Path, **_shared: str | None) -> None:
     """Run the nodes of a replicated key-value store, use its data, and look after it."""
     named = ctx.get_parameter_source("config") is not ParameterSource.DEFAULT
     if named or os.access(config, os.R_OK):

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 _F = TypeVar("_F", bound="Callable[..., Any]")
 
 
+OUTPUT_FORMATS: Final = ("table", "wide", "json", "name")
+
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
@@ -143,7 +145,7 @@ def output_option(command: _F) -> _F:
     return click.option(
         "-o",
         "--output",
-        type=click.Choice(["table", "wide", "json", "name"]),
+        type=click.Choice(OUTPUT_FORMATS),
         default="table",
         show_default=True,
         help="Output format. wide has all columns; name prints only names, one per line.",

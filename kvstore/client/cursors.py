@@ -3,8 +3,8 @@
 Scans walk slot by slot, and by key order inside a slot, so a place is ``(slot, last key)``. It
 means the same at every node, whichever node is primary, so a cursor survives failovers. A key that
 exists all the time is listed exactly once. The text is opaque to users. It carries a format number,
-a hash of the prefix and a checksum, so that a damaged or foreign cursor is refused instead of
-silently skipping keys.
+a hash of the prefix (and range) and a checksum, so that a damaged or foreign cursor is refused
+instead of silently skipping keys.
 
 ::
 
@@ -24,7 +24,7 @@ _HEAD_BYTES: Final = 9
 
 
 class ScanPlace(NamedTuple):
-    """A place in a scan: it continues with the first key of ``slot`` above ``after``."""
+    """A place in a scan: it continues with the key of ``slot`` that follows ``after``."""
 
     slot: int
     after: bytes
@@ -51,7 +51,7 @@ def decode_cursor(text: str, prefix: bytes) -> ScanPlace:
     if body[0] != _FORMAT:
         raise _bad(f"has format {body[0]}, this node reads format {_FORMAT}")
     if body[1:5] != mark_of(prefix):
-        raise _bad("belongs to another prefix")
+        raise _bad("belongs to another prefix or range")
     place = ScanPlace(int.from_bytes(body[5:_HEAD_BYTES], "big"), body[_HEAD_BYTES:])
     if place.slot >= SLOT_COUNT_MAX or len(place.after) > KEY_BYTES_MAX:
         raise _bad("names a place that cannot exist")

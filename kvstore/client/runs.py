@@ -158,7 +158,7 @@ def operation_bytes(op: Operation | Check) -> int:
         case Get(key=key) if key.startswith(PARTS):
             return PART_BYTES
         case Scan():
-            return len(op.prefix) + len(op.after)
+            return len(op.prefix) + len(op.after) + len(op.start) + len(op.stop)
         case Atomic():
             return sum(operation_bytes(write) for write in op.writes)
         case Put():

@@ -34,9 +34,10 @@ from kvstore.client.outcomes import (
     text_keys,
     values_of,
 )
+from kvstore.client.ranges import UNBOUNDED, KeyRange, check_supported, through_tag
 from kvstore.client.routing import NOBODY
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX, SLOT_COUNT_MAX
-from kvstore.cluster.operations import Code, Failed, Page, Scan
+from kvstore.cluster.operations import Code, Failed, Page, Scan, scan_within
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, CorruptValue, PartialFailure, SlotsMissing, Unavailable
 from kvstore.values import check_key
@@ -108,7 +109,8 @@ class Walk:
         core: The client's core.
         prefix: What the keys begin with; empty for all keys.
         values: Whether to fetch the entries too.
-        cursor: Where an earlier walk with the same prefix stopped.
+        cursor: Where an earlier walk with the same prefix and range stopped.
+        within: The range of the keys, from `checked_range`.
         heads: Fetch only how the records begin. They may be whole all the same.
         skips: Whether to pass over slots that do not answer, and note them in `missing`.
     """
@@ -120,6 +122,7 @@ class Walk:
         *,
         values: bool,
         cursor: str | None = None,
+        within: KeyRange = UNBOUNDED,
         heads: bool = False,
         skips: bool = False,
     ) -> None:
@@ -127,7 +130,9 @@ class Walk:
         self._prefix = checked_prefix(prefix)
         self._values = values
         self._heads = heads
-        self._place = decode_cursor(cursor, self._prefix) if cursor else _BEGINNING
+        self._within = within
+        self._name = within.name_for_cursors(self._prefix)
+        self._place = decode_cursor(cursor, self._name) if cursor else _BEGINNING
         self._window = WINDOW_SLOTS_MIN
         self._end: int | None = None
         self._has_searched = bool(cursor)
@@ -162,7 +167,11 @@ class Walk:
     @property
     def cursor(self) -> str | None:
         """The cursor for the rest of the walk; None at the end."""
-        return None if self.ended else encode_cursor(self._place, self._prefix)
+        return None if self.ended else encode_cursor(self._place, self._name)
+
+    def cursor_after(self, key: bytes) -> str:
+        """Return the cursor that continues after a key which the walk has returned."""
+        return encode_cursor(ScanPlace(slot_of(key, self._core.table.slot_count), key), self._name)
 
     def search(self, deadline: float) -> Flow[None]:
         """Search before the first window, which is cheaper if there are probably no keys."""
@@ -248,6 +257,8 @@ class Walk:
         limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
         what = limit, self._values, self._heads
         ops = [Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots]
+        if self._within != UNBOUNDED:
+            ops = [scan_within(op, *self._within) for op in ops]
         outcomes = yield from self._ask(deadline, stop, ops)
         taken = size = used = 0
         for slot, op, page in zip(slots, ops, outcomes, strict=True):
@@ -305,6 +316,7 @@ class Walk:
             self.missing.append(slot)
             self._place = ScanPlace(slot + 1, b"")
             return
+        check_supported(outcome, self._what)
         error = error_of(outcome, f"{self._what} in slot {slot}", reads=True)
         raise SlotsMissing(str(error), [slot]) if code is Code.UNAVAILABLE else error
 
@@ -347,6 +359,7 @@ class Pairs:
         core: The client's core.
         prefix: What the keys begin with; empty for all keys.
         limit: The most keys; None for all.
+        within: The range of the keys, from `checked_range`.
         entries: Whether to return entries instead of values.
         skips: Whether to pass over slots that do not answer. An error names them at the end.
     """
@@ -357,10 +370,11 @@ class Pairs:
         prefix: Key,
         limit: int | None,
         *,
+        within: KeyRange = UNBOUNDED,
         entries: bool = False,
         skips: bool = False,
     ) -> None:
-        self._walk = Walk(core, prefix, values=True, skips=skips)
+        self._walk = Walk(core, prefix, values=True, within=within, skips=skips)
         self._what = f"scan of {shown(prefix)}"
         self._left = check_limit(limit)
         self._entries = entries
@@ -434,8 +448,7 @@ def _next_window(walked: int, used: int, full: float) -> int:
 
 def slots_below(prefix: bytes, slot_count: int) -> range:
     """Return the slots that can hold keys with this prefix: one if it has a whole tag, else all."""
-    start = prefix.find(b"{")
-    if start < 0 or prefix.find(b"}", start + 1) <= start + 1:
+    if not through_tag(prefix):
         return range(slot_count)
     slot = slot_of(prefix, slot_count)
     return range(slot, slot + 1)

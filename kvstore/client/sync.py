@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
-from kvstore.client import flows, many
+from kvstore.client import flows, listing, many
 from kvstore.client.address import parse_url
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import Driver
@@ -18,6 +18,7 @@ from kvstore.client.large_values.uploads import is_large
 from kvstore.client.large_values.writing import is_stream
 from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import LargeValue, value_of
+from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.sockets import SocketTransport
@@ -414,10 +415,36 @@ class Client:
         """
         return self._run(many.delete_many, timeout, keys)
 
+    def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int:
+        """Delete every key that begins with `prefix` ("" for all keys); returns how many.
+
+        The keys are listed and deleted page by page, and `timeout` is for each page. This is not
+        atomic: keys that are written meanwhile may stay. After an error, call it again.
+
+        Raises:
+            PartialFailure: some keys failed, and others may not have been tried.
+            SlotsMissing: a slot does not answer; the keys of the slots before it are deleted.
+        """
+        return self._run(listing.delete_prefix, timeout, prefix)
+
+    def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
+        """Return how many keys begin with `prefix`.
+
+        The keys are listed page by page, so the time grows with their number, and `timeout` is for
+        each page. Keys that are written or deleted meanwhile may or may not count.
+
+        Raises:
+            SlotsMissing: a slot does not answer.
+        """
+        return self._run(listing.count, timeout, prefix)
+
     def scan(
         self,
         prefix: Key = "",
         *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
         timeout: float | None = None,
@@ -426,10 +453,14 @@ class Client:
 
         Keys are fetched page by page. Each page shows a slot as it was at one moment. The order is
         always the same but has no meaning; only with a whole ``{tag}`` in the prefix are the keys
-        sorted. Keys are text if they are valid UTF-8, otherwise bytes.
+        sorted, by their bytes, and only then can `start`, `stop` and `reverse` be used. Keys are
+        text if they are valid UTF-8, otherwise bytes.
 
         Args:
             prefix: What the keys begin with.
+            start: Only keys from this one on. It is a whole key, with the tag of the prefix.
+            stop: Only keys below this one.
+            reverse: The same keys, the highest first.
             limit: Stop after so many keys; None for all.
             skip_stopped: Go on with the other slots if some do not answer in time.
             timeout: Seconds for each page; None is the client's timeout.
@@ -438,7 +469,8 @@ class Client:
             PartialFailure: at the end, if values cannot be decoded; ``errors`` names their keys.
             SlotsMissing: a slot does not answer; with `skip_stopped` at the end, with all of them.
         """
-        pairs = Pairs(self._core, prefix, limit, skips=skip_stopped)
+        within = checked_range(prefix, start, stop, reverse)
+        pairs = Pairs(self._core, prefix, limit, within=within, skips=skip_stopped)
         self._driver.deadline(timeout)
         return self._each(pairs, timeout)
 
@@ -446,12 +478,16 @@ class Client:
         self,
         prefix: Key = "",
         *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
         timeout: float | None = None,
     ) -> Iterator[tuple[Any, Entry]]:
         """Iterate as `scan`, but over entries: values with version, expiry and content type."""
-        pairs = Pairs(self._core, prefix, limit, entries=True, skips=skip_stopped)
+        within = checked_range(prefix, start, stop, reverse)
+        pairs = Pairs(self._core, prefix, limit, within=within, entries=True, skips=skip_stopped)
         self._driver.deadline(timeout)
         return self._each(pairs, timeout)
 
@@ -459,6 +495,9 @@ class Client:
         self,
         prefix: Key = "",
         *,
+        start: Key | None = None,
+        stop: Key | None = None,
+        reverse: bool = False,
         limit: int = 100,
         cursor: str | None = None,
         values: bool = True,
@@ -469,6 +508,9 @@ class Client:
 
         Args:
             prefix: What the keys begin with; the same for all pages of a scan.
+            start: As in `scan`; the same for all pages.
+            stop: As in `scan`; the same for all pages.
+            reverse: As in `scan`; the same for all pages.
             limit: The most keys to return. A page may hold fewer and not be the last.
             cursor: The cursor of the page before; None for the first page.
             values: False returns the keys alone.
@@ -477,7 +519,8 @@ class Client:
             timeout: Seconds for the whole call; None is the client's timeout.
         """
         check_limit(limit)
-        walk = Walk(self._core, prefix, values=values, cursor=cursor)
+        within = checked_range(prefix, start, stop, reverse)
+        walk = Walk(self._core, prefix, values=values, cursor=cursor, within=within)
         deadline = self._driver.deadline(timeout)
         return self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
 

@@ -1,4 +1,4 @@
-"""`GET /v1/kv`: keys by prefix, page by page.
+"""`GET /v1/kv`: keys by prefix, or a range of them, page by page.
 
 A page is part of a walk through the slots (`kvstore.client.scanning`). It ends when it has enough
 keys or enough bytes, after `SLOTS_PER_PAGE_MAX` slots, or when its time is over. So the work of a
@@ -14,12 +14,11 @@ from datetime import datetime
 from itertools import accumulate, takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.cursors import ScanPlace, encode_cursor
 from kvstore.client.outcomes import datetime_of, datetime_text, text_key, text_keys
+from kvstore.client.ranges import RangeUnsupported, checked_range
 from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.limits import KEY_BYTES_MAX
-from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.http.context import Call, Route, offload
@@ -74,13 +73,22 @@ async def list_keys(call: Call) -> Answer:
     asked = query.choice("values", "0", ("0", "1", "false", "true", "about"))
     values, describe = asked not in _NO, _about if asked == "about" else described
     may_skip = query.choice("skip_stopped", "0", _NO + _YES) in _YES or asked == "about"
+    reverse = query.choice("reverse", "0", _NO + _YES) in _YES
+    try:
+        within = checked_range(text_key(prefix), query.get("start"), query.get("stop"), reverse)
+    except BadRequest as error:
+        raise ProblemError("bad-parameter", f"{error}.") from None
     deadline = client.core.now() + call.timeout_seconds
     try:
         cursor_text = query.text("cursor") or None
         skips = may_skip and bool(call.context.node.board.down())
-        walk = Walk(client.core, prefix, values=values, cursor=cursor_text, skips=skips)
+        walk = Walk(
+            client.core, prefix, values=values, cursor=cursor_text, within=within, skips=skips
+        )
         found = walk.next_records(deadline, limit, slots_max=SLOTS_PER_PAGE_MAX)
         keys, records = await client.run(found)
+    except RangeUnsupported as error:
+        raise ProblemError("bad-parameter", f"{error}.") from None
     except BadRequest as error:
         raise ProblemError("bad-cursor", f"{error}.") from None
     cursor = walk.cursor
@@ -89,7 +97,7 @@ async def list_keys(call: Call) -> Answer:
     fits = 1 + sum(1 for _ in takewhile(lambda size: size < bytes_max, sizes))
     if fits < len(records):
         keys, records = keys[:fits], records[:fits]
-        cursor = encode_cursor(ScanPlace(slot_of(keys[-1], call.slot_count), keys[-1]), prefix)
+        cursor = walk.cursor_after(keys[-1])
     size = sum(map(len, records))
     encoded = await offload(
         size, _encoded, form, keys, records if values else None, cursor, describe, walk.skipped
@@ -103,7 +111,17 @@ ROUTES: Final = (
         "/v1/kv",
         "list",
         list_keys,
-        ("cursor", "limit", "prefix", "skip_stopped", "timeout", "values"),
+        (
+            "cursor",
+            "limit",
+            "prefix",
+            "reverse",
+            "skip_stopped",
+            "start",
+            "stop",
+            "timeout",
+            "values",
+        ),
     ),
 )
 

@@ -197,7 +197,7 @@ class Gate:
             if isinstance(part, Failed):
                 results.append(part)
             elif isinstance(op, Scan):
-                results.append(_one_page([next(rest) for _ in range(part)], op.limit))
+                results.append(_one_page([next(rest) for _ in range(part)], op.keys_max))
             else:
                 result = next(rest)
                 if isinstance(result, Conflict) and _is_part(op):  # written by an earlier attempt
@@ -218,7 +218,8 @@ def _written_once(op: Operation) -> Operation:
 def _limited(access: Access, op: Operation) -> list[Operation]:
     """Return what becomes of a permitted operation of a caller who may not do everything."""
     if isinstance(op, Scan):
-        return [replace(op, prefix=prefix) for prefix in visible(access, op.prefix)]
+        prefixes = sorted(visible(access, op.prefix), reverse=op.reverse)
+        return [replace(op, prefix=prefix) for prefix in prefixes]
     return [_written_once(op)]
 
 

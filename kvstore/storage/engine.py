@@ -188,11 +188,19 @@ class Engine(Protocol):
         """
 
     def scan(
-        self, table: Table, begin: bytes, end: bytes, *, limit: int, size: int | None = None
+        self,
+        table: Table,
+        begin: bytes,
+        end: bytes,
+        *,
+        limit: int,
+        size: int | None = None,
+        reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return the first ``limit`` pairs with ``begin <= key < end``, in key order.
 
-        With a ``size``, the result ends with the pair that reaches this many bytes.
+        With a ``size``, the result ends with the pair that reaches this many bytes. With
+        ``reverse``, the highest key is the first.
         """
 
     def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:

@@ -209,7 +209,14 @@ class MemoryEngine:
         self._closed = False
 
     def scan(
-        self, table: Table, begin: bytes, end: bytes, *, limit: int, size: int | None = None
+        self,
+        table: Table,
+        begin: bytes,
+        end: bytes,
+        *,
+        limit: int,
+        size: int | None = None,
+        reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """The first pairs of a range, in key order."""
         rows = self._table(table)
@@ -217,7 +224,7 @@ class MemoryEngine:
             return []
         found: list[tuple[bytes, bytes]] = []
         left, whole = size, self._reader(table)
-        for key in islice(rows.irange(begin, end, inclusive=(True, False)), limit):
+        for key in islice(rows.irange(begin, end, (True, False), reverse), limit):
             value = whole(rows[key])
             if left is not None:
                 if left <= 0:

@@ -4,6 +4,7 @@ One database has four column families and one write-ahead log (WAL) for all of t
 atomic across tables, and one fsync covers everything. Properties of `rocksdict` 0.3.29 that matter
 here, each observed in a run:
 
+- ``set_iterate_lower_bound`` sets the upper bound (0.3.29), so no iterator has a lower one.
 - It pickles unless every `Options` and `WriteBatch` says ``raw_mode=True``.
 - ``write`` holds the GIL, even during its fsync; ``flush_wal(True)`` does not. So `write`
   never syncs, and `sync` does nothing else (see `kvstore.storage.group_commit`).
@@ -93,7 +94,7 @@ _COMPACTED_BYTES_MAX = 1 << 30
 """A larger store is not compacted as a whole."""
 
 SKIPPED_KEYS_MAX = 1_000
-"""Deleted keys that `unused` passes before it gives up."""
+"""Deleted keys that `unused` and a reverse scan pass before they give up."""
 
 _BACKGROUND_NICE = 5
 """RocksDB's threads get a third of the CPU time of the event loop if time is short. With less
@@ -395,15 +396,24 @@ class RocksEngine:
             self._mark.write(sizes)
 
     def scan(
-        self, table: Table, begin: bytes, end: bytes, *, limit: int, size: int | None = None
+        self,
+        table: Table,
+        begin: bytes,
+        end: bytes,
+        *,
+        limit: int,
+        size: int | None = None,
+        reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return the first pairs of a range, in order (0.35 us each; an iterator takes 30)."""
         if begin >= end:
             return []
+        left, whole = sys.maxsize if size is None else size, self.files.whole
+        if reverse:
+            return self._scan_reverse(table, begin, end, limit, left)
         iterator = self._iterator(table, begin, end)
         next_key, next_value, step = iterator.key, iterator.value, iterator.next
         found: list[tuple[bytes, bytes]] = []
-        left, whole = sys.maxsize if size is None else size, self.files.whole
         while len(found) < limit and left > 0 and (key := next_key()) is not None:
             value = next_value()
             if table is Table.CONTENT:
@@ -411,6 +421,42 @@ class RocksEngine:
             found.append((key, value))
             left -= len(key) + len(value)
             step()
+        self.check(iterator)
+        return found
+
+    def _scan_reverse(
+        self, table: Table, begin: bytes, end: bytes, limit: int, size: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the last pairs of a range, whatever has been deleted below it.
+
+        An iterator without a lower bound steps over all deleted keys below the range to find that
+        the range has ended. So it gives up after some, and a second one stops at the first key.
+        """
+        with suppress(EngineError):  # if it is damage in the range, the second one reports it
+            return self._step_back(table, begin, end, limit, size, SKIPPED_KEYS_MAX)
+        first = self.scan(table, begin, end, limit=1)
+        return self._step_back(table, first[0][0], end, limit, size, 0) if first else []
+
+    def _step_back(
+        self, table: Table, begin: bytes, end: bytes, limit: int, size: int, skipped_max: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Read a range backwards. Fail after ``skipped_max`` deleted keys in a row (0: never)."""
+        options = rocksdict.ReadOptions()
+        options.set_iterate_upper_bound(end)
+        options.set_max_skippable_internal_keys(skipped_max)
+        iterator = self._new_iterator(table, options)
+        found: list[tuple[bytes, bytes]] = []
+        step, key = iterator.seek_to_last, end
+        while len(found) < limit and size > 0 and key != begin:
+            step()
+            step, key = iterator.prev, iterator.key()
+            if key is None or key < begin:
+                break
+            value = iterator.value()
+            if table is Table.CONTENT:
+                value = self.files.whole(value)
+            found.append((key, value))
+            size -= len(key) + len(value)
         self.check(iterator)
         return found
 
@@ -605,12 +651,15 @@ class RocksEngine:
         options = rocksdict.ReadOptions()
         if end is not None:
             options.set_iterate_upper_bound(end)
-        try:
-            iterator = self._tables[table].iter(options)
-        except Exception as exc:
-            raise self.translated(exc) from exc
+        iterator = self._new_iterator(table, options)
         iterator.seek(begin)
         return iterator
+
+    def _new_iterator(self, table: Table, options: rocksdict.ReadOptions) -> rocksdict.RdictIter:
+        try:
+            return self._tables[table].iter(options)
+        except Exception as exc:
+            raise self.translated(exc) from exc
 
     def check(self, iterator: rocksdict.RdictIter) -> None:
         """Raise the error that ended an iterator, if one did."""

@@ -174,16 +174,21 @@ class TickStore:
         limit: int,
         size: int | None = None,
         within: bytes = b"",
+        stop: bytes = b"",
+        reverse: bool = False,
         *,
         hidden: bool = False,
     ) -> list[tuple[bytes, bytes]]:
-        """Return keys and records in order, beginning with ``begin``."""
+        """Return keys and records in order; see `Store.scan`."""
+        assert not (hidden and reverse)
         self.flush()
         end = keyspace.prefix_end(prefix + within)
+        if stop:
+            end = min(end, prefix + stop)
         if hidden and self.has_content:
             rows = self._scan_both(prefix, prefix + begin, end, limit, size)
         else:
-            rows = self._scan(_RECORDS, prefix + begin, end, limit, size)
+            rows = self._scan(_RECORDS, prefix + begin, end, limit, size, reverse)
         cut = len(prefix)
         return [(key[cut:], record) for key, record in rows]
 
@@ -254,10 +259,16 @@ class TickStore:
             raise Damage(str(error)) from error
 
     def _scan(
-        self, table: Table, begin: bytes, end: bytes, limit: int, size: int | None = None
+        self,
+        table: Table,
+        begin: bytes,
+        end: bytes,
+        limit: int,
+        size: int | None = None,
+        reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         try:
-            return self._engine.scan(table, begin, end, limit=limit, size=size)
+            return self._engine.scan(table, begin, end, limit=limit, size=size, reverse=reverse)
         except EngineError as error:
             raise Damage(str(error)) from error
 

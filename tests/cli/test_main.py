@@ -486,3 +486,40 @@ def test_without_a_cluster_one_message_names_the_remedy(run: Run) -> None:
 def test_nodes_on_other_machines_are_started_there() -> None:
     assert "on this machine" in how_to_start(["127.0.0.1:7401", "[::1]:7401"])
     assert "systemctl start ringkv" in how_to_start(["127.0.0.1:7401", "db1:7401"])
+
+
+def test_get_refuses_the_name_of_a_format_as_a_file(run, tmp_path):
+    with FakeCluster(1) as cluster:
+        run("put", "k", "hello", "--url", cluster.url)
+        for name in ("json", "wide"):
+            status, text = run("get", "k", "-o", name, "--url", cluster.url)
+            assert (status, "--json" in text, f"./{name}" in text) == (ExitStatus.USAGE, True, True)
+            assert not (tmp_path / name).exists()
+        assert run("get", "k", "-o", "./json", "--url", cluster.url) == (0, "")
+    assert (tmp_path / "json").read_text() == "hello\n"
+
+
+def test_shared_options_may_stand_before_the_command(run, monkeypatch):
+    monkeypatch.setenv("KVSTORE_URL", "not a url://")
+    with FakeCluster(1) as cluster:
+        before = "--url", cluster.url, "--timeout", "60s"
+        assert run(*before, "put", "--", "--url", "-1")[0] == 0
+        assert run(*before, "-o", "name", "scan") == (0, "--url\n")
+        assert run(*before, "-o", "json", "scan", "-o", "name") == (0, "--url\n")
+        assert run(*before, "models", "list")[0] == 0
+        status, text = run(*before, "-o", "json", "get", "k")
+        assert (status, "--json" in text) == (ExitStatus.USAGE, True)
+    status, text = run(*before, "up")
+    assert (status, "No such option" in text) == (ExitStatus.USAGE, True)
+
+
+def test_scan_lists_a_range(run):
+    with FakeCluster(1) as cluster:
+        for number in range(5):
+            run("--url", cluster.url, "put", f"{{t}}{number}", "v")
+        scan = "--url", cluster.url, "scan", "-o", "name"
+        assert run(*scan, "{t}", "--reverse", "--limit", "2") == (0, "{t}4\n{t}3\n")
+        assert run(*scan, "{t}", "--start", "{t}1", "--stop", "{t}3") == (0, "{t}1\n{t}2\n")
+        assert "no key in this range" in run(*scan, "{t}", "--start", "{t}5")[1]
+        status, text = run(*scan, "t", "--reverse")
+        assert (status, "whole {tag}" in text) == (ExitStatus.USAGE, True)

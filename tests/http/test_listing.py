@@ -288,3 +288,19 @@ async def test_slots_that_are_late_are_asked_again_while_all_nodes_live(http, va
         found += page.get("entries") or page.get("keys") or []
         cursor = page["next"]
     assert len(found) == 1
+
+
+@pytest.mark.parametrize("bytes_max", [1, 1_000_000])
+async def test_a_range_is_listed_page_by_page(bytes_max):
+    keys = [f"{{t}}{number}" for number in range(9)]
+    async with serving(FakeNode(SLOTS), HttpSettings(answer_bytes_max=bytes_max)) as http:
+        await fill(http, keys)
+        query = "prefix=%7Bt%7D&start=%7Bt%7D2&stop=%7Bt%7D7&limit=2&values=1"
+        for more, wanted in (("", keys[2:7]), ("&reverse=1", keys[6:1:-1])):
+            assert [k for page in await read_all_pages(http, query + more) for k in page] == wanted
+
+
+@pytest.mark.parametrize("query", ["prefix=t&reverse=1", "prefix=%7Bt%7D&stop=5", "reverse=up"])
+async def test_what_is_no_range_is_a_bad_parameter(http, query):
+    answer = await http.ask("GET", f"/v1/kv?{query}")
+    assert (answer.status, answer.json["type"].endswith("bad-parameter")) == (400, True)

@@ -1,11 +1,16 @@
 """Follow `docs/upgrading.md` by hand and back, while programs of both releases go on working."""
 
+import json
 import shlex
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlencode
 
 import pytest
 
 import kvstore
 from kvstore.cli.admin import OTHER_RELEASE
+from kvstore.cli.local.local_cluster import HOST
 from kvstore.errors import BadRequest
 from scripts.common.cluster import running
 from scripts.common.earlier_release import LAST_RELEASE, OLDEST_RELEASE, running_from
@@ -92,6 +97,36 @@ def test_primaries_move_into_a_zone_when_all_nodes_are_upgraded_and_the_way_back
         restart(cluster, n3, old)
         n1.stop()
         assert db.incr("k") == 2
+
+
+@pytest.mark.long
+def test_earlier_nodes_refuse_a_range_also_if_it_is_forwarded(tmp_path):
+    cluster = cluster_with(prefix_for("2328b7a", tmp_path), tmp_path)
+    upgraded = cluster.nodes[0]
+    upgraded.prefix = []
+
+    def with_client(tag):
+        try:
+            return [key for key, _ in db.scan(tag, stop=f"{tag}c", reverse=True)]
+        except BadRequest as error:
+            return str(error)
+
+    def through_the_upgraded_node(tag):
+        query = urlencode({"prefix": tag, "stop": f"{tag}c", "reverse": 1})
+        with closing(HTTPConnection(HOST, upgraded.http_port, timeout=WAIT_S)) as connection:
+            connection.request("GET", f"/v1/kv?{query}")
+            answer = json.load(connection.getresponse())
+        return answer.get("keys") or answer["detail"]
+
+    tags = [f"{{{number}}}" for number in range(60)]
+    with running(cluster), kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+        db.put_many({tag + name: 1 for tag in tags for name in "abc"})
+        for ask in (with_client, through_the_upgraded_node):
+            answers = {tag: ask(tag) for tag in tags}
+            refused = [tag for tag in tags if answers[tag] != [f"{tag}b", f"{tag}a"]]
+            assert 0 < len(refused) < len(tags)
+            assert all("upgrade all nodes first" in answers[tag] for tag in refused)
+        assert db.count() == db.delete_prefix("{") == 3 * len(tags)
 
 
 @pytest.mark.long

@@ -32,6 +32,7 @@ from kvstore.cluster.operations import (
     Put,
     Scan,
     Touch,
+    scan_within,
 )
 from kvstore.errors import BadRequest
 from kvstore.security.access import EVERYTHING, Access, Gate, refusal, visible
@@ -104,13 +105,15 @@ def test_operations_keep_their_numbers():
 
 def _page(keys, scan):
     """A plain twin of a slot's page."""
-    found = [key for key in sorted(keys) if key.startswith(scan.prefix) and key > scan.after]
-    return Page(
-        found[: scan.limit], found[: scan.limit] if scan.values else [], len(found) > scan.limit
-    )
+    begin, stop = scan.bounds()
+    found = [key for key in keys if key.startswith(scan.prefix) and begin <= key < (stop or b"z")]
+    some = sorted(found, reverse=scan.reverse)[: scan.keys_max]
+    return Page(some, some if scan.values else [], len(found) > len(some))
 
 
-def test_a_scan_shows_all_that_is_visible_and_nothing_else():
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize(("start", "stop"), [(b"", b""), (b"ab", b"cb")])
+def test_a_scan_shows_all_that_is_visible_and_nothing_else(start, stop, reverse):
     rng = random.Random(7)
     letters = [b"a", b"b", b"c"]
     for _ in range(300):
@@ -121,18 +124,17 @@ def test_a_scan_shows_all_that_is_visible_and_nothing_else():
         access = Access("t", read=tokens.tokens[0].read)
         seen, after, more = [], b"", bool(visible(access, asked))
         while more:
-            scan = Scan(0, asked, after, rng.randint(1, 5), True)
+            scan = scan_within(Scan(0, asked, after, rng.randint(1, 5), True), start, stop, reverse)
             gate = Gate(access, Request(1, 1, 1, False, 100, 0, [scan], []))
             pages = [_page(keys, part) for part in gate.admitted.ops]
             (page,) = gate.answer(Response(1, pages, {})).results
-            assert len(page.keys) <= scan.limit
+            assert len(page.keys) <= scan.keys_max
             assert page.records == page.keys
             seen += page.keys
             more = page.more
             after = page.keys[-1] if page.keys else after
-        assert seen == sorted(
-            key for key in keys if key.startswith(asked) and key.startswith(tuple(prefixes))
-        )
+        allowed = [key for key in keys if key.startswith(asked) and key.startswith(tuple(prefixes))]
+        assert seen == sorted((k for k in allowed if start <= k < (stop or b"z")), reverse=reverse)
 
 
 def test_tokens_are_kept_without_their_secrets():

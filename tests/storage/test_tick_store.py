@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.replication.store import Damage
 from kvstore.storage.engine import Engine, EngineError, Table
 from kvstore.storage.memory import MemoryEngine
-from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.rocksdb import SKIPPED_KEYS_MAX, RocksEngine
 from kvstore.storage.tick_store import TickStore
 
 if TYPE_CHECKING:
@@ -75,15 +75,35 @@ def test_a_scan_of_some_keys_reads_no_others(engine: Engine) -> None:
     assert store.scan(prefix, b"c", 9, within=b"b") == []
 
 
+@pytest.mark.parametrize("deleted", [3, 3 * SKIPPED_KEYS_MAX])
+def test_a_reverse_scan_passes_deleted_keys_and_stays_in_its_slot(engine, deleted):
+    store = TickStore(engine)
+    below, prefix, above = (store.prefix(slot, 0) for slot in (SLOT - 1, SLOT, OTHER))
+    gone = [b"%s%06d" % (key, number) for key in (b"a", b"c", b"e") for number in range(deleted)]
+    for key in (*gone, b"b", b"d"):
+        for each in (below, prefix, above):
+            store.write(each + key, b"v")
+    store.flush()
+    for key in gone:
+        for each in (below, prefix):
+            store.write(each + key, None)
+
+    def keys(begin, limit, **options):
+        return [key for key, _ in store.scan(prefix, begin, limit, reverse=True, **options)]
+
+    assert keys(b"", 9) == keys(b"b", 9) == [b"d", b"b"]
+    assert keys(b"", 1) == keys(b"", 9, size=1) == keys(b"b\0", 9) == [b"d"]
+    assert keys(b"", 9, stop=b"d") == keys(b"b", 9, within=b"b") == [b"b"]
+    assert keys(b"", 9, stop=b"b") == keys(b"e", 9) == keys(b"d", 9, stop=b"b") == []
+
+
 class BadSector(MemoryEngine):
     """An engine that cannot read its disk."""
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         raise EngineError(f"IO error: While pread: Input/output error ({table.name}, {key!r})")
 
-    def scan(
-        self, table: Table, begin: bytes, end: bytes, *, limit: int, size: int | None = None
-    ) -> list[tuple[bytes, bytes]]:
+    def scan(self, table: Table, begin: bytes, end: bytes, **options) -> list[tuple[bytes, bytes]]:
         raise EngineError(f"IO error: While pread: Input/output error ({table.name}, {begin!r})")
 
 

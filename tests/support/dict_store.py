@@ -96,9 +96,11 @@ class DictStore:
             for key in sorted(self.records):
                 self._keys_of_slot[slot_of(key, self.slot_count)].append(key)
         candidates = self._keys_of_slot.get(op.slot, [])
-        keys = [key for key in candidates if key.startswith(op.prefix) and key > op.after]
+        begin, stop = op.bounds()
+        keys = [key for key in candidates if key.startswith(op.prefix) and key >= begin]
+        keys = sorted((key for key in keys if not stop or key < stop), reverse=op.reverse)
         keys = [key for key in keys if self._live(key) is not None]
-        some = keys[: min(op.limit, self.page_keys_max)]
+        some = keys[: min(op.keys_max, self.page_keys_max)]
         records = [self.records[key] for key in some] if op.values else []
         return Page(some, records, len(keys) > len(some))
 

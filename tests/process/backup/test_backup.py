@@ -137,6 +137,7 @@ def test_a_second_backup_copies_only_what_is_new(fresh, tmp_path):
 def test_an_opened_backup_can_be_read_like_a_store(fresh, tmp_path):
     with kvstore.connect(fresh.url, timeout=60) as db:
         db.put_many({f"user:{n}": {"n": n} for n in range(300)})
+        db.put_many({f"{{log}}{name}": 1 for name in ("a", "b1", "b2", "b3", "c")})
         db.put("page", b"<p>", content_type="text/html", ttl=1_000)
         db.put("large", LARGE)
         entry = db.get_entry("page")
@@ -146,6 +147,11 @@ def test_an_opened_backup_can_be_read_like_a_store(fresh, tmp_path):
     with kvstore.open(tmp_path, read_only=True) as backup:
         assert backup.get("user:7") == {"n": 7}
         assert backup.get("none") is None
+        assert backup.count("user:") == 300
+        assert backup.scan_page("{log}", start="{log}b2", stop="{log}b3").keys == ["{log}b2"]
+        first = backup.scan_page("{log}b", reverse=True, limit=2)
+        rest = backup.scan_page("{log}b", reverse=True, cursor=first.cursor)
+        assert (first.keys, rest.keys) == (["{log}b3", "{log}b2"], ["{log}b1"])
         assert sorted(value["n"] for _, value in backup.scan("user:")) == list(range(300))
         assert backup.get_entry("page") == entry
         assert backup.get("large") == LARGE

@@ -1,0 +1,97 @@
+"""Which keys a scan lists: those with a prefix, and within a ``{tag}`` a range of them.
+
+Keys are sorted by their bytes within a slot only, so a range needs a prefix with a whole tag. Its
+bounds are whole keys, ``start <= key < stop``, and they mean the same in both directions.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from kvstore.client.outcomes import shown, text_key
+from kvstore.cluster.operations import Code, Failed
+from kvstore.errors import BadRequest
+from kvstore.values import check_key
+
+if TYPE_CHECKING:
+    from kvstore.client.core import Outcome
+    from kvstore.client.outcomes import Key
+
+_EARLIER_REFUSAL: Final = "a page of -"
+"""What nodes of earlier releases say about the limit of a range (`operations.scan_within`)."""
+
+
+class RangeUnsupported(BadRequest):
+    """A node of an earlier release has refused a range."""
+
+
+class KeyRange(NamedTuple):
+    """The bounds and the direction of a scan; an empty bound is none."""
+
+    start: bytes = b""
+    stop: bytes = b""
+    reverse: bool = False
+
+    def name_for_cursors(self, prefix: bytes) -> bytes:
+        """Return what a cursor belongs to, so that a scan of other keys refuses it."""
+        return prefix if self == UNBOUNDED else msgspec.msgpack.encode((prefix, *self))
+
+
+UNBOUNDED: Final = KeyRange()
+
+
+def checked_range(prefix: Key, start: Key | None, stop: Key | None, reverse: bool) -> KeyRange:
+    """Return the range that a caller asks for.
+
+    Raises:
+        BadRequest: there is a range, but the prefix has no tag, or a bound is no key with that tag.
+    """
+    within = KeyRange(_bound("start", start), _bound("stop", stop), bool(reverse))
+    if within == UNBOUNDED:
+        return UNBOUNDED
+    head = through_tag(_bound("prefix", prefix))
+    if not head:
+        raise BadRequest(
+            f"scan of {shown(prefix)}: start, stop and reverse need a prefix with a whole {{tag}}, "
+            "such as '{user:7}:event:', because only the keys of one tag are sorted"
+        )
+    for name, bound in (("start", within.start), ("stop", within.stop)):
+        if bound and not bound.startswith(head):
+            raise BadRequest(
+                f"scan of {shown(prefix)}: {name} is a whole key, so it must begin with "
+                f"{shown(text_key(head))}, and {shown(text_key(bound))} does not"
+            )
+    return within
+
+
+def _bound(name: str, key: Key | None) -> bytes:
+    try:
+        return b"" if key is None or key in ("", b"") else check_key(key)
+    except BadRequest as error:
+        raise BadRequest(f"{name} of a scan: {error}") from None
+
+
+def through_tag(prefix: bytes) -> bytes:
+    """Return a prefix up to the end of its tag; empty if it has no whole tag.
+
+    >>> through_tag(b"log:{7}:a"), through_tag(b"log:{7"), through_tag(b"{}{7}")
+    (b'log:{7}', b'', b'')
+    """
+    start = prefix.find(b"{")
+    end = prefix.find(b"}", start + 1)
+    return prefix[: end + 1] if 0 <= start < end - 1 else b""
+
+
+def check_supported(outcome: Outcome, what: str) -> None:
+    """Raise `RangeUnsupported` if this is the answer of an earlier release to a range."""
+    if (
+        type(outcome) is Failed
+        and outcome.code is Code.BAD_REQUEST
+        and outcome.detail.startswith(_EARLIER_REFUSAL)
+    ):
+        raise RangeUnsupported(
+            f"{what}: a node runs an earlier release, which does not know start, stop and "
+            "reverse; upgrade all nodes first"
+        )
