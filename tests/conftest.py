@@ -92,3 +92,17 @@ def connect(request):
         return
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         yield lambda *args, **options: Blocking(kvstore.connect_async(*args, **options), runner)
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory):
+    """A folder with an authority, and the certificates of a node and of a client."""
+    from kvstore.security.certificates import create_authority, create_node_certificate
+
+    folder = tmp_path_factory.mktemp("certs")
+    create_authority(folder)
+    create_node_certificate(folder, folder / "node", ["127.0.0.1"])
+    client = folder / "client"
+    client.mkdir()
+    (client / "ca.crt").write_bytes((folder / "ca.crt").read_bytes())
+    return folder

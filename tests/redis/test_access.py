@@ -19,12 +19,10 @@ from kvstore.security.certificates import create_node_certificate
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import Credentials
 from kvstore.security.tokens import revoke_token
-from tests.support.certificates import administration, certs, make_token
+from tests.support.certificates import administration, make_token
 from tests.support.cluster_harness import running_cluster
 from tests.support.redis_harness import running_gateways
 from tests.support.waiting import until
-
-__all__ = ["certs"]
 
 
 @asynccontextmanager

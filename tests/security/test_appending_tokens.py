@@ -5,11 +5,9 @@ import pytest
 from kvstore.errors import VersionConflict
 from kvstore.security.access import Access
 from kvstore.security.node_security import NodeSecurity
-from tests.support.certificates import administration, certs, client, make_token
+from tests.support.certificates import administration, client, make_token
 from tests.support.cluster_harness import running_cluster
 from tests.support.waiting import until
-
-__all__ = ["certs"]
 
 OLD = bytes(1_500_000)
 

@@ -21,11 +21,9 @@ from kvstore.serving.records import Limits, replica_key
 from kvstore.serving.replicas import Replicas
 from kvstore.serving.replies import TimeLimits
 from kvstore.serving.usage import Usage
-from tests.support.certificates import WAIT_MS, administration, certs, make_token
+from tests.support.certificates import WAIT_MS, administration, make_token
 from tests.support.cluster_harness import running_cluster
 from tests.support.waiting import WAIT_S, until
-
-__all__ = ["certs"]
 
 
 @asynccontextmanager

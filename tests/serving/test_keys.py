@@ -16,13 +16,11 @@ from kvstore.models import Registry
 from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tls import client_context
 from kvstore.security.tokens import revoke_token
-from tests.support.certificates import administration, certs, make_token
+from tests.support.certificates import administration, make_token
 from tests.support.cluster_harness import running_cluster
 from tests.support.cluster_processes import command_here
 from tests.support.model_services import publish, services
 from tests.support.waiting import wait_for
-
-__all__ = ["certs"]
 
 EVERY_PREFIX = (b"model", b"rate:")
 """What replicas and gateways need, as docs/models.md says."""

@@ -4,33 +4,16 @@ import random
 import time
 from contextlib import asynccontextmanager
 
-import pytest
-
 import kvstore
 from kvstore.client.credentials import ClientCredentials
 from kvstore.client.exchange import Send
 from kvstore.client.system_slot import SystemSlot
 from kvstore.client.token_record import TokenRecord
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.security.certificates import (
-    create_authority,
-    create_node_certificate,
-)
 from kvstore.security.tokens import create_token
 from tests.support.waiting import WAIT_S
 
 WAIT_MS = int(1_000 * WAIT_S)
-
-
-@pytest.fixture(scope="module")
-def certs(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("certs")
-    create_authority(folder)
-    create_node_certificate(folder, folder / "node", ["127.0.0.1"])
-    client = folder / "client"
-    client.mkdir()
-    (client / "ca.crt").write_bytes((folder / "ca.crt").read_bytes())
-    return folder
 
 
 @asynccontextmanager

@@ -150,7 +150,7 @@ class FakeAdmin(FakeCluster):
     async def _listen_http(self) -> None:
         for node in self.nodes:
             app = App(node, Metrics(), HttpSettings())
-            app.door = dataclasses.replace(app.door, overview=FakeOverview(node))
+            app.context = dataclasses.replace(app.context, overview=FakeOverview(node))
             runner = await start_http(app, "127.0.0.1", 0)
             self.http.append(runner)
             self.http_addresses.append(f"127.0.0.1:{runner.port}")

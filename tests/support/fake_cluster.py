@@ -107,8 +107,8 @@ class FakeCluster(DictStore):
         asyncio.run_coroutine_threadsafe(stop(), self._loop).result(WAIT_S)
 
     def break_connections(self, node: int) -> None:
-        for door in list(self._open[node]):
-            door.transport.abort()
+        for connection in list(self._open[node]):
+            connection.transport.abort()
 
     def close_connections(self, node: int) -> None:
         """Close a node's connections as a restart does; call it from outside the loop."""

@@ -76,13 +76,13 @@ class LongLink:
         for number, address in enumerate(self._cluster.addresses):
             if number in self._near:
                 continue
-            door = socket.create_server(("127.0.0.1", 0))
+            listener = socket.create_server(("127.0.0.1", 0))
             # What does not fit into the link has to wait in the client's kernel.
-            door.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8_192)
             there = int(address.rpartition(":")[2])
             carry = partial(self._pass_on, there)
-            self._servers.append(await asyncio.start_server(carry, sock=door, limit=8_192))
-            self._cluster.addresses[number] = f"127.0.0.1:{door.getsockname()[1]}"
+            self._servers.append(await asyncio.start_server(carry, sock=listener, limit=8_192))
+            self._cluster.addresses[number] = f"127.0.0.1:{listener.getsockname()[1]}"
 
     async def _pass_on(
         self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

@@ -222,7 +222,7 @@ async def running(data_dir: Path | None = None, *, founded: bool = True) -> Asyn
                 async with asyncio.timeout(WAIT_S):
                     running = harness.node = await Node.start(startup)
                     app.hand_over(running)
-                    harness.end_watches = app.door.client.end_watches
+                    harness.end_watches = app.context.client.end_watches
                     await running.wait_ready()
 
             harness.found = found
