@@ -7,7 +7,8 @@
         assert kvstore_db.get("visits:home") == 1
 
 A test with `kvstore_db` is kept from the real cluster from before its first fixture until after its
-last one, whatever their order and scope: fixtures are where tests fill and empty a store.
+last one, whatever their order and scope: fixtures are where tests fill and empty a store. The store
+is emptied after the fixtures that several tests share, so the first of them sees what the others do.
 """
 
 from __future__ import annotations
@@ -26,6 +27,12 @@ if TYPE_CHECKING:
 
 START_S: Final = 60.0
 """The most that the node may take to start; usually it takes a second."""
+
+_SETTINGS_KEPT: Final = {
+    *("CACHE_BYTES", "CLUSTER", "CORS_ORIGIN", "DISK_RESERVE_BYTES", "ENGINE", "LOG_FORMAT"),
+    *("LOG_LEVEL", "REPLICAS", "SCRUB_BYTES_PER_S", "WEIGHT", "ZONE"),
+}
+"""What the node takes from the environment. The other variables are about the real cluster."""
 
 _OWN_URL: Final = pytest.StashKey[str]()
 """The address of this plugin's node. A project may override `kvstore_url` with another one."""
@@ -48,7 +55,7 @@ def kvstore_url(
     cluster = LocalCluster(tmp_path_factory.mktemp("kvstore"), 1, port, http_port, extra)
     with pytest.MonkeyPatch.context() as patch:
         for name in list(os.environ):
-            if name.startswith("KVSTORE_"):  # with KVSTORE_JOIN it would join the real cluster
+            if name.startswith("KVSTORE_") and name.removeprefix("KVSTORE_") not in _SETTINGS_KEPT:
                 patch.delenv(name)
         cluster.start()
     try:
@@ -61,7 +68,10 @@ def kvstore_url(
 
 @pytest.fixture
 def kvstore_db(
-    _kvstore_isolation: ExitStack, kvstore_url: str, monkeypatch: pytest.MonkeyPatch
+    _kvstore_isolation: ExitStack,
+    _kvstore_emptied: None,
+    kvstore_url: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Client]:
     """A client of an empty store. All clients that were made without an address use it, too."""
     import kvstore
@@ -75,8 +85,7 @@ def kvstore_db(
 
 @pytest.fixture
 def _kvstore_isolation(kvstore_url: str, request: pytest.FixtureRequest) -> ExitStack:
-    """Empty the store of the tests, and lead present clients, later ones and subprocesses to it."""
-    import kvstore
+    """Lead present clients, later ones and subprocesses to the store of the tests."""
     from kvstore.client.redirection import redirected
 
     undo = request.node.stash[_UNDO] = ExitStack()
@@ -84,18 +93,36 @@ def _kvstore_isolation(kvstore_url: str, request: pytest.FixtureRequest) -> Exit
     if kvstore_url == request.config.stash.get(_OWN_URL, None):  # that node has no TLS
         undo.enter_context(_variable("KVSTORE_CERTS", None))
     undo.enter_context(redirected(kvstore_url))
+    return undo
+
+
+@pytest.fixture
+def _kvstore_emptied(_kvstore_isolation: ExitStack, kvstore_url: str) -> None:
+    """Remove all keys from the store of the tests."""
+    import kvstore
+
     with kvstore.connect(kvstore_url) as db:
         while keys := db.scan_page(limit=1_000, values=False).keys:
             db.delete_many(keys)
-    return undo
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Isolate a test before any other fixture runs."""
-    names: list[str] = getattr(item, "fixturenames", [])
-    if "_kvstore_isolation" in names:
-        names.sort(key=lambda name: name != "_kvstore_isolation")
+    """Isolate a test before its first fixture, and empty the store before its own fixtures.
+
+    A project's own `kvstore_url` keeps its place, because it may need the fixtures before it.
+    """
+    order: list[str] = getattr(item, "fixturenames", [])
+    if "_kvstore_emptied" not in order:
+        return
+    definitions = item._fixtureinfo.name2fixturedefs  # type: ignore[attr-defined]
+    scopes = {name: found[-1].scope for name, found in definitions.items()}
+    names = [name for name in order if name not in ("_kvstore_isolation", "_kvstore_emptied")]
+    first = 0 if len(definitions["kvstore_url"]) == 1 else names.index("kvstore_url") + 1
+    shared = [name for name in names[first:] if scopes.get(name, "function") != "function"]
+    others = [name for name in names[first:] if name not in shared]
+    names[first:] = ["_kvstore_isolation", *shared, "_kvstore_emptied", *others]
+    order[:] = names
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -78,8 +78,46 @@ def test_without_the_fixture():
     assert shop.loop.run_until_complete(shop.async_db.get("shop:customer")) == "Ada"
 
 def test_a_fixture_of_the_module(wide, kvstore_db):
-    assert kvstore_db.get("shop:wide") == 1
+    assert list(kvstore_db.scan()) == []  # for its first test as for all later ones
+
+def test_the_node_takes_harmless_settings(kvstore_db):
+    status = subprocess.run([sys.executable, "-m", "kvstore", "status"], capture_output=True)
+    assert b"laboratory" in status.stdout
 """
+
+WITH_ANOTHER_STORE = """
+import kvstore, pytest
+
+db, started = kvstore.connect(), []
+
+@pytest.fixture(scope="session", autouse=True)
+def containers():
+    started.append("store")
+
+@pytest.fixture(scope="session")
+def kvstore_url(kvstore_url):
+    assert started
+    return kvstore_url
+
+@pytest.fixture
+def earlier():
+    db.put("shop:earlier", 1)
+
+def test_it(earlier, kvstore_db):
+    assert kvstore_db.get("shop:earlier") == 1
+"""
+
+
+def run_pytest(folder, **variables):
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
+        cwd=folder,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+    )
+    return done.stdout + done.stderr
 
 
 def test_tests_with_the_fixture_leave_the_real_cluster_alone(cluster, db, tmp_path):
@@ -87,14 +125,14 @@ def test_tests_with_the_fixture_leave_the_real_cluster_alone(cluster, db, tmp_pa
     (tmp_path / "shop.py").write_text(f"URL = {cluster.url!r}\n{PROGRAM}")
     (tmp_path / "test_shop.py").write_text(TESTS)
     shell = {"KVSTORE_URL": cluster.url, "KVSTORE_CERTS": "", "KVSTORE_NOT_FOR_THE_NODE": "1"}
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"],
-        cwd=tmp_path,
-        env=os.environ | shell,
-        capture_output=True,
-        text=True,
-        timeout=WAIT_S,
-    )
+    output = run_pytest(tmp_path, **shell, KVSTORE_ZONE="laboratory")
     assert list(db.scan("shop:")) == [("shop:customer", "Ada")]
     assert db.get("model:{shop}") is None
-    assert "6 passed" in done.stdout, done.stdout + done.stderr
+    assert "7 passed" in output, output
+
+
+def test_a_project_prepares_its_own_store_before_it_is_used(cluster, db, tmp_path):
+    (tmp_path / "test_shop.py").write_text(WITH_ANOTHER_STORE)
+    output = run_pytest(tmp_path, KVSTORE_URL=cluster.url)
+    assert db.get("shop:earlier") is None
+    assert "1 passed" in output, output
