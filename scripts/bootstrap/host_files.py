@@ -64,9 +64,11 @@ class _Reader:
     """``:vars`` or ``:children`` in the sections of a group that have no hosts."""
     first_group: str | None = None
     """The group of the first host."""
+    aliases: dict[str, str] = field(default_factory=dict)
+    """The ``ansible_host`` of each name that has one. Other lines need not repeat it."""
 
     def read(self, line: str) -> None:
-        if section := _SECTION.fullmatch(line):
+        if (section := _SECTION.fullmatch(line)) and not is_ip_address(section[1]):
             self.group, self.kind = section[1], section[2] or ""
             return
         if line in ("", "---") or line.startswith(";") or self.kind == ":children":
@@ -88,9 +90,15 @@ class _Reader:
             if name in ("ansible_host", "ansible_ssh_host"):
                 if len(hosts) > 1:
                     raise UsageError(f"several hosts have {setting}: write one on each line")
-                hosts = [self._host(f"[{value}]" if ":" in value else value)]
+                self._add_alias(hosts[0], self._host(f"[{value}]" if ":" in value else value))
+        hosts = [self.aliases.get(host, host) for host in hosts]
         _check_different_machines(hosts)
         self._add(hosts)
+
+    def _add_alias(self, name: str, host: str) -> None:
+        if name != host and name in self.hosts:
+            raise UsageError(f"{name} stands in an earlier line: move its ansible_host there")
+        self.aliases[name] = host
 
     def _add(self, hosts: Sequence[str]) -> None:
         if hosts and self.first_group is None:
