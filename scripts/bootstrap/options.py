@@ -17,8 +17,9 @@ Start the nodes of a cluster, and wait until all of them serve. Nodes that are a
 left alone, and new hosts join them. Without hosts, this uses the members of the cluster that the
 last run in --dir has started, or three nodes on loopback: 127.0.0.1:7401:8401 127.0.0.1:7402:8402
 127.0.0.1:7403:8403. PORT is 7401 by default, HTTP_PORT is PORT + 1000. Options after -- are passed
-to every `kvstore serve`. Later runs remember --service, --cluster, --kvstore, --ssh*, --remote-*,
-and, unless they name hosts, --insecure. In a COMMAND, quote words as in a shell.
+to every `kvstore serve`. Later runs remember --service, --cluster, --ssh, --ssh-user, --remote-*,
+and, unless they name hosts, --insecure, --kvstore and --ssh-always. In a COMMAND, quote words as in
+a shell.
 
   --service             install ringkv on each machine as a systemd service, which also starts
                         after a reboot, with a backup every night. The machines need Python 3.11

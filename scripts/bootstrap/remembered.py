@@ -19,6 +19,8 @@ _KEPT: Final = (
     *("--cluster", "--kvstore", "--remote-dir", "--remote-kvstore"),
     *("--ssh", "--ssh-always", "--ssh-user", "--insecure"),
 )
+_ONLY_WITHOUT_HOSTS: Final = ("--insecure", "--kvstore", "--ssh-always")
+"""A list of hosts may begin a new cluster, or a new release. No option switches these off."""
 
 
 def recall(options: Options) -> None:
@@ -28,8 +30,10 @@ def recall(options: Options) -> None:
         kept = dict(json.loads(file.read_text(encoding="utf-8"))) if file.exists() else {}
     except (ValueError, TypeError) as error:
         raise UsageError(f"{file} is damaged ({error}): remove it, and give all options") from None
-    if options.hosts or options.hosts_file or options.secure:
-        kept.pop("--insecure", None)  # a list of hosts may be a new cluster, which is secure
+    if options.hosts or options.hosts_file:
+        kept = {name: value for name, value in kept.items() if name not in _ONLY_WITHOUT_HOSTS}
+    if options.secure:
+        kept.pop("--insecure", None)
     words: list[str] = []
     for option in _KEPT:
         if option in kept and option not in options.given:

@@ -264,6 +264,17 @@ def test_only_a_run_without_hosts_stays_insecure(bootstrap):
     assert "certs init" in bootstrap.run("--dry-run", *bootstrap.hosts).stdout
 
 
+def test_a_run_with_hosts_starts_the_release_of_the_checkout(bootstrap):
+    bootstrap.directory.mkdir()
+    (bootstrap.directory / "options.json").write_text('{"--kvstore": ["/old/kvstore"]}')
+    (bootstrap.directory / "hosts").write_text(bootstrap.hosts[0])
+    bootstrap.options = ["--dry-run"]
+    assert "/old/kvstore serve" in bootstrap.run("--join", bootstrap.hosts[1]).stdout
+    again = bootstrap.run(bootstrap.hosts[0]).stdout
+    assert " serve " in again
+    assert "/old/kvstore" not in again
+
+
 def test_hosts_are_read_from_a_file(bootstrap: Bootstrap, tmp_path: Path) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text("# three\n\n" + "  # mine\n".join(bootstrap.hosts))
