@@ -8,7 +8,7 @@
 
 A test with `kvstore_db` is kept from the real cluster from before its first fixture until after its
 last one, whatever their order and scope: fixtures are where tests fill and empty a store. The store
-is emptied after the fixtures that several tests share, so the first of them sees what the others do.
+is emptied after the fixtures that several tests share, so the first test sees what later ones do.
 """
 
 from __future__ import annotations
