@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.core import ParameterSource
 
-from kvstore.cli.output import ExitStatus, describe, status_of
+from kvstore.cli.output import ExitStatus, describe, shortened, status_of
 from kvstore.errors import KVError, SetupError
 from kvstore.text_files import decode_text
 
@@ -176,7 +176,8 @@ def _check_names(given: Iterable[str], known: Collection[str], what: str) -> Non
 @click.version_option(package_name="ringkv", prog_name="kvstore")
 @click.option(
     "--config",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=click.Path(readable=False, path_type=Path),  # `read_config` says why it cannot be read
+    metavar="FILE",
     envvar="KVSTORE_CONFIG",
     default=Path(click.get_app_dir("kvstore")) / "config.toml",
     show_default=True,
@@ -189,7 +190,7 @@ def _check_names(given: Iterable[str], known: Collection[str], what: str) -> Non
 def cli(ctx: click.Context, /, config: Path, **_shared: str | None) -> None:
     """Run the nodes of a replicated key-value store, use its data, and look after it."""
     named = ctx.get_parameter_source("config") is not ParameterSource.DEFAULT
-    if named or os.access(config, os.R_OK):
+    if named or os.access(config, os.F_OK):
         ctx.default_map = read_config(config)
         name = ctx.invoked_subcommand or ""
         command = cli.get_command(ctx, name)
@@ -216,6 +217,7 @@ def main() -> None:
     except click.exceptions.Abort:
         sys.exit(130)
     except click.ClickException as error:
+        error.message = shortened(error.message)
         error.show()
         if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
             click.echo("Write -- before the arguments if one is a negative number.", err=True)

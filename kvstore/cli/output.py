@@ -42,6 +42,9 @@ _F = TypeVar("_F", bound="Callable[..., Any]")
 
 OUTPUT_FORMATS: Final = ("table", "wide", "json", "name")
 
+MESSAGE_CHARS_MAX: Final = 1_600
+"""Twenty lines of a small terminal."""
+
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
@@ -101,6 +104,16 @@ def status_of(error: KVError) -> ExitStatus:
             return ExitStatus.OUTCOME_UNKNOWN
 
 
+def shortened(message: str, length_max: int = MESSAGE_CHARS_MAX) -> str:
+    """Cut the middle out of a long message: its start says what happened, its end what to do.
+
+    >>> shortened("no such field: " + "x" * 100 + "; add --key", 30)
+    'no such field:  [...] xxxx; add --key'
+    """
+    half = length_max // 2
+    return message if len(message) <= length_max else f"{message[:half]} [...] {message[-half:]}"
+
+
 def describe(error: KVError) -> str:
     """Write an error as one line. The Python argument ``operation_id`` becomes the option."""
     if isinstance(error, PartialFailure) and error.errors:
@@ -108,8 +121,8 @@ def describe(error: KVError) -> str:
         return f"{len(error.errors):,} keys failed, the others are done. The first error: {first}"
     if isinstance(error, OutcomeUnknown):
         option = f"--operation-id {error.operation_id}"
-        return str(error).replace(f"operation_id={error.operation_id!r}", option)
-    return str(error)
+        return shortened(str(error).replace(f"operation_id={error.operation_id!r}", option))
+    return shortened(str(error))
 
 
 def _timeout_or_url_timeout(ctx: click.Context, _: object, seconds: float | None) -> float:

@@ -486,3 +486,70 @@ def test_a_row_without_a_key_in_an_answer_costs_only_itself() -> None:
     good, bad = read(json.dumps(answer), "id", form="json")
     assert good == {"a1": TWO["a1"]}
     assert "there is no field 'id'" in bad[1]
+
+
+# -- what databases and tokenizers write ----------------------------------------------------------
+
+SHELL_TABLES = {
+    "psql": " id | name \n----+------\n 1  | Ada\n 2  | Zoë\n(2 rows)\n\n",
+    "psql unaligned": "id|name\n1|Ada\n2|Zoë\n(2 rows)\n",
+    "mysql": "+--+----+\n| id | name |\n+--+----+\n| 1 | Ada |\n| 2 | Zoë |\n+--+----+\n",
+    "markdown": "| id | name |\n| --- | --- |\n| 1 | Ada |\n| 2 | Zoë |\n",
+}
+
+
+@pytest.mark.parametrize("name", SHELL_TABLES)
+def test_rules_and_the_count_of_rows_are_no_rows(name):
+    assert read(SHELL_TABLES[name], "id") == (PEOPLE, {})
+
+
+def test_only_a_drawn_table_of_one_column_has_a_rule_and_a_count():
+    assert read(" id \n----\n a\n(1 row)\n", "id") == ({"a": {"id": "a"}}, {})
+    assert read("id\n----\n(1 row)\n", "id")[0].keys() == {"----", "(1 row)"}
+
+
+def test_a_row_that_only_mysql_would_write_is_read_and_mentioned():
+    notes = []
+    text = 'key,value\na,"24\\""\nb,plain\nc,"\\"x\\", y"\nd,"C:\\dir\\"\n'
+    assert read(text, form="csv", notes=notes) == (
+        {"a": '24"', "b": "plain", "c": '"x", y', "d": "C:\\dir\\"},
+        {},
+    )
+    (note,) = notes
+    assert "line 2" in note
+    assert "--format mysql" in note
+
+
+def test_the_format_mysql_reads_all_escapes():
+    text = 'a,"C:\\\\new"\nb,"\\"two\\\nlines\\""\nc,\\N\nd,"\\0\\t"\ne,one\\,cell\n'
+    assert read(text, form="mysql", columns="key,value") == (
+        {"a": "C:\\new", "b": '"two\nlines"', "c": "", "d": "\0\t", "e": "one,cell"},
+        {},
+    )
+    _, bad = read(text, form="csv", columns="key,value")
+    assert "add --format mysql" in bad[2]
+
+
+@pytest.mark.parametrize("special", [["key", "value"], ["key"], ["value", "size", "version"]])
+def test_a_vocabulary_may_have_the_words_key_and_value(special):
+    vocabulary = {word: n for n, word in enumerate(["cat", "dog", "tree", *special])}
+    assert read(json.dumps(vocabulary), name="vocab.json") == (vocabulary, {})
+    with pytest.raises(BadRequest, match="--format json if its members are keys"):
+        read(json.dumps(vocabulary))
+
+
+WIDE = {f"field{n}": n for n in range(5_000)}
+WIDE_FILES = {
+    "no key": json.dumps([WIDE]),
+    "other fields": json.dumps([{"key": "a", "value": 1} | WIDE]),
+    "no value": ",".join(["key", *WIDE]),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "key_field"), [*((name, None) for name in WIDE_FILES), ("no key", "id")]
+)
+def test_a_message_names_only_the_first_of_many_fields(name, key_field):
+    with pytest.raises(BadRequest, match=r"and 4,98\d more") as refused:
+        read(WIDE_FILES[name], key_field)
+    assert len(str(refused.value)) < 600

@@ -523,3 +523,26 @@ def test_scan_lists_a_range(run):
         assert "no key in this range" in run(*scan, "{t}", "--start", "{t}5")[1]
         status, text = run(*scan, "t", "--reverse")
         assert (status, "whole {tag}" in text) == (ExitStatus.USAGE, True)
+
+
+@pytest.mark.parametrize("option", ["--timeout", "--config"])
+def test_no_message_is_longer_than_a_screen(run: Run, option: str) -> None:
+    long = [option, "x" * 50_000]
+    status, text = run(*long, "get", "k") if option == "--config" else run("get", "k", *long)
+    assert status == ExitStatus.USAGE
+    assert len(text) < 24 * 80
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the folder for settings is that of Linux")
+def test_an_unreadable_default_configuration_is_not_blamed_on_an_option(tmp_path: Path) -> None:
+    path = tmp_path / "kvstore" / "config.toml"
+    path.mkdir(parents=True)  # unlike a file without permissions, root cannot read it either
+    environ = {name: text for name, text in os.environ.items() if not name.startswith("KVSTORE_")}
+    done = subprocess.run(
+        [sys.executable, "-m", "kvstore", "get", "--help"],
+        env=environ | {"XDG_CONFIG_HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == ExitStatus.USAGE
+    assert done.stderr == f"kvstore: cannot read the configuration file {path}: Is a directory\n"

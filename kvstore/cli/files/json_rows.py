@@ -16,7 +16,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cli.files.other_stores import entry_of, refuse_dynamodb
-from kvstore.cli.files.rows import BadRow, Shape, make_row
+from kvstore.cli.files.rows import ENTRY_FIELDS, PIECE_FIELDS, BadRow, Shape, make_row
 from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, numbered_lines
 from kvstore.errors import BadRequest
 from kvstore.json_values import PYTHON_DECODER, load_json_text
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _BLANKS: Final = re.compile(r"[ \t\r\n]*")
 _SYNTAX: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 """Finds the end of a value that cannot be stored."""
+_OTHER_FIELDS_MAX: Final = 2
+"""With more unknown members than this beside "key" or "value", a single object is no entry."""
 _CHUNK_CHARS: Final = 1 << 16
 _OBJECT_CHARS_MAX: Final = 8 * ROW_BYTES_MAX
 """The longest document that is a single object. It must fit into memory."""
@@ -60,7 +62,7 @@ def read_json(
     if not begin.lstrip().startswith("["):
         values = _rows_within(values, shape, note)
         if shape.key_field is None:
-            values = _single_object(values, may_have_keys=may_have_keys)
+            values = _single_object(values, note, may_have_keys=may_have_keys)
     for number, value in values:
         try:
             if isinstance(value, BadRequest):
@@ -124,21 +126,36 @@ def _is_row(value: Any, shape: Shape) -> bool:
     return isinstance(value, dict) and wanted <= value.keys()
 
 
-def _single_object(values: Values, *, may_have_keys: bool) -> Values:
+def _single_object(values: Values, note: Callable[[str], None], *, may_have_keys: bool) -> Values:
     """If there is only one object, and it is no entry, yield its members as entries."""
     first, second = next(values, None), next(values, None)
     if first is not None and second is None:
         number, value = first
-        if isinstance(value, dict) and not value.keys() & {"key", "value"}:
+        if isinstance(value, dict) and _has_keys(value):
             if not may_have_keys:
                 advice = "add --key FIELD if it is a row, or --format json if its members are keys"
-                yield number, BadRequest(f"this is one object without 'key' and 'value': {advice}")
+                yield number, BadRequest(f"this is one object, and no entry: {advice}")
                 return
+            if "key" in value:
+                note(
+                    f"each of the {len(value):,} members is a key; if it is one row, add --key key"
+                )
             for name, member in value.items():
                 yield number, {"key": name, "value": member}
             return
     yield from (found for found in (first, second) if found is not None)
     yield from values
+
+
+def _has_keys(value: dict[str, Any]) -> bool:
+    """Whether the members of an object are keys, and not the fields of an entry.
+
+    Vocabularies have the words "key" and "value", too. There they are two members among many.
+    """
+    if not value.keys() & {"key", "value"}:
+        return True
+    others = value.keys() - ENTRY_FIELDS - PIECE_FIELDS - {"sha256"}
+    return len(others) > _OTHER_FIELDS_MAX and entry_of(value) is value
 
 
 def _document_values(document: _Document) -> Values:

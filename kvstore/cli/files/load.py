@@ -40,7 +40,7 @@ from kvstore.cli.files.reading import FORMATS, Options, read_rows
 from kvstore.cli.files.rows import AnyRow, BadRow, Piece, Row, Shape
 from kvstore.cli.files.slot_order import SlotOrder, in_slot_order, open_slot_order, row_slots
 from kvstore.cli.files.source import Source, open_source
-from kvstore.cli.output import ExitStatus, cluster_options, connect, stderr_console
+from kvstore.cli.output import ExitStatus, cluster_options, connect, shortened, stderr_console
 from kvstore.client.outcomes import text_key
 from kvstore.client.scanning import checked_prefix
 from kvstore.cluster.operations import ABSENT
@@ -127,7 +127,9 @@ def load(
     shape = Shape(key_field, prefix)
     options = Options(form, encoding, delimiter, columns)
     with open_source(file) as source:
-        rows = read_rows(source, shape, options, lambda text: console.print(text, markup=False))
+        rows = read_rows(
+            source, shape, options, lambda text: console.print(shortened(text), markup=False)
+        )
         with connect(url, timeout) as client:
             job = Job(client, console, source, rows, prefix + only, if_absent=if_absent)
             if source.status is not None:
@@ -437,7 +439,9 @@ class Job:
         for row in bad:
             self._bad += 1
             if self._bad <= BAD_SHOWN_MAX:
-                text = f"{self._source.row_unit} {row.number}: {row.reason}; left out"
+                text = (
+                    f"{self._source.row_unit} {row.number}: {shortened(row.reason, 400)}; left out"
+                )
                 self._console.print(text, markup=False, soft_wrap=True)
             elif self._bad == BAD_SHOWN_MAX + 1:
                 self._console.print("more rows are left out; the end shows how many")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kvstore.cli.files.rows import AnyRow, Shape
     from kvstore.cli.files.source import Source
 
-FORMATS: Final = ("jsonl", "json", "csv", "msgpack")
+FORMATS: Final = ("jsonl", "json", "csv", "msgpack", "mysql")
 _SUFFIXES: Final = {
     **dict.fromkeys((".jsonl", ".ndjson"), "jsonl"),
     ".json": "json",
@@ -60,9 +60,11 @@ def read_rows(
     form = options.form or ("csv" if options.columns else _find_format(source, shape))
     if form == "msgpack":
         rows = _read_msgpack(source, shape)
-    elif form == "csv":
+    elif form in ("csv", "mysql"):
         text = source.text(options.encoding)
-        table = read_table(text, shape, options.delimiter, note, options.columns)
+        table = read_table(
+            text, shape, options.delimiter, note, options.columns, escaped=form == "mysql"
+        )
         rows = _of_each_read(source, table)
     else:
         text = source.text(options.encoding)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime
+from difflib import get_close_matches
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 ENTRY_FIELDS: Final = frozenset(("key", "value", "expires_at", "content_type", "version"))
 """What `kvstore dump` and `kvstore get --entry` write. A load gives each key a new version."""
 
+
+_LISTED_MAX: Final = 20
 
 PIECE_FIELDS: Final = frozenset(("offset", "size"))
 """A row with these fields has a piece of a large value."""
@@ -187,21 +190,28 @@ def _place(fields: dict[Any, Any]) -> tuple[int, int, str] | None:
 
 def missing_key(shape: Shape, names: Collection[str]) -> str:
     """Explain that rows with these fields have no key."""
-    from kvstore.settings import nearest
-
     known = [str(name) for name in names]
     if shape.key_field is not None:
-        return f"there is no field {shape.key_field!r}{nearest(shape.key_field, known)}"
+        near = get_close_matches(shape.key_field, known, n=1)
+        hint = f"; did you mean {near[0]}?" if near else f"; known are {listed(known)}"
+        return f"there is no field {shape.key_field!r}{hint}"
     return (
         "there is no 'key'; add --key FIELD with the field that has the keys, to store whole rows "
-        f"under them (the fields are {', '.join(known)})"
+        f"under them (the fields are {listed(known)})"
     )
 
 
 def extra_fields(names: Collection[str]) -> str:
     """Explain that an entry has no place for these fields."""
-    listed = ", ".join(repr(name) for name in names)
-    return f"{listed} would be lost beside 'key' and 'value'; to store whole rows, add --key key"
+    lost = listed([repr(name) for name in names])
+    return f"{lost} would be lost beside 'key' and 'value'; to store whole rows, add --key key"
+
+
+def listed(names: list[str]) -> str:
+    """Join names for a message; of many, only the first ones."""
+    shown = ", ".join(f"{name:.60}" for name in names[:_LISTED_MAX])
+    more = len(names) - _LISTED_MAX
+    return f"{shown} and {more:,} more" if more > 0 else shown
 
 
 def _key_text(key: Any, field: str) -> str:

@@ -15,7 +15,12 @@ Other habits of spreadsheets and people are read as a person would read them:
   if blanks fill up its columns (``id  ,name``), they belong to no cell,
 - a first column without a name that numbers the rows, as pandas and R write it, is left out,
 - a row that repeats the header is left out: two files were joined,
-- ``="00123"`` is the text 00123, which a spreadsheet would else take for a number.
+- ``="00123"`` is the text 00123, which a spreadsheet would else take for a number,
+- the rules and the count of rows that psql and other database shells print are no rows.
+
+In CSV a backslash is a character like any other; MySQL escapes with it. Most rows do not show which
+is meant, so only ``--format mysql`` reads all of them that way. Without it, this is tried for a row
+that has a backslash before a quote and makes no sense as CSV.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
+from functools import partial
 from itertools import chain, islice, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -31,6 +37,7 @@ from kvstore.cli.files.rows import (
     BadRow,
     Shape,
     extra_fields,
+    listed,
     make_row,
 )
 from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, numbered_lines
@@ -49,6 +56,11 @@ _HEADER_LINES_MAX: Final = 50
 _DELIMITER_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _TEXT_FORMULA: Final = re.compile(r'="((?:[^"]|"")*)"')
 _ROW_NUMBER: Final = re.compile(r"\d+(\.0+)?")
+_RULE: Final = re.compile(r"[-+|:= ]*---[-+|:= ]*|-+\+[-+]+")
+_ROW_COUNT: Final = re.compile(r"\(\d+ rows?( affected)?\)|\d+ rows? in set( \(.*\))?")
+_ESCAPE: Final = re.compile(r"\\(.)")
+_ESCAPED: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
+"""What these characters mean to MySQL after a backslash; any other means itself."""
 _DELIMITER_NAMES: Final = {"\\t": "\t", "tab": "\t"}
 _ENTRY_COLUMNS: Final = ENTRY_FIELDS | {"json", "exact_key"}
 
@@ -67,6 +79,8 @@ class Header(NamedTuple):
     """Lines of the file before the header."""
     end: int
     """Lines of the file up to the header's end."""
+    is_escaped: bool = False
+    """Whether backslashes escape, as MySQL writes them."""
 
 
 def read_table(
@@ -75,6 +89,8 @@ def read_table(
     delimiter: str | None,
     note: Callable[[str], None],
     columns: str | None = None,
+    *,
+    escaped: bool = False,
 ) -> Iterator[AnyRow]:
     """Find the header of a table, and return the rows below it.
 
@@ -84,6 +100,7 @@ def read_table(
         delimiter: The character between cells, or None to find it.
         note: Called with a remark about lines that are not stored.
         columns: The names of the columns, if the table has no header.
+        escaped: Whether backslashes escape, as MySQL writes them.
 
     Raises:
         BadRequest: There is no header with the wanted columns.
@@ -97,6 +114,7 @@ def read_table(
     if columns is not None:
         begin = next(lines, (0, ""))
         header = _given_header(columns, begin[1] or "", delimiter, shape)
+        header = header._replace(is_escaped=escaped)
         return _rows(_Lines(chain([begin], lines)), header.names, *_columns(header, shape), note)
     above: list[str] = []
     for number, line in islice(lines, _HEADER_LINES_MAX):
@@ -109,7 +127,7 @@ def read_table(
         delimiters = _DELIMITERS if delimiter is None else [delimiter]
         found = [h for d in delimiters if (h := _find_header(above, d, shape.wanted)) is not None]
         if found:
-            header = max(found, key=lambda header: len(header.names))
+            header = max(found, key=lambda header: len(header.names))._replace(is_escaped=escaped)
             titles = [title.strip() for title in above[: header.begin] if title.strip()]
             if titles:
                 note(
@@ -199,7 +217,7 @@ def _columns(header: Header, shape: Shape) -> tuple[Header, Shape]:
     if "value" not in names and "json" not in names:
         raise BadRequest(
             "there is no column 'value'; to store each row as a whole, add --key key "
-            f"(the columns are {', '.join(filter(None, names))})"
+            f"(the columns are {listed([name for name in names if name])})"
         )
     if "value" in names and "json" in names:
         raise BadRequest("the columns 'value' and 'json' exclude each other")
@@ -213,9 +231,14 @@ def _rows(
 ) -> Iterator[AnyRow]:
     """Yield the rows below a header, whose names in the file are ``title``."""
     has_numbers = header.names[0] == "" and any(header.names)
-    for number, cells in _cells(lines, header):
+    has_rule = False
+    for number, cells in _cells(lines, header, note):
         if isinstance(cells, str):
             yield BadRow(number, cells)
+        elif number == header.end + 1 and _is_rule(cells, header):
+            has_rule = True
+        elif len(cells) == 1 and (has_rule or len(title) > 1) and _is_frame(cells[0], header):
+            continue
         elif [cell.strip() for cell in cells] == title:
             note(f"line {number} repeats the header, and is left out")
         elif any(map(str.strip, cells)):  # rows without content are not part of the table
@@ -225,6 +248,18 @@ def _rows(
                 yield make_row(number, _fields(cells, header, shape), shape)
             except BadRequest as error:
                 yield BadRow(number, str(error))
+
+
+def _is_rule(cells: list[str], header: Header) -> bool:
+    """Whether the line below the header underlines it."""
+    is_drawn = header.is_padded or header.delimiter == "|"
+    return is_drawn and _RULE.fullmatch(header.delimiter.join(cells)) is not None
+
+
+def _is_frame(line: str, header: Header) -> bool:
+    """Whether a line without delimiters is the count of rows, or a rule between columns."""
+    is_rule = len(header.names) > 1 and _RULE.fullmatch(line)
+    return bool(is_rule or _ROW_COUNT.fullmatch(line))
 
 
 def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
@@ -258,7 +293,9 @@ def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
     return fields
 
 
-def _cells(lines: _Lines, header: Header) -> Iterator[tuple[int, list[str] | str]]:
+def _cells(
+    lines: _Lines, header: Header, note: Callable[[str], None]
+) -> Iterator[tuple[int, list[str] | str]]:
     """Yield each row's first line with its cells, or with the reason why it cannot be read.
 
     A quote that is never closed makes one cell of everything after it, up to a place where the next
@@ -267,13 +304,28 @@ def _cells(lines: _Lines, header: Header) -> Iterator[tuple[int, list[str] | str
     could begin a row, each could run to the same end, and a file full of such rows would take time
     in the square of its length.
     """
+    is_noted = False
 
-    def reader(lines: Iterable[str]) -> Iterator[list[str]]:
-        return csv.reader(
-            lines, delimiter=header.delimiter, skipinitialspace=header.has_blanks, strict=True
-        )
+    def or_escaped(number: int, line: str | None, found: list[str] | str) -> list[str] | str:
+        """Return what was found in a line, unless only MySQL's escapes make a row of it."""
+        nonlocal is_noted
+        if header.is_escaped or line is None or '\\"' not in line:
+            return found
+        if isinstance(found, list) and not any(map(str.strip, found[len(header.names) :])):
+            return found
+        cells = _alone(line, header._replace(is_escaped=True))
+        if isinstance(cells, str) or len(cells) != len(header.names):
+            advice = 'it has \\", so if MySQL wrote the file, add --format mysql'
+            return f"{found}; {advice}" if isinstance(found, str) else found
+        if not is_noted:
+            is_noted = True
+            note(
+                f'line {number} has \\" for a quote, as MySQL writes it, and is read so. Rows '
+                "without it keep their backslashes, unless you add --format mysql"
+            )
+        return cells
 
-    rows = reader(lines)
+    rows = _reader(lines, header)
     while True:
         lines.begin_row()
         try:
@@ -281,20 +333,42 @@ def _cells(lines: _Lines, header: Header) -> Iterator[tuple[int, list[str] | str
         except StopIteration:
             return
         except (csv.Error, BadRequest) as error:
-            (first, _), *others = lines.row
+            (first, line), *others = lines.row
             if not others:
-                yield first, str(error)
+                yield first, or_escaped(first, line, str(error))
                 continue
             last = others.pop()
-            yield first, f"its quote is still open in line {last[0]}: {error}"
+            reason = f"its quote is still open in line {last[0]}: {error}"
+            yield first, or_escaped(first, line, reason)
             for number, line in others:
-                try:
-                    yield number, next(reader([check_text(line)]))
-                except (csv.Error, BadRequest) as problem:
-                    yield number, str(problem)
+                yield number, or_escaped(number, line, _alone(line, header))
             lines.again = last
         else:
-            yield lines.row[0][0], cells
+            first, line = lines.row[0]
+            yield first, or_escaped(first, line, cells) if len(lines.row) == 1 else cells
+
+
+def _alone(line: str | None, header: Header) -> list[str] | str:
+    """Return the cells of a single line, or the reason why it is no row."""
+    try:
+        return next(_reader([check_text(line)], header))
+    except (csv.Error, BadRequest) as error:
+        return str(error)
+
+
+def _reader(lines: Iterable[str], header: Header) -> Iterator[list[str]]:
+    return csv.reader(
+        map(partial(_ESCAPE.sub, _unescaped), lines) if header.is_escaped else lines,
+        delimiter=header.delimiter,
+        escapechar="\\" if header.is_escaped else None,
+        skipinitialspace=header.has_blanks,
+        strict=True,
+    )
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    """Convert an escape of MySQL to one of `csv`. NULL becomes an empty cell."""
+    return "" if escape[1] == "N" else "\\" + _ESCAPED.get(escape[1], escape[1])
 
 
 class _Lines:
