@@ -7,6 +7,10 @@ as a list, a ``StrEnum`` as its text, ``numpy.float64`` as a float, and a dateti
 point in time in UTC. Any other type is refused, with its place and the way to convert it. A
 `msgpack.ExtType` that another program stored is returned as it is.
 
+A *typed value* is an instance of a dataclass, an attrs class, a msgspec struct or a Pydantic model.
+It is stored as a dict of its fields, and `kvstore.client.typed` converts it back. Only inside one
+are UUIDs, decimals, enums, dates and sets converted too: there the class says what they were.
+
 The packer written in C does the work. Only if it refuses a value does `_plain` go through it in
 Python, which converts the value or finds the fault. Depth and number of items are checked
 afterwards, and only if the value is large enough to exceed them. Stored bytes may come from any
@@ -18,14 +22,18 @@ URLs and ETags, has no meaning for users, and is unique for each version.
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import threading
-from dataclasses import is_dataclass
+from contextlib import suppress
 from datetime import UTC, datetime
 from enum import Enum
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
+import msgspec
+from msgspec.structs import astuple
 
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.large_values import is_hidden
@@ -39,6 +47,7 @@ if TYPE_CHECKING:
 __all__ = [
     "check_key",
     "check_keys",
+    "is_pydantic",
     "pack_value",
     "pack_values",
     "unpack_to_show",
@@ -49,6 +58,7 @@ __all__ = [
 ]
 
 _HOLDS: Final = "a value holds None, bool, int, float, str, bytes, list, dict and aware datetime"
+_UNSET: Final[Any] = msgspec.UNSET
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _VERSION_TEXT: Final = re.compile(r"([0-9a-f]{1,8})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
 
@@ -67,6 +77,11 @@ _CONVERSIONS: Final = {
     "Tensor": "use tolist(), or save it into bytes",
     "Series": "use tolist()",
     "DataFrame": "use to_dict('list')",
+    "SecretStr": "use get_secret_value(), if all who can read the key may see it",
+    "SecretBytes": "use get_secret_value(), if all who can read the key may see it",
+    "LargeValue": "it only stands for the content, which get or open returns",
+    "Entry": "use its value",
+    "WatchEvent": "use its value",
     "generator": "use list(...)",
     "range": "use list(...)",
     "datetime64": "use pandas.Timestamp(value, tz='UTC'), or str(...)",
@@ -331,8 +346,10 @@ def _too_deep(path: str) -> str:
     return f"{path} is nested deeper than {VALUE_DEPTH_MAX} levels"
 
 
-def _plain(value: Any, path: str, depth: int) -> Any:
+def _plain(value: Any, path: str, depth: int, owner: type | None = None) -> Any:
     """Return a value that the packer refused, made of exact types only.
+
+    ``owner`` is the class of the typed value that it is part of.
 
     Raises:
         BadRequest: it holds something that cannot be stored.
@@ -340,24 +357,81 @@ def _plain(value: Any, path: str, depth: int) -> Any:
     if isinstance(value, dict):
         _check_depth(path, depth)
         return {
-            _plain_key(key, path): _plain(child, f"{path}[{key!r:.40}]", depth + 1)
+            _plain_key(key, path, owner): _plain(child, f"{path}[{key!r:.40}]", depth + 1, owner)
             for key, child in value.items()
         }
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple) or (owner and isinstance(value, set | frozenset)):
         _check_depth(path, depth)
-        return [_plain(child, f"{path}[{at}]", depth + 1) for at, child in enumerate(value)]
-    try:
+        return [_plain(child, f"{path}[{at}]", depth + 1, owner) for at, child in enumerate(value)]
+    with suppress(TypeError, ValueError, OverflowError, BufferError):
         _packers.pack(value)
-    except (TypeError, ValueError, OverflowError, BufferError):
-        raise BadRequest(_fault(value, path)) from None
-    return value
+        return value
+    if (fields := _fields(value, path)) is not _UNSET:
+        return _plain(fields, path, depth, type(value))
+    if owner and isinstance(value, Enum):
+        return _plain(value.value, path, depth, owner)
+    if owner and (text := _text_of_field(value, owner)) is not None:
+        return text
+    raise BadRequest(_fault(value, path))
 
 
-def _plain_key(key: Any, path: str) -> Any:
+def _plain_key(key: Any, path: str, owner: type | None) -> Any:
     place = f"the key {key!r:.40} of {path}"
-    if isinstance(key, dict | list | tuple):
+    plain = key if isinstance(key, dict | list | tuple) else _plain(key, place, 1, owner)
+    if isinstance(plain, dict | list | tuple):
         raise BadRequest(f"{place} is a {type(key).__name__}; use a text as key")
-    return _plain(key, place, 1)
+    return plain
+
+
+def is_pydantic(kind: Any) -> bool:
+    """Whether this is a model class or a dataclass of Pydantic."""
+    return isinstance(kind, type) and hasattr(kind, "__pydantic_fields__")
+
+
+def _fields(value: Any, path: str) -> Any:
+    """Return the fields of a typed value as its library reads them; `_UNSET` for other values.
+
+    `msgspec.to_builtins` would drop the private fields of attrs classes, and would not say where a
+    field is that cannot be stored.
+
+    Raises:
+        BadRequest: Pydantic cannot serialize it.
+    """
+    kind = type(value)
+    fields: dict[str, Any]
+    if is_pydantic(kind):
+        try:
+            return kind.__pydantic_serializer__.to_python(value, by_alias=False, round_trip=True)
+        except (TypeError, ValueError) as error:
+            raise BadRequest(f"{path} cannot be stored: {error!s:.300}") from None
+    if isinstance(value, msgspec.Struct):
+        config = value.__struct_config__
+        fields = {} if config.tag_field is None else {config.tag_field: config.tag}
+        fields.update(zip(kind.__struct_encode_fields__, astuple(value), strict=True))
+        if config.array_like:
+            return [*fields.values()]
+    elif isinstance(value, Enum) or kind.__module__.startswith("kvstore.client."):
+        return _UNSET  # to store an Entry or a LargeValue is a mistake
+    elif dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__"):
+        declared = getattr(kind, "__attrs_attrs__", None)
+        declared = dataclasses.fields(kind) if declared is None else declared
+        fields = {field.name: getattr(value, field.name, _UNSET) for field in declared}
+    else:
+        return _UNSET
+    return {name: field for name, field in fields.items() if field is not _UNSET}
+
+
+def _text_of_field(value: Any, owner: type) -> str | None:
+    """Return the text for a UUID, a decimal, a date and the like; None if there is none."""
+    converters = [msgspec.to_builtins]
+    # Pydantic also has text for URLs, paths and addresses. For a secret that is only asterisks.
+    if is_pydantic(owner) and not hasattr(value, "get_secret_value"):
+        converters.append(import_module("pydantic_core").to_jsonable_python)
+    for convert in () if isinstance(value, str) else converters:
+        with suppress(TypeError, ValueError):
+            if isinstance(text := convert(value), str):
+                return text
+    return None
 
 
 def _check_depth(path: str, depth: int) -> None:
@@ -384,8 +458,6 @@ def _fault(value: Any, path: str) -> str:
     advice = _CONVERSIONS.get(name)
     if isinstance(value, Enum):
         advice = "use its value"
-    elif is_dataclass(value):
-        advice = "use dataclasses.asdict(...)"
     return f"{path} is {article} {name}; {advice or _HOLDS}"
 
 

@@ -60,12 +60,15 @@ A client is safe to use from several threads and after a fork.
 """
 '''
 
-_MAPPING: Final = '''    def mapping(self, prefix: str = "") -> KeyMapping:
+_MAPPING: Final = '''    def mapping(
+        self, prefix: str = "", *, type: TypeForm[V] | None = UNTYPED
+    ) -> KeyMapping[V]:
         """Return the keys below a prefix as a `MutableMapping`.
 
-        Every access asks the cluster. For a copy write ``dict(mapping.items())``.
+        Every access asks the cluster. For a copy write ``dict(mapping.items())``. With `type` the
+        values are converted, as by `get`.
         """
-        return KeyMapping(self, prefix)
+        return KeyMapping(self, prefix, converter(type))
 
 '''
 

@@ -197,7 +197,7 @@ def test_subclasses_are_stored_as_their_plain_type(value: Any, back: Any) -> Non
         ([-(2**63) - 1], "value[0] is an int beyond 64 bits"),
         ({(1, 2): 3}, "the key (1, 2) of value is a tuple; use a text as key"),
         ((0, (Shade.DARK,)), "value[1][0] is a Shade; use its value"),
-        ({"p": Point(1)}, "value['p'] is a Point; use dataclasses.asdict(...)"),
+        ({"p": Point(1j)}, "value['p']['x'] is a complex"),
         (Decimal("1.5"), "value is a Decimal; use str(...)"),
         (Moment(2024, 1, 1, tzinfo=UTC, nanosecond=1), "has nanoseconds"),
         ([datetime64(5)], "value[0] is a datetime64; use"),

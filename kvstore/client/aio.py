@@ -5,6 +5,8 @@ The blocking client, `kvstore.client.sync`, is generated from this file: after a
 first use it. Any call may be cancelled; a cancelled write may still take effect.
 """
 
+# ruff: noqa: A002 - the argument `type` is named as in msgspec
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
@@ -17,16 +19,27 @@ from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
 from kvstore.client.large_values.async_files import Opening, open_value, put_stream
 from kvstore.client.large_values.uploads import is_large
 from kvstore.client.large_values.writing import is_stream
-from kvstore.client.outcomes import LargeValue, value_of
+from kvstore.client.outcomes import LargeValue, V, value_of
 from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.typed import (
+    MISSING,
+    UNTYPED,
+    TypedPairs,
+    converter,
+    typed_entry,
+    typed_page,
+    typed_pairs,
+)
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+
+    from typing_extensions import TypeForm
 
     from kvstore.client.exchange import AsyncTransport, Flow
     from kvstore.client.large_values.async_files import (
@@ -108,9 +121,9 @@ class AsyncClient:
 
         Args:
             key: 1 to 4,096 bytes.
-            value: Anything that MessagePack can hold, up to 1 MiB; see `kvstore.values`. Or bytes
-                of any length, an open binary file or an iterator of bytes; see
-                docs/large-values.md.
+            value: Anything that MessagePack can hold, a dataclass or a model, up to 1 MiB; see
+                `kvstore.values`. Or bytes of any length, an open binary file or an iterator of
+                bytes; see docs/large-values.md.
             ttl: When the key expires: after so many seconds, after a `timedelta`, or at a
                 `datetime`. None: never, whatever the key had. "keep" leaves the time to live that
                 the key has.
@@ -216,12 +229,46 @@ class AsyncClient:
         """
         return Opening(open_value(self._driver, key, mode, timeout, options))
 
+    @overload
     async def get(
         self,
         key: Key,
         default: Any = None,
         *,
         consistency: str = LINEARIZABLE,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
+    async def get(
+        self,
+        key: Key,
+        default: None = None,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V | None: ...
+
+    @overload
+    async def get(
+        self,
+        key: Key,
+        default: T,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V | T: ...
+
+    async def get(
+        self,
+        key: Key,
+        default: Any = None,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: Any = None,
         timeout: float | None = None,
     ) -> Any:
         """Return the value of a key, or `default` if it does not exist; an outage raises.
@@ -230,36 +277,50 @@ class AsyncClient:
             key: The key.
             default: Returned if the key does not exist.
             consistency: "linearizable", or "eventual" to read any replica, which may be behind.
+            type: Check the value against this type and convert it: a dataclass, an attrs class, a
+                msgspec struct, a Pydantic model, or an annotation such as ``list[int]``.
             timeout: Seconds for the whole call; None is the client's timeout.
 
         Raises:
             Unavailable: no answer in time.
             CorruptValue: the stored bytes are not a value.
+            WrongType: the value does not fit `type`.
         """
+        if type is not None and (convert := converter(type)):
+            value = await self.get(key, MISSING, consistency=consistency, timeout=timeout)
+            return default if value is MISSING else convert(value, key)
         deadline, outcome = self._driver.deadline(timeout), None
         if consistency == LINEARIZABLE:
             raw_key = check_key(key)
             outcome = await self._driver.carry_out(Get(raw_key), raw_key, deadline)
-            if type(outcome) is Found:
+            if isinstance(outcome, Found):
                 value = value_of(outcome.record, key)
-                if type(value) is not LargeValue:
+                if value.__class__ is not LargeValue:
                     return value
-            elif type(outcome) is Absent:
+            elif isinstance(outcome, Absent):
                 return default
         return await self._driver.run(
             flows.get(self._core, deadline, key, default, consistency, outcome)
         )
 
     async def get_entry(
-        self, key: Key, *, consistency: str = LINEARIZABLE, timeout: float | None = None
-    ) -> Entry | None:
+        self,
+        key: Key,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V] | None = UNTYPED,
+        timeout: float | None = None,
+    ) -> Entry[V] | None:
         """Return a key's value with its version, expiry and content type, or None.
 
         Raises:
             Unavailable: no answer in time.
             CorruptValue: the stored bytes are not a value.
+            WrongType: the value does not fit `type`; see `get`.
         """
-        return await self._run(flows.get_entry, timeout, key, consistency)
+        convert = converter(type)
+        entry = await self._run(flows.get_entry, timeout, key, consistency)
+        return entry if entry is None or convert is None else typed_entry(entry, key, convert)
 
     async def delete(
         self,
@@ -326,6 +387,7 @@ class AsyncClient:
             flows.touch, timeout, key, ttl=ttl, if_version=if_version, operation_id=operation_id
         )
 
+    @overload
     async def update(
         self,
         key: Key,
@@ -333,6 +395,30 @@ class AsyncClient:
         *,
         ttl: Ttl = KEEP,
         operation_id: str | None = None,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
+    async def update(
+        self,
+        key: Key,
+        change: Callable[[V | None], V],
+        *,
+        ttl: Ttl = KEEP,
+        operation_id: str | None = None,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V: ...
+
+    async def update(
+        self,
+        key: Key,
+        change: Callable[[Any], Any],
+        *,
+        ttl: Ttl = KEEP,
+        operation_id: str | None = None,
+        type: Any = None,
         timeout: float | None = None,
     ) -> Any:
         """Replace a value by `change(value)`; tries again if another writer was faster.
@@ -345,6 +431,7 @@ class AsyncClient:
                 to live that it has.
             operation_id: From an `OutcomeUnknown` of `update`. If that update happened, this
                 returns the present value and does not call `change`.
+            type: The type of the value that `change` receives; see `get`.
             timeout: Seconds for the whole call; None is the client's timeout.
 
         Returns:
@@ -355,7 +442,13 @@ class AsyncClient:
             OutcomeUnknown: the update may have happened.
         """
         return await self._run(
-            flows.update, timeout, key, change, ttl=ttl, operation_id=operation_id
+            flows.update,
+            timeout,
+            key,
+            change,
+            ttl=ttl,
+            operation_id=operation_id,
+            convert=converter(type),
         )
 
     async def batch(
@@ -398,16 +491,17 @@ class AsyncClient:
         keys: Iterable[Key],
         *,
         consistency: str = LINEARIZABLE,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> dict[Any, Any]:
+    ) -> dict[Any, V]:
         """Return the values of the keys that exist, under the keys as they were given.
 
         The keys are sent in pieces, and `timeout` is for each piece.
 
         Raises:
-            PartialFailure: some keys could not be read.
+            PartialFailure: some keys could not be read, or do not fit `type`; see `get`.
         """
-        return await self._run(many.get_many, timeout, keys, consistency)
+        return await self._run(many.get_many, timeout, keys, consistency, converter(type))
 
     async def delete_many(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
         """Delete many independent keys; returns how many existed.
@@ -451,8 +545,9 @@ class AsyncClient:
         reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> AsyncIterator[tuple[Any, Any]]:
+    ) -> AsyncIterator[tuple[Any, V]]:
         """Iterate over every key that begins with `prefix`, with its value.
 
         Keys are fetched page by page. Each page shows a slot as it was at one moment. The order is
@@ -467,6 +562,7 @@ class AsyncClient:
             reverse: The same keys, the highest first.
             limit: Stop after so many keys; None for all.
             skip_stopped: Go on with the other slots if some do not answer in time.
+            type: The type of the values; see `get`.
             timeout: Seconds for each page; None is the client's timeout.
 
         Raises:
@@ -476,7 +572,7 @@ class AsyncClient:
         within = checked_range(prefix, start, stop, reverse)
         pairs = Pairs(self._core, prefix, limit, within=within, skips=skip_stopped)
         self._driver.deadline(timeout)
-        return self._each(pairs, timeout)
+        return self._each(typed_pairs(pairs, type), timeout)
 
     def scan_entries(
         self,
@@ -487,13 +583,14 @@ class AsyncClient:
         reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> AsyncIterator[tuple[Any, Entry]]:
+    ) -> AsyncIterator[tuple[Any, Entry[V]]]:
         """Iterate as `scan`, but over entries: values with version, expiry and content type."""
         within = checked_range(prefix, start, stop, reverse)
         pairs = Pairs(self._core, prefix, limit, within=within, entries=True, skips=skip_stopped)
         self._driver.deadline(timeout)
-        return self._each(pairs, timeout)
+        return self._each(typed_pairs(pairs, type), timeout)
 
     async def scan_page(
         self,
@@ -506,8 +603,9 @@ class AsyncClient:
         cursor: str | None = None,
         values: bool = True,
         partial: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> ScanPage:
+    ) -> ScanPage[V]:
         """Return one page of a scan. Its cursor continues the scan, now or another day.
 
         Args:
@@ -519,14 +617,39 @@ class AsyncClient:
             cursor: The cursor of the page before; None for the first page.
             values: False returns the keys alone.
             partial: Leave out values that cannot be decoded (the page's ``errors`` has them)
-                instead of raising `CorruptValue`.
+                instead of raising `CorruptValue` or `WrongType`.
+            type: The type of the values; see `get`.
             timeout: Seconds for the whole call; None is the client's timeout.
         """
         check_limit(limit)
         within = checked_range(prefix, start, stop, reverse)
         walk = Walk(self._core, prefix, values=values, cursor=cursor, within=within)
         deadline = self._driver.deadline(timeout)
-        return await self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
+        convert = converter(type)
+        page = await self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
+        return page if convert is None else typed_page(page, convert, partial=partial)
+
+    @overload
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        resume: str | None = None,
+        skip_stopped: bool = False,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> AsyncWatch: ...
+
+    @overload
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        resume: str | None = None,
+        skip_stopped: bool = False,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> AsyncWatch[V | None]: ...
 
     def watch(
         self,
@@ -534,6 +657,7 @@ class AsyncClient:
         *,
         resume: str | None = None,
         skip_stopped: bool = False,
+        type: Any = None,
         timeout: float | None = None,
     ) -> AsyncWatch:
         """Watch the keys that begin with `prefix`, from now on or from a token on.
@@ -546,15 +670,20 @@ class AsyncClient:
             prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.
             resume: The token of a watch of the same prefix, to go on after its last event.
             skip_stopped: Begin without the slots that do not answer in time; they follow later.
+            type: The type of the values; see `get`.
             timeout: Seconds to begin; a watch itself has no timeout. None is the client's timeout.
 
         Raises:
             Unavailable: some slots could not be watched in time.
             BadRequest: the prefix or the token can never work.
         """
-        return self._driver.watch(prefix, resume, timeout, skips=skip_stopped)
+        return self._driver.watch(
+            prefix, resume, timeout, skips=skip_stopped, convert=converter(type)
+        )
 
-    async def _each(self, pairs: Pairs, timeout: float | None) -> AsyncIterator[tuple[Any, Any]]:
+    async def _each(
+        self, pairs: Pairs | TypedPairs, timeout: float | None
+    ) -> AsyncIterator[tuple[Any, Any]]:
         while not pairs.ended:
             for pair in await self._driver.run(pairs.next_pairs(self._driver.deadline(timeout))):
                 yield pair

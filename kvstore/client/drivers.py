@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import AsyncTransport, Flow, Transport
     from kvstore.client.outcomes import Key
+    from kvstore.client.typed import Converter
     from kvstore.cluster.operations import Operation
 
 T = TypeVar("T")
@@ -117,12 +118,18 @@ class Driver:
         return self.run(core.execute_one(op, key, deadline))
 
     def watch(
-        self, prefix: Key, resume: str | None, timeout: float | None, *, skips: bool = False
+        self,
+        prefix: Key,
+        resume: str | None,
+        timeout: float | None,
+        *,
+        skips: bool = False,
+        convert: Converter | None = None,
     ) -> Watch:
         """Begin a watch; returns when every slot is watched."""
         session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         deadline = self.deadline(timeout)
-        watch = Watch(session, self.transport)
+        watch = Watch(session, self.transport, convert)
         self._watches.add(watch)
         return watch.begin(deadline)
 
@@ -217,7 +224,13 @@ class AsyncDriver:
         return await self.run(core.execute_one(op, key, deadline))
 
     def watch(
-        self, prefix: Key, resume: str | None, timeout: float | None, *, skips: bool = False
+        self,
+        prefix: Key,
+        resume: str | None,
+        timeout: float | None,
+        *,
+        skips: bool = False,
+        convert: Converter | None = None,
     ) -> AsyncWatch:
         """Return a watch that begins now; without a running loop, when it is first used."""
         raw_prefix = checked_prefix(prefix)
@@ -225,7 +238,7 @@ class AsyncDriver:
         self.deadline(timeout)
         is_wide = len(slots_below(raw_prefix, self.core.table.slot_count)) > 1
         permits = self._permits if is_wide else None
-        watch = AsyncWatch(session, self.transport, self.deadline, timeout, permits)
+        watch = AsyncWatch(session, self.transport, self.deadline, timeout, permits, convert)
         self._watches.add(watch)
         with suppress(RuntimeError):  # no loop is running
             beginning = watch.begin_soon()

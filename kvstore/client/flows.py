@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
+    from kvstore.client.typed import Converter
 
 KEEP: Final = "keep"
 """As a `ttl`: the key keeps the time to live that it has."""
@@ -318,15 +319,17 @@ def update(
     *,
     ttl: Ttl = KEEP,
     operation_id: str | None = None,
+    convert: Converter | None = None,
 ) -> Flow[Any]:
     """Replace a value by `change` of it (None if absent), again if another writer was faster."""
     if operation_id is not None and (yield from settle(core, deadline, key, operation_id)):
-        return (yield from get(core, deadline, key, None, LINEARIZABLE))
+        value = yield from get(core, deadline, key, None, LINEARIZABLE)
+        return value if convert is None or value is None else convert(value, key)
     conflicts = turn_ms = 0
     while True:
         begin = core.now()
         try:
-            value = yield from _try_update(core, deadline, key, change, ttl, turn_ms)
+            value = yield from _try_update(core, deadline, key, change, ttl, turn_ms, convert)
         except Unavailable as error:
             if conflicts and core.now() >= deadline:
                 raise _too_busy(key, conflicts) from error
@@ -359,6 +362,7 @@ def _try_update(
     change: Callable[[Any], Any],
     ttl: Ttl,
     turn_ms: int,
+    convert: Converter | None,
 ) -> Flow[Any]:
     """Make one attempt; returns the new value, or None if another writer was faster.
 
@@ -369,7 +373,7 @@ def _try_update(
     old = None if entry is None else entry.value
     if isinstance(old, LargeValue):
         old = yield from get(core, deadline, key, None, LINEARIZABLE)
-    value = change(old)
+    value = change(old if convert is None or old is None else convert(old, key))
     if value is None:  # `list.append` and `dict.update` return None: the value would be lost
         raise BadRequest(
             f"update of {shown(key)}: the function returned None, nothing was written; let it "

@@ -39,6 +39,7 @@ from kvstore.client.flows import (
 from kvstore.client.large_values.uploads import is_large
 from kvstore.client.operation_id import OF_MANY
 from kvstore.client.outcomes import Key, LargeValue, error_of, shown, value_of, values_of
+from kvstore.client.typed import MISSING
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.cluster.operations import (
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
 
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
+    from kvstore.client.typed import Converter
 
 T = TypeVar("T")
 
@@ -76,10 +78,6 @@ GROUP_KEYS_MAX: Final = 1_024
 GROUP_BYTES_MAX: Final = 64 << 10
 """The size of puts that travel as one operation. It is enough to share the cost of an operation,
 whatever the size of the values."""
-
-
-_ABSENT: Final = object()
-"""Stands for the value of a key that does not exist, because None is a value."""
 
 
 class Prepared(dict[bytes, Put]):
@@ -161,7 +159,11 @@ def _puts(
 
 
 def get_many(
-    core: ClientCore, deadline: float, keys: Iterable[Key], consistency: str
+    core: ClientCore,
+    deadline: float,
+    keys: Iterable[Key],
+    consistency: str,
+    convert: Converter | None = None,
 ) -> Flow[dict[Any, Any]]:
     """Return the values of the keys that exist, in the given order."""
     keys = checked_keys(keys)
@@ -170,7 +172,7 @@ def get_many(
     raw_keys = check_keys(keys)
     ops: list[Operation] = [Get(raw_key, eventual) for raw_key in raw_keys]
     outcomes = yield from _execute(core, deadline, ops, raw_keys, REQUEST_OPERATIONS_MAX)
-    if {Found, Absent}.issuperset(map(type, outcomes)):
+    if convert is None and {Found, Absent}.issuperset(map(type, outcomes)):
         found = [key for key, outcome in zip(keys, outcomes, strict=True) if type(outcome) is Found]
         records = [outcome.record for outcome in outcomes if type(outcome) is Found]
         with suppress(CorruptValue):  # or one is a large value; below they are decoded one by one
@@ -182,9 +184,9 @@ def get_many(
             try:
                 value = value_of(outcome.record, key)
                 if type(value) is LargeValue:
-                    value = yield from get(core, core.now() + timeout_s, key, _ABSENT, consistency)
-                if value is not _ABSENT:
-                    values[key] = value
+                    value = yield from get(core, core.now() + timeout_s, key, MISSING, consistency)
+                if value is not MISSING:
+                    values[key] = value if convert is None else convert(value, key)
             except KVError as error:
                 errors[key] = error
         elif type(outcome) is not Absent:

@@ -11,17 +11,20 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
 
-from kvstore.client.outcomes import LargeValue
+from kvstore.client.outcomes import LargeValue, V
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.errors import VersionConflict
 
 if TYPE_CHECKING:
     from kvstore.client.outcomes import Entry, Key
     from kvstore.client.scanning import ScanPage
+    from kvstore.client.typed import Converter
 
-_MISSING: Final = object()
+T = TypeVar("T")
+
+_MISSING: Final[Any] = object()
 _PAGE_KEYS_FIRST: Final = 10
 _PAGE_KEYS_MAX: Final = 10_000
 """Pages grow from small to large: the first key comes quickly, and all keys take few requests."""
@@ -55,29 +58,31 @@ class Store(Protocol):
         """See `kvstore.Client.scan_page`."""
 
 
-class KeyMapping(MutableMapping[str, Any]):
+class KeyMapping(MutableMapping[str, V]):
     """The keys below a prefix, as a dict. Made by `kvstore.Client.mapping`.
 
     Args:
         store: Serves every access. Its errors pass through; an absent key is a `KeyError`.
         prefix: Stands before every key in the store.
+        convert: Converts each value that is read.
     """
 
-    def __init__(self, store: Store, prefix: str) -> None:
+    def __init__(self, store: Store, prefix: str, convert: Converter | None = None) -> None:
+        self._convert = convert
         self._store = store
         self._prefix = prefix
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(prefix={self._prefix!r})"
 
-    def __getitem__(self, key: str) -> Any:
+    def __getitem__(self, key: str) -> V:
         entry = self._store.get_entry(self._prefix + key)
-        value = _MISSING if entry is None else self._whole(key, entry.value)
+        value: V = _MISSING if entry is None else self._whole(key, entry.value)
         if value is _MISSING:
             raise KeyError(key)
         return value
 
-    def __setitem__(self, key: str, value: Any) -> None:
+    def __setitem__(self, key: str, value: V) -> None:
         self._store.put(self._prefix + key, value)
 
     def __delitem__(self, key: str) -> None:
@@ -98,11 +103,11 @@ class KeyMapping(MutableMapping[str, Any]):
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
-    def items(self) -> ItemsView[str, Any]:
+    def items(self) -> ItemsView[str, V]:
         """Return a view of all pairs. Iterating over it is one scan."""
         return _Items(self)
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V]:
         """Return a view of all values. Iterating over it is one scan."""
         return _Values(self)
 
@@ -115,10 +120,18 @@ class KeyMapping(MutableMapping[str, Any]):
                     yield name, whole
 
     def _whole(self, key: str, value: Any) -> Any:
-        """Return a value as it is, but the bytes of a large one; `_MISSING` if they are gone."""
+        """Return a value for the caller: fetch a large one (`_MISSING` if it is gone), convert."""
         if isinstance(value, LargeValue):
-            return self._store.get(self._prefix + key, _MISSING)
-        return value
+            value = self._store.get(self._prefix + key, _MISSING)
+        if self._convert is None or value is _MISSING:
+            return value
+        return self._convert(value, self._prefix + key)
+
+    @overload
+    def pop(self, key: str, /) -> V: ...
+
+    @overload
+    def pop(self, key: str, default: T = _MISSING, /) -> V | T: ...
 
     def pop(self, key: str, default: Any = _MISSING, /) -> Any:
         """Delete a key and return its value. Only one of several concurrent callers gets it."""
@@ -133,7 +146,7 @@ class KeyMapping(MutableMapping[str, Any]):
             raise KeyError(key)
         return default
 
-    def popitem(self) -> tuple[str, Any]:
+    def popitem(self) -> tuple[str, V]:
         """Delete some key and return it with its value."""
         while self:  # keys may have come behind the scan
             for key in self:
@@ -141,7 +154,7 @@ class KeyMapping(MutableMapping[str, Any]):
                     return key, self.pop(key)
         raise KeyError("there are no keys")
 
-    def setdefault(self, key: str, default: Any = None, /) -> Any:
+    def setdefault(self, key: str, default: Any = None, /) -> V:
         """Return the value of a key; store `default` first if the key does not exist.
 
         If several callers try at once, one of them stores its default and all get that value.
@@ -151,7 +164,7 @@ class KeyMapping(MutableMapping[str, Any]):
                 return self[key]
             with suppress(VersionConflict):
                 self._store.put(self._prefix + key, default, if_absent=True)
-                return default
+                return cast("V", default)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store all pairs with one `put_many`."""

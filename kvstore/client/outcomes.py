@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from isal.isal_zlib import crc32
 
@@ -39,7 +39,14 @@ from kvstore.errors import (
 from kvstore.values import unpack_value, unpack_values, version_to_text
 
 if TYPE_CHECKING:
+    import typing_extensions  # type checkers bring it with them
+
     from kvstore.client.core import Outcome
+
+    V = typing_extensions.TypeVar("V", default=Any)
+    """The type of values: what ``type=`` names, and Any without it."""
+else:
+    V = TypeVar("V")
 
 Key = str | bytes
 """A key is text or bytes. Text is stored as UTF-8, so either form names the same key."""
@@ -51,7 +58,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(Generic[V]):
     """A stored value with its version, expiry and content type.
 
     Attributes:
@@ -61,7 +68,7 @@ class Entry:
         content_type: The media type of raw bytes that were stored with one, else empty.
     """
 
-    value: Any
+    value: V
     version: str
     expires_at: datetime | None
     content_type: str

@@ -20,13 +20,14 @@ from collections import defaultdict
 from contextlib import suppress
 from itertools import filterfalse, islice
 from sys import maxsize
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple
 
 from kvstore.client.arguments import number_of
 from kvstore.client.cursors import ScanPlace, decode_cursor, encode_cursor
 from kvstore.client.outcomes import (
     Entry,
     Key,
+    V,
     entry_of,
     error_of,
     shown,
@@ -39,7 +40,14 @@ from kvstore.client.routing import NOBODY
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX, SLOT_COUNT_MAX
 from kvstore.cluster.operations import Code, Failed, Page, Scan, scan_within
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.errors import BadRequest, CorruptValue, PartialFailure, SlotsMissing, Unavailable
+from kvstore.errors import (
+    BadRequest,
+    CorruptValue,
+    KVError,
+    PartialFailure,
+    SlotsMissing,
+    Unavailable,
+)
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
@@ -83,7 +91,7 @@ UNREADABLE_MAX: Final = 1_000
 _BEGINNING: Final = ScanPlace(0, b"")
 
 
-class ScanPage(NamedTuple):
+class ScanPage(NamedTuple, Generic[V]):
     """One page of a scan.
 
     Attributes:
@@ -96,10 +104,10 @@ class ScanPage(NamedTuple):
     """
 
     keys: list[Key]
-    entries: list[Entry]
+    entries: list[Entry[V]]
     cursor: str | None
     progress: float
-    errors: Mapping[Key, CorruptValue]
+    errors: Mapping[Key, KVError]
 
 
 class Walk:
@@ -378,7 +386,7 @@ class Pairs:
         self._what = f"scan of {shown(prefix)}"
         self._left = check_limit(limit)
         self._entries = entries
-        self._errors: dict[Key, CorruptValue] = {}
+        self._errors: dict[Key, KVError] = {}
 
     @property
     def ended(self) -> bool:

@@ -4,6 +4,8 @@
 A client is safe to use from several threads and after a fork.
 """
 
+# ruff: noqa: A002 - the argument `type` is named as in msgspec
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
@@ -17,16 +19,27 @@ from kvstore.client.large_values.files import open_value, put_stream
 from kvstore.client.large_values.uploads import is_large
 from kvstore.client.large_values.writing import is_stream
 from kvstore.client.mapping import KeyMapping
-from kvstore.client.outcomes import LargeValue, value_of
+from kvstore.client.outcomes import LargeValue, V, value_of
 from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
 from kvstore.client.transport.sockets import SocketTransport
+from kvstore.client.typed import (
+    MISSING,
+    UNTYPED,
+    TypedPairs,
+    converter,
+    typed_entry,
+    typed_page,
+    typed_pairs,
+)
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+
+    from typing_extensions import TypeForm
 
     from kvstore.client.exchange import Flow, Transport
     from kvstore.client.large_values.files import (
@@ -108,9 +121,9 @@ class Client:
 
         Args:
             key: 1 to 4,096 bytes.
-            value: Anything that MessagePack can hold, up to 1 MiB; see `kvstore.values`. Or bytes
-                of any length, an open binary file or an iterator of bytes; see
-                docs/large-values.md.
+            value: Anything that MessagePack can hold, a dataclass or a model, up to 1 MiB; see
+                `kvstore.values`. Or bytes of any length, an open binary file or an iterator of
+                bytes; see docs/large-values.md.
             ttl: When the key expires: after so many seconds, after a `timedelta`, or at a
                 `datetime`. None: never, whatever the key had. "keep" leaves the time to live that
                 the key has.
@@ -216,12 +229,46 @@ class Client:
         """
         return open_value(self._driver, key, mode, timeout, options)
 
+    @overload
     def get(
         self,
         key: Key,
         default: Any = None,
         *,
         consistency: str = LINEARIZABLE,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
+    def get(
+        self,
+        key: Key,
+        default: None = None,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V | None: ...
+
+    @overload
+    def get(
+        self,
+        key: Key,
+        default: T,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V | T: ...
+
+    def get(
+        self,
+        key: Key,
+        default: Any = None,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: Any = None,
         timeout: float | None = None,
     ) -> Any:
         """Return the value of a key, or `default` if it does not exist; an outage raises.
@@ -230,34 +277,48 @@ class Client:
             key: The key.
             default: Returned if the key does not exist.
             consistency: "linearizable", or "eventual" to read any replica, which may be behind.
+            type: Check the value against this type and convert it: a dataclass, an attrs class, a
+                msgspec struct, a Pydantic model, or an annotation such as ``list[int]``.
             timeout: Seconds for the whole call; None is the client's timeout.
 
         Raises:
             Unavailable: no answer in time.
             CorruptValue: the stored bytes are not a value.
+            WrongType: the value does not fit `type`.
         """
+        if type is not None and (convert := converter(type)):
+            value = self.get(key, MISSING, consistency=consistency, timeout=timeout)
+            return default if value is MISSING else convert(value, key)
         deadline, outcome = self._driver.deadline(timeout), None
         if consistency == LINEARIZABLE:
             raw_key = check_key(key)
             outcome = self._driver.carry_out(Get(raw_key), raw_key, deadline)
-            if type(outcome) is Found:
+            if isinstance(outcome, Found):
                 value = value_of(outcome.record, key)
-                if type(value) is not LargeValue:
+                if value.__class__ is not LargeValue:
                     return value
-            elif type(outcome) is Absent:
+            elif isinstance(outcome, Absent):
                 return default
         return self._driver.run(flows.get(self._core, deadline, key, default, consistency, outcome))
 
     def get_entry(
-        self, key: Key, *, consistency: str = LINEARIZABLE, timeout: float | None = None
-    ) -> Entry | None:
+        self,
+        key: Key,
+        *,
+        consistency: str = LINEARIZABLE,
+        type: TypeForm[V] | None = UNTYPED,
+        timeout: float | None = None,
+    ) -> Entry[V] | None:
         """Return a key's value with its version, expiry and content type, or None.
 
         Raises:
             Unavailable: no answer in time.
             CorruptValue: the stored bytes are not a value.
+            WrongType: the value does not fit `type`; see `get`.
         """
-        return self._run(flows.get_entry, timeout, key, consistency)
+        convert = converter(type)
+        entry = self._run(flows.get_entry, timeout, key, consistency)
+        return entry if entry is None or convert is None else typed_entry(entry, key, convert)
 
     def delete(
         self,
@@ -324,6 +385,7 @@ class Client:
             flows.touch, timeout, key, ttl=ttl, if_version=if_version, operation_id=operation_id
         )
 
+    @overload
     def update(
         self,
         key: Key,
@@ -331,6 +393,30 @@ class Client:
         *,
         ttl: Ttl = KEEP,
         operation_id: str | None = None,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    @overload
+    def update(
+        self,
+        key: Key,
+        change: Callable[[V | None], V],
+        *,
+        ttl: Ttl = KEEP,
+        operation_id: str | None = None,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> V: ...
+
+    def update(
+        self,
+        key: Key,
+        change: Callable[[Any], Any],
+        *,
+        ttl: Ttl = KEEP,
+        operation_id: str | None = None,
+        type: Any = None,
         timeout: float | None = None,
     ) -> Any:
         """Replace a value by `change(value)`; tries again if another writer was faster.
@@ -343,6 +429,7 @@ class Client:
                 to live that it has.
             operation_id: From an `OutcomeUnknown` of `update`. If that update happened, this
                 returns the present value and does not call `change`.
+            type: The type of the value that `change` receives; see `get`.
             timeout: Seconds for the whole call; None is the client's timeout.
 
         Returns:
@@ -352,7 +439,15 @@ class Client:
             DeadlineExceeded: other writers were faster until the end; nothing was written.
             OutcomeUnknown: the update may have happened.
         """
-        return self._run(flows.update, timeout, key, change, ttl=ttl, operation_id=operation_id)
+        return self._run(
+            flows.update,
+            timeout,
+            key,
+            change,
+            ttl=ttl,
+            operation_id=operation_id,
+            convert=converter(type),
+        )
 
     def batch(
         self,
@@ -394,16 +489,17 @@ class Client:
         keys: Iterable[Key],
         *,
         consistency: str = LINEARIZABLE,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> dict[Any, Any]:
+    ) -> dict[Any, V]:
         """Return the values of the keys that exist, under the keys as they were given.
 
         The keys are sent in pieces, and `timeout` is for each piece.
 
         Raises:
-            PartialFailure: some keys could not be read.
+            PartialFailure: some keys could not be read, or do not fit `type`; see `get`.
         """
-        return self._run(many.get_many, timeout, keys, consistency)
+        return self._run(many.get_many, timeout, keys, consistency, converter(type))
 
     def delete_many(self, keys: Iterable[Key], *, timeout: float | None = None) -> int:
         """Delete many independent keys; returns how many existed.
@@ -447,8 +543,9 @@ class Client:
         reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> Iterator[tuple[Any, Any]]:
+    ) -> Iterator[tuple[Any, V]]:
         """Iterate over every key that begins with `prefix`, with its value.
 
         Keys are fetched page by page. Each page shows a slot as it was at one moment. The order is
@@ -463,6 +560,7 @@ class Client:
             reverse: The same keys, the highest first.
             limit: Stop after so many keys; None for all.
             skip_stopped: Go on with the other slots if some do not answer in time.
+            type: The type of the values; see `get`.
             timeout: Seconds for each page; None is the client's timeout.
 
         Raises:
@@ -472,7 +570,7 @@ class Client:
         within = checked_range(prefix, start, stop, reverse)
         pairs = Pairs(self._core, prefix, limit, within=within, skips=skip_stopped)
         self._driver.deadline(timeout)
-        return self._each(pairs, timeout)
+        return self._each(typed_pairs(pairs, type), timeout)
 
     def scan_entries(
         self,
@@ -483,13 +581,14 @@ class Client:
         reverse: bool = False,
         limit: int | None = None,
         skip_stopped: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> Iterator[tuple[Any, Entry]]:
+    ) -> Iterator[tuple[Any, Entry[V]]]:
         """Iterate as `scan`, but over entries: values with version, expiry and content type."""
         within = checked_range(prefix, start, stop, reverse)
         pairs = Pairs(self._core, prefix, limit, within=within, entries=True, skips=skip_stopped)
         self._driver.deadline(timeout)
-        return self._each(pairs, timeout)
+        return self._each(typed_pairs(pairs, type), timeout)
 
     def scan_page(
         self,
@@ -502,8 +601,9 @@ class Client:
         cursor: str | None = None,
         values: bool = True,
         partial: bool = False,
+        type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
-    ) -> ScanPage:
+    ) -> ScanPage[V]:
         """Return one page of a scan. Its cursor continues the scan, now or another day.
 
         Args:
@@ -515,14 +615,39 @@ class Client:
             cursor: The cursor of the page before; None for the first page.
             values: False returns the keys alone.
             partial: Leave out values that cannot be decoded (the page's ``errors`` has them)
-                instead of raising `CorruptValue`.
+                instead of raising `CorruptValue` or `WrongType`.
+            type: The type of the values; see `get`.
             timeout: Seconds for the whole call; None is the client's timeout.
         """
         check_limit(limit)
         within = checked_range(prefix, start, stop, reverse)
         walk = Walk(self._core, prefix, values=values, cursor=cursor, within=within)
         deadline = self._driver.deadline(timeout)
-        return self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
+        convert = converter(type)
+        page = self._driver.run(walk.next_page(deadline, int(limit), partial=partial))
+        return page if convert is None else typed_page(page, convert, partial=partial)
+
+    @overload
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        resume: str | None = None,
+        skip_stopped: bool = False,
+        type: None = None,
+        timeout: float | None = None,
+    ) -> Watch: ...
+
+    @overload
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        resume: str | None = None,
+        skip_stopped: bool = False,
+        type: TypeForm[V],
+        timeout: float | None = None,
+    ) -> Watch[V | None]: ...
 
     def watch(
         self,
@@ -530,6 +655,7 @@ class Client:
         *,
         resume: str | None = None,
         skip_stopped: bool = False,
+        type: Any = None,
         timeout: float | None = None,
     ) -> Watch:
         """Watch the keys that begin with `prefix`, from now on or from a token on.
@@ -542,22 +668,26 @@ class Client:
             prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.
             resume: The token of a watch of the same prefix, to go on after its last event.
             skip_stopped: Begin without the slots that do not answer in time; they follow later.
+            type: The type of the values; see `get`.
             timeout: Seconds to begin; a watch itself has no timeout. None is the client's timeout.
 
         Raises:
             Unavailable: some slots could not be watched in time.
             BadRequest: the prefix or the token can never work.
         """
-        return self._driver.watch(prefix, resume, timeout, skips=skip_stopped)
+        return self._driver.watch(
+            prefix, resume, timeout, skips=skip_stopped, convert=converter(type)
+        )
 
-    def mapping(self, prefix: str = "") -> KeyMapping:
+    def mapping(self, prefix: str = "", *, type: TypeForm[V] | None = UNTYPED) -> KeyMapping[V]:
         """Return the keys below a prefix as a `MutableMapping`.
 
-        Every access asks the cluster. For a copy write ``dict(mapping.items())``.
+        Every access asks the cluster. For a copy write ``dict(mapping.items())``. With `type` the
+        values are converted, as by `get`.
         """
-        return KeyMapping(self, prefix)
+        return KeyMapping(self, prefix, converter(type))
 
-    def _each(self, pairs: Pairs, timeout: float | None) -> Iterator[tuple[Any, Any]]:
+    def _each(self, pairs: Pairs | TypedPairs, timeout: float | None) -> Iterator[tuple[Any, Any]]:
         while not pairs.ended:
             yield from self._driver.run(pairs.next_pairs(self._driver.deadline(timeout)))
 

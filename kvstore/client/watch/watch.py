@@ -14,12 +14,12 @@ from asyncio import Semaphore, Task, get_running_loop, shield, sleep
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar
 from weakref import finalize
 
 from kvstore.client.arguments import seconds_of
 from kvstore.client.exchange import Exchange, Listen
-from kvstore.client.outcomes import Key, entry_of, text_key
+from kvstore.client.outcomes import Key, V, entry_of, text_key
 from kvstore.client.watch.queue import Item, Reset, State
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.watches import SUPERSEDED
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from kvstore.client.exchange import AsyncLinks, AsyncTransport, Links, Transport
+    from kvstore.client.typed import Converter
     from kvstore.client.watch.session import WatchFlow, WatchSession
 
 T = TypeVar("T")
@@ -48,7 +49,7 @@ _PERMIT_SECONDS = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class WatchEvent:
+class WatchEvent(Generic[V]):
     """An event of a watch. It can be pickled, but then it has no token.
 
     Attributes:
@@ -67,7 +68,7 @@ class WatchEvent:
 
     type: EventType
     key: Key
-    value: Any
+    value: V
     version: str
     expires_at: datetime | None
     content_type: str
@@ -105,11 +106,12 @@ class WatchEvent:
         return bool(self.slots) and slot_of(check_key(key), self._slot_count) in self.slots
 
 
-def _event_of(item: Item, session: WatchSession) -> WatchEvent:
+def _event_of(item: Item, session: WatchSession, convert: Converter | None) -> WatchEvent:
     """Return the event for an item.
 
     Raises:
         CorruptValue: the record is damaged.
+        WrongType: the value does not fit the type of the watch.
     """
     watch = session.slot_count, session, session.queue.delivered_count
     if isinstance(item, Reset):
@@ -118,14 +120,15 @@ def _event_of(item: Item, session: WatchSession) -> WatchEvent:
     if isinstance(item, State) or item.record:
         assert item.record is not None
         entry = entry_of(item.record, key)
-        about = (entry.value, entry.version, entry.expires_at, entry.content_type)
+        value = entry.value if convert is None else convert(entry.value, key)
+        about = (value, entry.version, entry.expires_at, entry.content_type)
         return WatchEvent("put", key, *about, frozenset(), *watch)
     kind: EventType = "superseded" if item.record == SUPERSEDED else "delete"
     version = version_to_text(item.version)
     return WatchEvent(kind, key, None, version, None, "", frozenset(), *watch)
 
 
-class Watch:
+class Watch(Generic[V]):
     """A watch; iterate over it. Made by ``Client.watch``.
 
     Iterating waits for the next event, through failovers and outages however long they take. It
@@ -133,7 +136,10 @@ class Watch:
     then continues. One thread may read at a time.
     """
 
-    def __init__(self, session: WatchSession, transport: Transport) -> None:
+    def __init__(
+        self, session: WatchSession, transport: Transport, convert: Converter | None = None
+    ) -> None:
+        self._convert = convert
         self._session = session
         self._transport = transport
         self._links: Links = transport.links()
@@ -152,14 +158,14 @@ class Watch:
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> WatchEvent:
+    def __next__(self) -> WatchEvent[V]:
         while not self._closed:
             event = self.poll(_FOREVER_SECONDS)
             if event is not None:
                 return event
         raise StopIteration
 
-    def poll(self, timeout: float) -> WatchEvent | None:
+    def poll(self, timeout: float) -> WatchEvent[V] | None:
         """Return the next event, or None if there is none within so many seconds (0: none yet).
 
         None also means that the watch was closed.
@@ -169,6 +175,7 @@ class Watch:
         Raises:
             SlowWatcher: a node ended this watch; go on from its token.
             CorruptValue: a value is damaged; the next call returns the event after it.
+            WrongType: a value does not fit ``type``; the same.
         """
         seconds = _checked_seconds(timeout)
         if self._process != os.getpid():
@@ -186,7 +193,7 @@ class Watch:
             try:
                 flow = self._session.next_item(self._session.core.now() + seconds)
                 item: Item | None = self._drive(flow)
-                return None if item is None else _event_of(item, self._session)
+                return None if item is None else _event_of(item, self._session, self._convert)
             finally:
                 self._reader = 0
         except KVError:
@@ -241,7 +248,7 @@ class Watch:
         return None
 
 
-class AsyncWatch:
+class AsyncWatch(Generic[V]):
     """A watch on an event loop; iterate over it. Made by ``AsyncClient.watch``.
 
     It begins at once, and the next call of the task that made it waits for that. So it misses
@@ -258,7 +265,9 @@ class AsyncWatch:
         deadline: Callable[[float | None], float],
         timeout: float | None,
         permits: Semaphore | None = None,
+        convert: Converter | None = None,
     ) -> None:
+        self._convert = convert
         self._session = session
         self._transport = transport
         self._deadline = deadline
@@ -278,7 +287,7 @@ class AsyncWatch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> WatchEvent:
+    async def __anext__(self) -> WatchEvent[V]:
         await self.begin()
         while not self._closed:
             event = await self.poll(_FOREVER_SECONDS)
@@ -286,7 +295,7 @@ class AsyncWatch:
                 return event
         raise StopAsyncIteration
 
-    async def poll(self, timeout: float) -> WatchEvent | None:
+    async def poll(self, timeout: float) -> WatchEvent[V] | None:
         """Return the next event, or None if there is none within so many seconds; see `Watch.poll`.
 
         Use this rather than cancelling the wait for an event: a cancelled fetch of missed state
@@ -298,7 +307,7 @@ class AsyncWatch:
             return None
         flow = self._session.next_item(self._session.core.now() + seconds)
         item: Item | None = await self._drive(flow)
-        return None if item is None else _event_of(item, self._session)
+        return None if item is None else _event_of(item, self._session, self._convert)
 
     async def begin(self) -> None:
         """Begin the watch, unless it has begun; returns when every slot is watched.

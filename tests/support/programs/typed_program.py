@@ -1,0 +1,53 @@
+"""What type checkers must conclude about a user's program. It is checked, never run.
+
+Each ``type: ignore`` marks a mistake that they must report.
+"""
+
+# pyright: strict, reportUnnecessaryTypeIgnoreComment=true
+
+from dataclasses import dataclass
+from typing import Any, assert_type
+
+import kvstore
+
+
+@dataclass
+class Flag:
+    on: bool
+
+
+def plain(db: kvstore.Client, entry: kvstore.Entry, event: kvstore.WatchEvent) -> None:
+    assert_type(db.get("k"), Any)
+    assert_type(db.get("k", 0), Any)
+    assert_type(entry.value, Any)
+    assert_type(event.value, Any)
+    assert_type(db.get_entry("k"), kvstore.Entry[Any] | None)
+    assert_type(db.get_many(["k"]), dict[Any, Any])
+    assert_type(db.update("k", lambda old: old + 1), Any)
+    assert_type(next(db.scan()), tuple[Any, Any])
+    assert_type(next(db.watch()).value, Any)
+    assert_type(db.mapping()["k"], Any)
+
+
+def typed(db: kvstore.Client) -> None:
+    assert_type(db.get("k", type=Flag), Flag | None)
+    assert_type(db.get("k", Flag(True), type=Flag), Flag)
+    assert_type(db.get("k", type=list[Flag]), list[Flag] | None)
+    assert_type(db.get("k", type=int | str), int | str | None)
+    assert_type(db.get_entry("k", type=Flag), kvstore.Entry[Flag] | None)
+    assert_type(db.get_many(["k"], type=Flag), dict[Any, Flag])
+    assert_type(db.update("k", lambda old: old or Flag(True), type=Flag), Flag)
+    assert_type(next(db.scan(type=Flag))[1], Flag)
+    assert_type(next(db.scan_entries(type=Flag))[1].value, Flag)
+    assert_type(db.scan_page(type=Flag).entries[0].value, Flag)
+    assert_type(next(db.watch(type=Flag)).value, Flag | None)
+    assert_type(db.mapping(type=Flag).pop("k"), Flag)
+    db.mapping(type=Flag)["k"] = 3  # type: ignore
+
+
+async def typed_async(db: kvstore.AsyncClient) -> None:
+    assert_type(await db.get("k", type=Flag), Flag | None)
+    async for _, flag in db.scan(type=Flag):
+        assert_type(flag, Flag)
+    async for event in db.watch(type=Flag):
+        assert_type(event.value, Flag | None)
