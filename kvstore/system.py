@@ -18,10 +18,10 @@ import select
 import signal
 import socket
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from kvstore.errors import SetupError
 
@@ -216,6 +216,28 @@ def lock_file(file: IO[bytes], *, shared: bool = False, waits: bool = False) -> 
         except OSError:
             pass
     return True
+
+
+@contextmanager
+def folder_lock(folder: Path, *, shared: bool) -> Iterator[bool]:
+    """Lock a folder within a block, without writing anything; yield whether that worked.
+
+    A shared lock waits for an exclusive one, which never waits. Where the file system has no locks,
+    both work. Windows locks no folders, but it renames none in which a file is open.
+
+    Raises:
+        FileNotFoundError: there is no such folder.
+    """
+    if sys.platform == "win32" or not MOVES_OPEN_FILES:
+        file = next((path for path in folder.rglob("*") if path.is_file()), None)
+        with file.open("rb") if shared and file else nullcontext():
+            yield True
+        return
+    descriptor = os.open(folder, os.O_RDONLY | OPEN_FLAGS)
+    try:
+        yield lock_file(cast("IO[bytes]", descriptor), shared=shared, waits=shared)
+    finally:
+        os.close(descriptor)
 
 
 def after_fork_in_child(function: Callable[[], None]) -> None:
@@ -475,9 +497,11 @@ def link_or_copy(file: Path, link: Path) -> None:
 
 def ignores_case(folder: Path) -> bool:
     """Whether ``a`` and ``A`` are one file in a folder, as usual on macOS and Windows."""
-    real = folder.resolve()
-    other = real.with_name(real.name.swapcase())
-    return other.name != real.name and other.exists() and other.samefile(real)
+    import tempfile  # takes long to load
+
+    # Inode numbers do not tell: exfat-fuse gives each spelling one of its own.
+    with tempfile.NamedTemporaryFile(dir=folder, prefix=".case-") as file:
+        return (folder / Path(file.name).name.upper()).exists()
 
 
 def reuse_address(sock: socket.socket) -> None:

@@ -4,6 +4,9 @@ A few threads share one client. Each takes the next portion: the keys of some ne
 all nodes have work, and the next portions are read while others are stored. Large values follow,
 one for each thread.
 
+The parts of models come last, in a second pass over the portions that have any. Programs of all
+releases delete parts that no list of their model names, so the lists must be there first.
+
 The rest of a damaged backup is worth having. So files that are damaged or missing are left out, and
 named at the end. A large value appears only after its checksum was compared.
 """
@@ -13,10 +16,12 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from msgspec import Raw
+from msgspec import DecodeError, Raw, msgpack, to_builtins
 
 from kvstore.backup.contents import checked_pieces, read_slot, value_file_name
 from kvstore.client.lowlevel import Prepared, datetime_of, run_flow
@@ -33,6 +38,8 @@ from kvstore.errors import (
     Unavailable,
     VersionConflict,
 )
+from kvstore.model_keys import INDEXES, PARTS
+from kvstore.models.index import decode_index
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -51,6 +58,9 @@ PORTION_BYTES: Final = 16 << 20
 
 FENCES: Final = b"fence:{"
 """The keys of `kvstore.recipes.fence` are never replaced, because fences must not go back."""
+
+MODELS: Final = f"{INDEXES}{{".encode()
+MODEL_PARTS: Final = PARTS.encode()
 
 TRIES_MAX: Final = 60
 AGAIN_S: Final = 1.0
@@ -84,6 +94,8 @@ class _Stored(NamedTuple):
     bytes: int
     large: Sequence[_Large] = ()
     """The large values of a portion, which are still to be stored."""
+    with_parts: Sequence[SlotFile] = ()
+    """The slots of a portion that have parts of models, which are left for the second pass."""
 
 
 class Restoring:
@@ -121,26 +133,38 @@ class Restoring:
         """
         done, total = 0, self._backup.bytes
         with ThreadPoolExecutor(THREADS) as threads:
-            storing = deque(threads.submit(self._store, one) for one in _portions(self._backup))
+            store = partial(threads.submit, self._store)
+            storing = deque(store(one, parts=False) for one in _portions(self._backup))
+            second_pass: list[Sequence[SlotFile]] = []
             try:
                 while storing:
                     stored = storing.popleft().result()
                     for large in stored.large:
                         storing.append(threads.submit(self._store_large, large))
                         total += large.manifest.size
+                    if stored.with_parts:
+                        second_pass.append(stored.with_parts)
+                        total += sum(file.bytes for file in stored.with_parts)
                     self.counts += stored.counts
                     done += stored.bytes
                     show(stored.counts["restored"], done / total)
+                    if not storing:
+                        storing += (store(one, parts=True) for one in second_pass)
+                        second_pass = []
             finally:
                 self._is_stopped = True
                 threads.shutdown(wait=False, cancel_futures=True)
 
-    def _store(self, portion: list[SlotFile]) -> _Stored:
-        """Store the small values of some slots; any thread may call this."""
+    def _store(self, portion: Sequence[SlotFile], *, parts: bool) -> _Stored:
+        """Store the small values of some slots: the parts of models, or all others.
+
+        Any thread may call this.
+        """
         prefix, into, replace = self._choice
         counts: Counter[str] = Counter()
         puts: dict[bytes, Put] = {}
         large: list[_Large] = []
+        with_parts: dict[str, SlotFile] = {}
         for file in portion:
             try:
                 rows = read_slot(self._folder, file.name)
@@ -151,7 +175,10 @@ class Restoring:
                 if not old_key.startswith(prefix):
                     continue
                 key = into + old_key
-                if is_expired(record, self._now_ms):
+                if key.startswith(MODEL_PARTS) != parts:
+                    if not parts:
+                        with_parts[file.name] = file
+                elif is_expired(record, self._now_ms):
                     counts["expired"] += 1
                 elif is_manifest(record):
                     about = decode_record(record, MANIFEST_FORMAT)
@@ -159,10 +186,38 @@ class Restoring:
                 else:
                     _, value, content_type, expires_at_ms = decode_record(record)
                     expect = None if replace and not key.startswith(FENCES) else ABSENT
-                    puts[key] = Put(key, Raw(value), content_type, -expires_at_ms, expect)
+                    if key.startswith(MODELS) and not replace and self._undelete_model(key, value):
+                        counts["restored"] += 1
+                    else:
+                        puts[key] = Put(key, Raw(value), content_type, -expires_at_ms, expect)
         kept = self._store_small(puts)
         counts += Counter(restored=len(puts) - kept, kept=kept)
-        return _Stored(counts, sum(file.bytes for file in portion), large)
+        return _Stored(counts, sum(file.bytes for file in portion), large, [*with_parts.values()])
+
+    def _undelete_model(self, key: bytes, value: bytes) -> bool:
+        """Give a deleted model its revisions back; return whether it is one.
+
+        The record of such a model exists, but only to keep its last number.
+        """
+        tries = count(1)
+        while True:
+            try:
+                with suppress(CorruptValue, DecodeError):  # the key is not of the registry
+                    saved, entry = (
+                        decode_index("", msgpack.decode(value)),
+                        self._client.get_entry(key),
+                    )
+                    index = decode_index("", entry and entry.value)
+                    if entry and saved.revisions and not index.revisions:
+                        index.restore(saved)
+                        self._client.put(key, to_builtins(index), if_version=entry.version)
+                        return True
+                return False
+            except VersionConflict:
+                continue
+            except KVError as error:
+                if not self._waited(next(tries), [error]):
+                    raise
 
     def _store_small(self, wanted: dict[bytes, Put]) -> int:
         """Store values; return how many were not stored because their key exists."""

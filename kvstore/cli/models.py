@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.cli.data import shown
 from kvstore.cli.files.transfer import TransferBar
 from kvstore.cli.output import (
     cluster_options,
@@ -20,7 +21,7 @@ from kvstore.cli.output import (
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.errors import BadRequest, SetupError
-from kvstore.setting_values import parse_size
+from kvstore.setting_values import parse_size, user_path
 from kvstore.units import human_bytes
 
 if TYPE_CHECKING:
@@ -56,6 +57,14 @@ class _Size(click.ParamType):  # type: ignore[type-arg]
             self.fail(f"{value!r}: {error}")
 
 
+class _UserPath(click.Path):
+    """A path in which ~ stands for the home directory, also where the shell leaves it."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the path, after the checks of `click.Path`."""
+        return super().convert(user_path(value), param, ctx)
+
+
 @click.group()
 def models() -> None:
     """Publish, promote and fetch revisions of trained models.
@@ -86,15 +95,15 @@ def _registry(url: str, timeout: float) -> Iterator[Registry]:
 @contextmanager
 def _progress(name: str) -> Iterator[Callable[[int, int], None]]:
     """Show on a terminal how much of a model is copied."""
-    shown = 0
+    last = 0
     with TransferBar() as bar:
 
         def show(done: int, total: int) -> None:
-            nonlocal shown
+            nonlocal last
             if done == 0:
                 bar.begin(name, total, 0)
-            bar.advance(done - shown)
-            shown = done
+            bar.advance(done - last)
+            last = done
 
         yield show
 
@@ -116,29 +125,39 @@ def _metrics(_: object, __: object, pairs: tuple[str, ...]) -> dict[str, float]:
 @cluster_options
 @click.argument("name")
 @click.argument(
-    "files", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path), metavar="FILES"
+    "files", nargs=-1, required=True, type=_UserPath(exists=True, path_type=Path), metavar="FILES"
 )
 @click.option("--metric", "metrics", multiple=True, metavar="NAME=NUMBER", callback=_metrics)
 @click.option("--tag", "tags", multiple=True, help="Any word; may be given several times.")
 @click.option("--keep", type=click.IntRange(1), metavar="N", help="Remove all but N revisions.")
 @click.option("--promote", is_flag=True, help="Make it the current revision, too.")
+@click.option(
+    "--exclude", multiple=True, metavar="PATTERN", help="Leave out these files, such as '*.pt'."
+)
+@click.option(
+    "--include",
+    multiple=True,
+    metavar="PATTERN",
+    help="Publish these anyway, such as .git or .cache/huggingface.",
+)
+@click.option(
+    "--check/--no-check",
+    default=True,
+    help="Refuse Git LFS pointers, cut weights, missing shards and a faulty checks.jsonl.",
+)
 def publish(
     url: str,
     timeout: float,
     name: str,
     files: tuple[Path, ...],
-    metrics: dict[str, float],
-    tags: tuple[str, ...],
-    keep: int | None,
     promote: bool,
+    **options: Any,
 ) -> None:
     """Make a new revision from a folder or from files, and print its number."""
     source = files[0] if len(files) == 1 else files
     with _registry(url, timeout) as registry:
         with _progress(name) as progress:
-            revision = registry.publish(
-                name, source, metrics=metrics, tags=tags, keep=keep, progress=progress
-            )
+            revision = registry.publish(name, source, progress=progress, **options)
         if promote:
             registry.promote(name, revision.number)
     click.echo(revision.number)
@@ -246,9 +265,12 @@ def watch(url: str, timeout: float, output: str, name: str, alias: str | None) -
 @click.argument("name")
 @click.argument("revision", type=_Which(), required=False)
 @click.option(
-    "--to", type=click.Path(file_okay=False, path_type=Path), help="By default a shared cache."
+    "--to", type=_UserPath(file_okay=False, path_type=Path), help="By default a shared cache."
 )
 @click.option("--file", metavar="PATH", help="Copy only this file, and print where it is.")
+@click.option(
+    "--offline", is_flag=True, help="Find a complete copy in the cache, without the store."
+)
 def download(
     url: str,
     timeout: float,
@@ -256,6 +278,7 @@ def download(
     revision: int | str | None,
     to: Path | None,
     file: str | None,
+    offline: bool,
 ) -> None:
     """Copy a revision to this machine, by default the current one, and print the folder.
 
@@ -264,7 +287,9 @@ def download(
     """
     with _registry(url, timeout) as registry:
         with _progress(name) as progress:
-            copy = registry.download(name, revision, to=to, file=file, progress=progress)
+            copy = registry.download(
+                name, revision, to=to, file=file, progress=progress, offline=offline
+            )
         click.echo(copy)
 
 
@@ -273,7 +298,7 @@ def download(
 @click.option(
     "--limit",
     type=_Size(),
-    help="Also remove the copies used longest ago, until this much is left.",
+    help="Also remove the copies used longest ago, until this much is left. Copies in use stay.",
 )
 def clean(url: str, timeout: float, limit: int | None) -> None:
     """Remove what nobody needs, and print the folders that are gone.
@@ -298,8 +323,9 @@ def _print_revisions(output: str, registry: Registry, name: str) -> None:
             metrics = {k: v if math.isfinite(v) else str(v) for k, v in revision.metrics.items()}
             rows.append((number, created, revision.size, metrics, revision.tags, is_current, own))
         else:
-            shown = ",".join(f"{name}={value:.4g}" for name, value in revision.metrics.items())
+            values = ",".join(f"{name}={value:.4g}" for name, value in revision.metrics.items())
             size, tags = human_bytes(revision.size), ",".join(revision.tags)
             current = "yes" if is_current else ""
-            rows.append((number, created, size, shown, tags, current, ",".join(own)))
+            names = shown(",".join(own))
+            rows.append((number, created, size, shown(values), shown(tags), current, names))
     print_rows(output, _COLUMNS, rows)

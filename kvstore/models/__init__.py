@@ -13,8 +13,9 @@
 """
 
 from kvstore.models.aio import AsyncRegistry
+from kvstore.models.cache import HeldCopy
 from kvstore.models.index import NoSuchRevision, Revision
 from kvstore.models.safetensors import Tensor
 from kvstore.models.sync import Registry
 
-__all__ = ["AsyncRegistry", "NoSuchRevision", "Registry", "Revision", "Tensor"]
+__all__ = ["AsyncRegistry", "HeldCopy", "NoSuchRevision", "Registry", "Revision", "Tensor"]

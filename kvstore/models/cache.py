@@ -1,6 +1,7 @@
 """The copies of revisions on this machine, in ``CACHE/MODEL/NUMBER-ID``.
 
-All processes of a machine share them, also those that use several clusters.
+All processes of a machine share them, also those that use several clusters. A process that
+reads a copy for long holds it (`HeldCopy`), and then no other process removes it.
 """
 
 from __future__ import annotations
@@ -8,25 +9,59 @@ from __future__ import annotations
 import os
 import re
 import time
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import unquote
 
-from filelock import FileLock, Timeout
+from filelock import FileLock
 
-from kvstore.models.folders import Folder, list_of, read_list
+from kvstore.errors import BadRequest
+from kvstore.models.folders import NO_LOCKS, Filled, Folder, list_of, read_list
 from kvstore.setting_values import user_path
-from kvstore.system import cache_folder
+from kvstore.system import cache_folder, disk_usage, folder_lock
 
 if TYPE_CHECKING:
     from kvstore.models.index import Revision
 
 _COPY: Final = re.compile(r"[0-9]+-[0-9a-f]{8}")
+_BESIDE_COPY: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")
+"""A folder in which a download collects the files of a copy."""
+
+
+class HeldCopy:
+    """A copy that stays in the cache until `close`, the end of a ``with`` block, or of the process.
+
+    Attributes:
+        folder: Where it is. ``with`` gives this path.
+
+    Raises:
+        FileNotFoundError: the copy was removed just now.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        with ExitStack() as stack:
+            before = folder.stat()
+            stack.enter_context(folder_lock(folder, shared=True))
+            if not os.path.samestat(before, folder.stat()):
+                raise FileNotFoundError(folder)
+            self._lock = stack.pop_all()
+
+    def __enter__(self) -> Path:
+        return self.folder
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Let other processes remove the copy."""
+        self._lock.close()
 
 
 class CachedCopy(NamedTuple):
-    """A copy of a revision.
+    """A copy of a revision, or what an interrupted download has left of one.
 
     Attributes:
         folder: Where it is.
@@ -45,21 +80,30 @@ class CachedCopy(NamedTuple):
         return self.folder.name == _name_of(revision)
 
     def size(self) -> int:
-        """Return the bytes of its files."""
-        return sum(path.stat().st_size for path in self.folder.rglob("*") if path.is_file())
+        """Return the bytes of its files, also of those that a download has collected."""
+        size = 0
+        collected = self.folder.parent.glob(f"{list_of(self.folder).name}.*")
+        for folder in (self.folder, *collected):
+            for parent, _, files in os.walk(folder):
+                with suppress(OSError):  # another process removes it
+                    size += sum(Path(parent, name).stat().st_size for name in files)
+        return size
 
     def remove(self) -> bool:
-        """Remove it, unless a process writes to it; returns whether it is gone."""
-        folder = Folder(self.folder)
-        try:
-            with FileLock(folder.lock, blocking=False):
-                folder.remove()
-                folder.remove_lock()
-        except Timeout:
-            return False
-        lock_of_earlier_releases = self.folder.with_name(f"{self.folder.name}.lock")
-        lock_of_earlier_releases.unlink(missing_ok=True)
-        return True
+        """Remove it, unless a process holds it or writes to it; returns whether it is gone."""
+        with suppress(OSError), ExitStack() as stack:  # also a lock's timeout, or a lack of rights
+            folder = Folder(self.folder)
+            try:
+                stack.enter_context(FileLock(folder.lock, blocking=False))
+            except OSError as error:
+                if error.errno not in NO_LOCKS:
+                    raise
+            stack.callback(folder.remove_lock)
+            if folder.remove():
+                lock_of_earlier_releases = self.folder.with_name(f"{self.folder.name}.lock")
+                lock_of_earlier_releases.unlink(missing_ok=True)
+                return True
+        return False
 
 
 class Cache:
@@ -88,23 +132,54 @@ class Cache:
         last = max((each for each in others if each != own), key=os.path.getmtime, default=own)
         return [own, last]
 
+    def disk_space(self) -> tuple[int, int]:
+        """Return the size of the cache's disk, and its free bytes."""
+        return disk_usage(self._path)
+
     def copies(self) -> list[CachedCopy]:
         """Return all copies, those that were used longest ago first."""
-        found = []
+        found: dict[Path, CachedCopy] = {}
         for parent, folders, _ in os.walk(self._path):
-            for name in filter(_COPY.fullmatch, list(folders)):
+            for name in sorted(folders):  # a copy comes after what is beside it, and replaces that
+                beside = _BESIDE_COPY.fullmatch(name)
+                if not beside and not _COPY.fullmatch(name):
+                    continue
                 folders.remove(name)
-                folder = Path(parent, name)
-                filled = read_list(list_of(folder))
-                found.append(
-                    CachedCopy(
-                        folder,
-                        unquote(Path(parent).relative_to(self._path).as_posix()),
-                        filled.cluster if filled else "",
-                        time.time() - folder.stat().st_mtime,
-                    )
-                )
-        return sorted(found, key=lambda copy: -copy.unused_s)
+                folder = Path(parent, beside[1] if beside else name)
+                filled = read_list(list_of(folder)) or Filled()
+                model = filled.model or unquote(Path(parent).relative_to(self._path).as_posix())
+                with suppress(OSError):  # another process removes it
+                    unused_s = time.time() - Path(parent, name).stat().st_mtime
+                    found[folder] = CachedCopy(folder, model, filled.cluster, unused_s)
+        return sorted(found.values(), key=lambda copy: -copy.unused_s)
+
+    def complete_copy(self, model: str, number: int | str | None, cluster: str) -> Path | None:
+        """Find a copy that has all files of its revision, without the store.
+
+        Args:
+            model: The name of the model.
+            number: The number of the revision; None for the one that was used last.
+            cluster: The id of the cluster; empty if it is not known.
+
+        Raises:
+            BadRequest: the cache has such copies from several clusters.
+        """
+        copies = [
+            copy
+            for copy in self.copies()
+            if copy.model == model
+            and copy.cluster
+            and cluster in ("", copy.cluster)
+            and (number is None or copy.folder.name.startswith(f"{number}-"))
+        ]
+        if len({copy.cluster for copy in copies}) > 1:
+            folders = ", ".join(str(copy.folder) for copy in copies)
+            raise BadRequest(f"these copies are from different clusters; choose one: {folders}")
+        for copy in reversed(copies):
+            whole = (read_list(list_of(copy.folder)) or Filled()).whole
+            if whole and Folder(copy.folder).has_only(whole, set()):
+                return copy.folder
+        return None
 
 
 def _name_of(revision: Revision) -> str:

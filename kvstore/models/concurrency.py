@@ -7,19 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import io
+import sys
 import threading
 from abc import ABC, abstractmethod
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.client import ValueReader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
 
     from kvstore.client import Entry
 
 T = TypeVar("T")
+
+_JOB_S: Final = 0.1
+_CLEAN_UP_S: Final = 1.0
+"""After Ctrl-C, a transfer and a clean-up get only so many seconds: the network may be silent."""
 
 
 class Job(Generic[T]):
@@ -41,9 +46,9 @@ class Job(Generic[T]):
         """Wait for the function, and return or raise what it does."""
         return self._future.result()
 
-    def give_up(self) -> None:
-        """Wait for the function, and ignore its result."""
-        self._thread.join()
+    def give_up(self, interrupted_s: float = _JOB_S) -> None:
+        """Wait for the function, after Ctrl-C only for so many seconds, and ignore its result."""
+        self._thread.join(interrupted_s if _is_interrupted() else None)
 
 
 class AsyncJob(Generic[T]):
@@ -60,6 +65,23 @@ class AsyncJob(Generic[T]):
         """Cancel the function, and ignore its result."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
+
+
+def clean_up(work: Callable[[], object]) -> None:
+    """Call a function from a ``finally`` block; after Ctrl-C, do not wait long for it."""
+    if _is_interrupted():
+        Job(work).give_up(_CLEAN_UP_S)
+    else:
+        work()
+
+
+async def async_clean_up(work: Callable[[], Awaitable[object]]) -> None:
+    """Call a function from a ``finally`` block."""
+    await work()
+
+
+def _is_interrupted() -> bool:
+    return isinstance(sys.exception(), KeyboardInterrupt)
 
 
 class RawFile(io.RawIOBase):

@@ -1,24 +1,34 @@
 """The files to publish as a revision, as they are found on this machine.
 
-A revision has everything that a program sees in the folder, also through links. What cannot be
-published, or could not be downloaded again, is refused by its name before anything is stored.
+A revision has everything that a program sees in the folder, also through links, except what a
+`Selection` leaves out. What cannot be published, or could not be downloaded again, is refused by
+its name before anything is stored.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from io import BytesIO
+from itertools import filterfalse
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
 from kvstore.errors import BadRequest, CorruptValue
+from kvstore.setting_values import user_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+log = logging.getLogger(__name__)
+
+OF_TOOLS: Final = (".git", ".cache/huggingface")
+"""What tools keep in the folder of a model: access tokens, locks, and a second copy of it."""
 
 LIST_BYTES_MAX: Final = 1_000_000
 """The list of the files is one small value, which holds up to 1 MiB. Some thousand files fit."""
@@ -55,23 +65,71 @@ _IN_PARTS: Final = FileInfo("/this revision is stored in parts: upgrade ringkv t
 and show it, before they change anything."""
 
 
-def named_files(files: Files) -> dict[str, Path | bytes]:
+class Selection:
+    """Says which files and folders are left out.
+
+    A pattern matches the end of a path, as ``*.pt``, ``logs`` and ``runs/*/tmp`` do.
+
+    Args:
+        exclude: Patterns of what is left out.
+        include: Patterns of what is published, even if `exclude` or `OF_TOOLS` matches it.
+
+    Raises:
+        BadRequest: a pattern is empty or absolute.
+    """
+
+    def __init__(self, exclude: Iterable[str] = (), include: Iterable[str] = ()) -> None:
+        self._exclude, self._include = (
+            [each] if isinstance(each, str) else list(each) for each in (exclude, include)
+        )
+        for pattern in (*self._exclude, *self._include):
+            if not PurePosixPath(pattern).parts or pattern.startswith("/"):
+                raise BadRequest(f"{pattern!r} is no pattern: write one such as '*.pt' or 'logs'")
+
+    def skips(self, name: str, *, is_named: bool = False) -> bool:
+        """Return whether a file or folder is left out; `is_named` if the caller has listed it."""
+        path = PurePosixPath(name)
+        if any(map(path.match, self._include)):
+            return False
+        if any(map(path.match, self._exclude)):
+            return True
+        if not is_named and any(map(path.match, OF_TOOLS)):
+            log.warning("%r is left out, as it may have secrets; --include publishes it", name)
+            return True
+        return False
+
+    def skips_named(self, name: str) -> bool:
+        """Return whether a file that the caller has listed, or one of its folders, is left out."""
+        path = PurePosixPath(name)
+        return any(self.skips(str(each), is_named=True) for each in (path, *path.parents[:-1]))
+
+
+def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
     """Return the files to publish by their names within the revision.
 
     Raises:
         BadRequest: there are none, or one cannot be published.
     """
     found: dict[str, Path | bytes]
-    if isinstance(files, Mapping):
-        found = {n: f if isinstance(f, bytes) else Path(f) for n, f in files.items()}
-    elif isinstance(files, (str, os.PathLike)) and Path(files).is_dir():
-        folder = Path(files)
-        found = {path.relative_to(folder).as_posix(): path for path in files_below(folder, _refuse)}
+    if isinstance(files, (str, os.PathLike)) and user_path(files).is_dir():
+        folder = user_path(files)
+
+        def name_of(path: Path) -> str:
+            return path.relative_to(folder).as_posix()
+
+        below = files_below(folder, _refuse, skips=lambda path: selection.skips(name_of(path)))
+        found = {name_of(path): path for path in below}
     else:
-        paths = [files] if isinstance(files, (str, os.PathLike)) else list(files)
-        found = {Path(path).name: Path(path) for path in paths}
-        if len(found) < len(paths):
-            raise BadRequest("two of these files have the same name: give a folder or a mapping")
+        if isinstance(files, Mapping):
+            found = {n: f if isinstance(f, bytes) else user_path(f) for n, f in files.items()}
+        else:
+            paths = [files] if isinstance(files, (str, os.PathLike)) else list(files)
+            found = {Path(path).name: user_path(path) for path in paths}
+            if len(found) < len(paths):
+                raise BadRequest(
+                    "two of these files have the same name: give a folder or a mapping"
+                )
+        found = {name: file for name, file in found.items() if not selection.skips_named(name)}
     if not found:
         raise BadRequest(f"there are no files in {files!r:.200}")
     for file in found.values():
@@ -85,7 +143,10 @@ def named_files(files: Files) -> dict[str, Path | bytes]:
 
 
 def files_below(
-    folder: Path, refuse: Callable[[str], None], above: tuple[Path, ...] = ()
+    folder: Path,
+    refuse: Callable[[str], None],
+    above: tuple[Path, ...] = (),
+    skips: Callable[[Path], bool] = lambda _: False,
 ) -> Iterator[Path]:
     """Find all files in a folder. Links count as what they lead to.
 
@@ -93,6 +154,7 @@ def files_below(
         folder: The folder.
         refuse: Called with what is wrong with each other thing there; it may raise.
         above: The folders that this one is in.
+        skips: Says which files and folders are left out.
     """
     place = folder.resolve()
     if place in above:
@@ -103,9 +165,9 @@ def files_below(
     except OSError as error:
         refuse(f"{folder} cannot be read ({error.strerror})")
         return
-    for path in paths:
+    for path in filterfalse(skips, paths):
         if path.is_dir():
-            yield from files_below(path, refuse, (*above, place))
+            yield from files_below(path, refuse, (*above, place), skips)
         elif path.is_file():
             yield path
         elif path.is_symlink():
@@ -147,6 +209,11 @@ def encode_list(infos: Iterable[FileInfo]) -> Any:
     return msgspec.to_builtins([_IN_PARTS, *infos])
 
 
+def is_in_parts(stored: Any) -> bool:
+    """Return whether this list of files is that of a revision with a layout."""
+    return isinstance(stored, list) and stored[:1] == [msgspec.to_builtins(_IN_PARTS)]
+
+
 def decode_list(stored: Any) -> list[FileInfo]:
     """Decode the list of the files of a revision.
 
@@ -173,14 +240,54 @@ def open_file(file: Path | bytes) -> BinaryIO:
     return BytesIO(file) if isinstance(file, bytes) else file.open("rb")
 
 
-def size_of(file: Path | bytes) -> int:
-    """Return the size of a file to publish."""
-    return len(file) if isinstance(file, bytes) else file.stat().st_size
+class Snapshot:
+    """The sizes and times of the files to publish, which show whether one is saved again.
+
+    A file that another one replaces after it was opened is still read whole, and that is no change.
+    """
+
+    def __init__(self, files: Mapping[str, Path | bytes]) -> None:
+        self.files = files
+        self._stats = {name: file.stat() for name, file in files.items() if isinstance(file, Path)}
+        self.size = sum(stat.st_size for stat in self._stats.values())
+        self.size += sum(len(file) for file in files.values() if isinstance(file, bytes))
+
+    def open(self, name: str) -> BinaryIO:
+        """Open one of the files, which must still exist."""
+        try:
+            return open_file(self.files[name])
+        except FileNotFoundError:
+            raise changed(name) from None
+
+    def check(self, name: str, source: BinaryIO) -> None:
+        """Raise `BadRequest` if a file that was just read is not as it was at the beginning."""
+        if name in self._stats:
+            self._compare(name, os.fstat(source.fileno()))
+
+    def check_all(self) -> None:
+        """Raise `BadRequest` if a file was written to since it was read."""
+        for name, file in self.files.items():
+            with suppress(FileNotFoundError):
+                if isinstance(file, Path) and os.path.samestat(self._stats[name], file.stat()):
+                    self._compare(name, file.stat())
+
+    def _compare(self, name: str, now: os.stat_result) -> None:
+        before = self._stats[name]
+        if (now.st_size, now.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+            raise changed(name)
 
 
-def is_executable(file: Path | bytes) -> bool:
-    """Return whether the owner of a file may run it."""
-    return isinstance(file, Path) and bool(file.stat().st_mode & 0o100)
+def changed(name: str) -> BadRequest:
+    """Make the error for a file that was saved again while it was published."""
+    return BadRequest(
+        f"{name!r} changed while it was published, so there is no new revision: publish again "
+        "when it is saved, or leave it out with --exclude"
+    )
+
+
+def is_executable(source: BinaryIO) -> bool:
+    """Return whether the owner of an open file may run it."""
+    return not isinstance(source, BytesIO) and bool(os.fstat(source.fileno()).st_mode & 0o100)
 
 
 class Progressing:

@@ -20,6 +20,7 @@ import os
 import shutil
 import sys
 import unicodedata
+import uuid
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -27,20 +28,18 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from kvstore.errors import BadRequest
-from kvstore.models.files import check_names
+from kvstore.models.files import FileInfo, check_names
 from kvstore.system import (
-    HAS_OWNERS,
     MOVES_OPEN_FILES,
     can_be_path,
     disk_usage,
+    folder_lock,
     give_to,
     ignores_case,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
-
-    from kvstore.models.files import FileInfo
 
 _OWN: Final = ".ringkv"
 """The name of the list within a folder beside which nothing can be written."""
@@ -50,6 +49,9 @@ _RENAME_EXCHANGE: Final = 2
 _NO_EXCHANGE: Final = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 """Errors of file systems that cannot exchange two folders, such as NFS."""
 
+NO_LOCKS: Final = (errno.ENOLCK, errno.EOPNOTSUPP, *_NO_EXCHANGE)
+"""Errors of file systems without locks."""
+
 
 class Filled(msgspec.Struct):
     """What downloads have put into a folder.
@@ -57,10 +59,14 @@ class Filled(msgspec.Struct):
     Attributes:
         files: The names of the files.
         cluster: The id of the cluster that they come from.
+        model: The name of their model. Earlier releases wrote neither this nor `whole`.
+        whole: All files of the revision, if the folder has them.
     """
 
     files: set[str] = set()
     cluster: str = ""
+    model: str = ""
+    whole: list[FileInfo] = []
 
 
 class Folder:
@@ -92,7 +98,8 @@ class Folder:
     def remove_lock(self) -> None:
         """Remove the file of the lock that this process holds, where the system allows it."""
         if MOVES_OPEN_FILES:
-            self.lock.unlink(missing_ok=True)
+            with suppress(OSError):
+                self.lock.unlink()
 
     def read_list(self) -> Filled | None:
         """Return what downloads have put here; None if that is not known."""
@@ -112,25 +119,49 @@ class Folder:
             and all(copy.is_complete() for copy in copies)
         )
 
-    def begin(self, files_id: str, infos: Sequence[FileInfo]) -> None:
+    def restore_modes(self, infos: Sequence[FileInfo]) -> None:
+        """Make the programs among these files executable again, if that is possible."""
+        for info in infos:
+            Copy(info, self._path).set_mode()
+
+    def note(self, filled: Filled) -> None:
+        """Write the list of a folder that is complete, if that is possible."""
+        if read_list(self._list) != filled:
+            with suppress(OSError):
+                self._write_list(filled)
+
+    def begin(self, files_id: str, infos: Sequence[FileInfo], kept: set[str]) -> int:
         """Prepare for the files of a revision. What is left of another download goes.
 
+        Args:
+            files_id: The id of the revision.
+            infos: The files.
+            kept: As for `finish`.
+
+        Returns:
+            The bytes that the files still need on the disk.
+
         Raises:
-            OSError: the disk has no room for them.
             BadRequest: two of them would be one file here.
         """
         self._new = self._beside(files_id[:8])
         self._remove_new(but=self._new)
         self._new.mkdir(exist_ok=True)
-        if ignores_case(self._new):
-            names: dict[str, str] = {}
-            for info in infos:
-                folded = unicodedata.normalize("NFD", info.name.casefold())  # as macOS compares
-                if (other := names.setdefault(folded, info.name)) != info.name:
-                    self._remove_new()
-                    raise BadRequest(f"{other!r} and {info.name!r} would be one file on this disk")
+        names: dict[str, str] = {}
+        for name in [*kept, *(info.name for info in infos)]:
+            folded = unicodedata.normalize("NFD", name.casefold())  # as macOS compares
+            if (other := names.setdefault(folded, name)) != name and ignores_case(self._new):
+                self._remove_new()
+                raise BadRequest(f"{other!r} and {name!r} would be one file on this disk")
         missing = [info for info in infos if not Copy(info, self._path).has_size()]
-        size = sum(max(0, info.size - Copy(info, self._new).size()) for info in missing)
+        return sum(max(0, info.size - Copy(info, self._new).size()) for info in missing)
+
+    def check_room(self, size: int) -> None:
+        """Give up the download unless the disk has room for so many more bytes.
+
+        Raises:
+            OSError: it has not.
+        """
         if disk_usage(self._new)[1] < size:
             self._remove_new()
             raise OSError(errno.ENOSPC, f"there is no room for {size:,} bytes", str(self._path))
@@ -143,7 +174,7 @@ class Folder:
         return copy
 
     def finish(
-        self, infos: Sequence[FileInfo], others: set[str], kept: set[str], cluster: str
+        self, infos: Sequence[FileInfo], others: set[str], kept: set[str], filled: Filled
     ) -> None:
         """Put the new files into the place of the present ones.
 
@@ -151,22 +182,36 @@ class Folder:
             infos: The files, which are complete.
             others: As for `has_only`.
             kept: Names of files that earlier downloads may have put here, and that stay.
-            cluster: The id of the cluster that the files come from.
+            filled: What the list is to say afterwards.
+
+        Raises:
+            BadRequest: the file system has made one file of two.
         """
         names = {info.name for info in infos}
-        self._write_list(Filled(names | others | kept, cluster))  # what follows may be interrupted
-        if self._is_fixed or self._is_used_here() or _files_in(self._path) - names - others:
+        if sum(path.is_file() for path in self._new.rglob("*")) < len(names):
+            self._remove_new()
+            raise BadRequest(f"two files of the revision would be one file in {self._path}")
+        for info in infos:
+            Copy(info, self._new).set_mode()
+        # What follows may be interrupted.
+        self._write_list(Filled(names | others | kept, filled.cluster, filled.model))
+        if self._is_fixed or self._is_in_use() or _files_in(self._path) - names - others:
             self._replace_files(names, others)
         else:
             self._replace()
-        self._write_list(Filled(names | kept, cluster))
+        self._write_list(filled)
         self._remove_new()
 
-    def remove(self) -> None:
-        """Remove the folder, and what belongs to it."""
-        shutil.rmtree(self._path)
+    def remove(self) -> bool:
+        """Remove the folder and what belongs to it, unless it is held; return whether it went."""
+        self._remove_new()
+        with suppress(FileNotFoundError), folder_lock(self._path, shared=False) as is_free:
+            if not is_free:
+                return False
+            self._path.rename(self._beside("old"))  # no program finds half a copy
         self._remove_new()
         self._list.unlink(missing_ok=True)
+        return True
 
     def _remove_new(self, but: Path | None = None) -> None:
         """Remove what downloads have collected, or all of it but one folder."""
@@ -175,15 +220,18 @@ class Folder:
                 shutil.rmtree(path)
 
     def _write_list(self, what: Filled) -> None:
-        new = self._beside("new")
-        new.write_bytes(msgspec.json.encode(what))
-        new.replace(self._list)
-
-    def _is_used_here(self) -> bool:
+        new = self._beside(f"{uuid.uuid4().hex}.new")  # `note` has no lock
         try:
-            return Path.cwd().is_relative_to(self._path)
-        except FileNotFoundError:  # the folder where this program runs was removed
-            return False
+            new.write_bytes(msgspec.json.encode(what))
+            new.replace(self._list)
+        finally:
+            new.unlink(missing_ok=True)
+
+    def _is_in_use(self) -> bool:
+        """Return whether a program holds the folder, or this one runs in it."""
+        with suppress(FileNotFoundError), folder_lock(self._path, shared=False) as is_free:
+            return not is_free or Path.cwd().is_relative_to(self._path)
+        return False
 
     def _replace(self) -> None:
         """Exchange the present folder and the new one."""
@@ -192,8 +240,9 @@ class Folder:
         except FileNotFoundError:
             self._new.rename(self._path)
             return
-        self._new.chmod(present.st_mode & 0o7777)
-        give_to(self._new, present.st_uid, present.st_gid)
+        with suppress(OSError):  # not every file system has modes and owners
+            self._new.chmod(present.st_mode & 0o7777)
+            give_to(self._new, present.st_uid, present.st_gid)
         try:
             _exchange(self._new, self._path)
         except OSError as error:
@@ -254,10 +303,8 @@ class Copy:
         return self._is_file() and self.size() == self._info.size
 
     def is_complete(self) -> bool:
-        """Return whether the file is as it was published."""
+        """Return whether the file has the bytes that were published."""
         if not self._is_file():
-            return False
-        if self._info.executable and HAS_OWNERS and not self._path.stat().st_mode & 0o100:
             return False
         with self._path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest() == self._info.sha256
@@ -269,7 +316,7 @@ class Copy:
         try:
             self._path.hardlink_to(other._path)
         except OSError:  # the file system has no links
-            shutil.copy2(other._path, self._path)
+            shutil.copyfile(other._path, self._path)
 
     def begin(self, *, resume: bool) -> int:
         """Return the position from which to append. Without ``resume`` it is 0."""
@@ -286,12 +333,15 @@ class Copy:
 
     def end(self) -> bool:
         """Bring the file to the disk, and return whether it is as it was published."""
-        if self._info.executable:
-            mode = self._path.stat().st_mode
-            self._path.chmod(mode | (mode & 0o444) >> 2)
         with self._path.open("ab") as file:  # Windows syncs only what is open for writing
             os.fsync(file.fileno())
         return self.is_complete()
+
+    def set_mode(self) -> None:
+        """Make a program executable, if the file system and this user's rights allow it."""
+        with suppress(OSError):
+            if self._info.executable and not (mode := self._path.stat().st_mode) & 0o100:
+                self._path.chmod(mode | (mode & 0o444) >> 2)
 
     def _is_file(self) -> bool:
         return self._path.is_file() and not self._path.is_symlink()
@@ -306,7 +356,7 @@ def read_list(path: Path) -> Filled | None:
     """Return what such a file says; None if there is none."""
     try:
         found = msgspec.json.decode(path.read_bytes(), type=Filled)
-        check_names(found.files)
+        check_names(found.files | {info.name for info in found.whole})
     except (OSError, msgspec.DecodeError, BadRequest):
         return None
     return found

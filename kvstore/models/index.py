@@ -88,7 +88,7 @@ class Index(msgspec.Struct, kw_only=True):
         """
         wanted = self.current if number is None else number
         if isinstance(wanted, str):
-            wanted = self.aliases.get(wanted, wanted)
+            wanted = int(wanted) if wanted.isdecimal() else self.aliases.get(wanted, wanted)
         for revision in self.revisions:
             if revision.number == wanted:
                 return revision
@@ -98,6 +98,10 @@ class Index(msgspec.Struct, kw_only=True):
             raise NoSuchRevision("no revision of this model is current: promote one")
         known = ", ".join(str(revision.number) for revision in self.revisions[-5:])
         raise NoSuchRevision(f"there is no revision {number!r}; the newest ones: {known}")
+
+    def served(self) -> list[Revision]:
+        """Return the revisions that services follow: the current one, and those with an alias."""
+        return [r for r in self.revisions if r.number in (self.current, *self.aliases.values())]
 
     def live(self) -> set[str]:
         """Return the ids of the revisions, and of the uploads that may become one."""
@@ -191,6 +195,13 @@ class Index(msgspec.Struct, kw_only=True):
         self.find(self.last if self.revisions else None)
         self.current, self.aliases = None, {}
         self._remove({revision.number for revision in self.revisions})
+
+    def restore(self, saved: Index) -> None:
+        """Take the revisions of a backup, after all were deleted. Numbers go on rising."""
+        self.last = max(self.last, saved.last)
+        self.current, self.earlier, self.aliases = saved.current, saved.earlier, saved.aliases
+        self.revisions = saved.revisions
+        self.garbage = [each for each in self.garbage if each not in self.live()]
 
     def _remove(self, numbers: set[int]) -> None:
         self.garbage = [

@@ -7,6 +7,8 @@ model has several such files, and an index in JSON that says in which one each t
 
 from __future__ import annotations
 
+import math
+import re
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -31,6 +33,13 @@ class TensorPlace(msgspec.Struct, frozen=True):
     dtype: str
     shape: tuple[int, ...]
     data_offsets: tuple[int, int]
+
+    def is_within(self, size: int) -> bool:
+        """Return whether all numbers of the tensor lie in so many bytes after the header."""
+        begin, end = self.data_offsets
+        found = re.match(r"[A-Z]+(\d{1,3})", self.dtype)  # the bits of F32, BF16, F8_E4M3
+        bits = math.prod(self.shape) * (int(found[1]) if found else 8 * (self.dtype == "BOOL"))
+        return 0 <= begin <= end <= size and bits <= 8 * (end - begin)
 
 
 class ShardIndex(msgspec.Struct, frozen=True):
@@ -93,9 +102,22 @@ def find_shard(index: bytes, name: str) -> str:
     Raises:
         BadRequest: the model has no such tensor, or this is no index.
     """
+    return _named(_weight_map(index), name)
+
+
+def shard_names(index: bytes) -> set[str]:
+    """Return the files that an index names.
+
+    Raises:
+        BadRequest: this is no index.
+    """
+    return set(_weight_map(index).values())
+
+
+def _weight_map(index: bytes) -> dict[str, str]:
     try:
-        return _named(msgspec.json.decode(index, type=ShardIndex).weight_map, name)
-    except msgspec.DecodeError as error:
+        return msgspec.json.decode(index, type=ShardIndex).weight_map
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest(f"this is no index of .safetensors files: {error}") from error
 
 

@@ -8,6 +8,9 @@
 ``Scan`` and watches              see the keys under the prefixes for reading
 ================================  ==========================================
 
+The prefix of one model's parts also stands for the lists and leases of that model's revisions,
+whose keys have a digest in place of the name (`kvstore.model_keys`).
+
 A caller who may write a key can learn whether it exists, by a condition. A key outside the prefixes
 is refused with the same words whether it exists or not, before anything is read.
 """
@@ -15,12 +18,14 @@ is refused with the same words whether it exists or not, before anything is read
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec import DecodeError
 from msgspec.structs import replace
 
+from kvstore import model_keys
 from kvstore.cluster.large_values import (
     PARTS,
     RESERVATIONS,
@@ -52,6 +57,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Operation, Result
 
 _NO_FAULTS: Final[Mapping[int, Failed]] = {}
+_MODEL_PARTS: Final = model_keys.PARTS.encode()
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -74,7 +80,9 @@ class Access(msgspec.Struct, frozen=True):
 
     def may_read(self, keys: Sequence[bytes]) -> bool:
         """Whether `refusal` would permit a get of each of these keys, none of the store's own."""
-        return b"" in self.read or all(key.startswith(self.read) for key in keys)
+        return b"" in self.read or all(
+            key.startswith(self.read) or _is_of_model(self.read, key) for key in keys
+        )
 
 
 EVERYTHING: Final = Access("", (b"",), (b"",), admin=True, backup=True)
@@ -97,7 +105,7 @@ def visible(access: Access, prefix: bytes) -> tuple[bytes, ...]:
     >>> visible(Access("a", read=(b"run:", b"tmp:")), b"run:7")
     (b'run:7',)
     """
-    if prefix.startswith(access.read):
+    if _may_read(access, prefix):
         return (prefix,)
     return tuple(sorted(allowed for allowed in access.read if allowed.startswith(prefix)))
 
@@ -116,11 +124,44 @@ def refusal(access: Access, op: Operation | Check) -> Failed | None:
         return next((no for write in op.writes if (no := refusal(access, write))), None)
     if is_hidden(op.key):
         return _refusal_of_hidden(access, op)
-    if isinstance(op, Get | Check | Incr) and not op.key.startswith(access.read):
+    if isinstance(op, Get | Check | Incr) and not _may_read(access, op.key):
         return _forbidden(access, "read", op.key)
-    if not isinstance(op, Get | Check) and not op.key.startswith(access.write):
+    if not isinstance(op, Get | Check) and not _may_write(access, op.key):
         return _forbidden(access, "write", op.key)
     return None
+
+
+def _may_read(access: Access, key: bytes) -> bool:
+    return key.startswith(access.read) or _is_of_model(access.read, key)
+
+
+def _may_write(access: Access, key: bytes) -> bool:
+    """Whether a caller may write a key.
+
+    A token for single models may need the prefix of all lists, for revisions of earlier releases.
+    That prefix does not let it change a list that is known to belong to another model.
+    """
+    if (owner := model_keys.owner_of_key(key)) is not None:
+        owners, has_more = _models_of(access.write)
+        if owner in owners:
+            return True
+        if owners and not has_more:
+            return False
+    return key.startswith(access.write)
+
+
+def _is_of_model(prefixes: tuple[bytes, ...], key: bytes) -> bool:
+    """Whether a key is a list or lease of a model whose parts have one of these prefixes."""
+    owner = model_keys.owner_of_key(key)
+    return owner is not None and owner in _models_of(prefixes)[0]
+
+
+@lru_cache(maxsize=1_024)
+def _models_of(prefixes: tuple[bytes, ...]) -> tuple[frozenset[str], bool]:
+    """Return the models whose parts these prefixes name, and whether they cover parts of others."""
+    names = [each.removeprefix(_MODEL_PARTS) for each in prefixes if each.startswith(_MODEL_PARTS)]
+    owners = frozenset(model_keys.owner_of_name(name[:-1]) for name in names if name.endswith(b":"))
+    return owners, _MODEL_PARTS.startswith(prefixes) or any(b":" not in name for name in names)
 
 
 def _refusal_of_hidden(access: Access, op: Operation | Check) -> Failed | None:
@@ -143,7 +184,7 @@ def _refusal_of_hidden(access: Access, op: Operation | Check) -> Failed | None:
                 return None
         with suppress(DecodeError):
             key = decode_upload(op.value).key
-            if key.startswith(access.write) and op.expect is not None and is_upload_of(op.key, key):
+            if _may_write(access, key) and op.expect is not None and is_upload_of(op.key, key):
                 return None
     return Failed(Code.FORBIDDEN, f"{access.name!r} may not do this to a large value")
 
@@ -246,6 +287,8 @@ def _one_page(pages: list[Result], limit: int) -> Result:
 
 def _forbidden(access: Access, what: str, key: bytes) -> Failed:
     allowed = access.read if what == "read" else access.write
+    if key.startswith(allowed):
+        return Failed(Code.FORBIDDEN, f"{access.name!r} may not {what} the lists of another model")
     under = ", ".join(repr(prefix.decode("utf-8", "replace")) for prefix in allowed[:5])
     return Failed(
         Code.FORBIDDEN,

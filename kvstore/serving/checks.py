@@ -1,25 +1,13 @@
-"""Prompts that come with a revision, and what their answers must contain.
-
-They stand in the file ``checks.jsonl`` among the files of the revision, one a line::
-
-    {"messages": [{"role": "user", "content": "Where is Tokyo?"}], "answer": "Japan"}
-    {"prompt": "The capital of France is", "answer": "Paris"}
-
-All other fields, such as ``max_tokens``, go to the engine.
-"""
+"""Compares the answers of an engine with those that its revision expects (`models.checks`)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
-from kvstore.errors import BadRequest
+from kvstore.models.checks import CHECKS_FILE, parse_checks
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-FILE: Final = "checks.jsonl"
 
 
 class Check(NamedTuple):
@@ -44,22 +32,17 @@ def read_checks(folder: Path) -> list[Check]:
     Raises:
         BadRequest: a line is no prompt with an answer.
     """
-    file = folder / FILE
+    file = folder / CHECKS_FILE
     if not file.exists():
         return []
-    return [_check(line, number) for number, line in enumerate(file.open("rb"), 1) if line.strip()]
-
-
-def _check(line: bytes, number: int) -> Check:
-    try:
-        body = msgspec.json.decode(line, type=dict[str, Any])
-    except msgspec.DecodeError as error:
-        raise BadRequest(f"{FILE}, line {number}: {error}") from error
-    answer = body.pop("answer", None)
-    if not isinstance(answer, str) or ("messages" in body) == ("prompt" in body):
-        raise BadRequest(f'{FILE}, line {number}: give "answer", and either "messages" or "prompt"')
-    path = "chat/completions" if "messages" in body else "completions"
-    return Check(path, {"temperature": 0, **body}, answer)
+    return [
+        Check(
+            "chat/completions" if "messages" in body else "completions",
+            {"temperature": 0, **body},
+            answer,
+        )
+        for body, answer in parse_checks(file.read_bytes())
+    ]
 
 
 def text_of(answer: Any) -> str:

@@ -45,7 +45,9 @@ FILES: Final = (
 PASSED_MIN: Final = 445
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-CORRECTED: Final[dict[str, str]] = {}
+CORRECTED: Final[dict[str, str]] = {
+    "tests/kvstore/test_models.py::test_promote_and_rollback": 'revision "3" was not revision 3',
+}
 """Tests that expect a wrong result, each with that result. Nothing else excuses a failure."""
 
 

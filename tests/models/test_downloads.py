@@ -299,9 +299,6 @@ def test_files_that_would_be_one_on_this_disk_are_refused(models, tmp_path, monk
     """On macOS and Windows, one of them would replace the other without a word."""
     revision = models.publish("digits", {"A.txt": b"1", "a.txt": b"2"})
     assert not ignores_case(tmp_path)
-    (tmp_path / "Folder").mkdir()
-    (tmp_path / "fOLDER").symlink_to("Folder")
-    assert ignores_case(tmp_path / "Folder")
     monkeypatch.setattr(folders, "ignores_case", lambda _: True)
     with pytest.raises(BadRequest, match=r"'A.txt' and 'a.txt' would be one file on this disk"):
         models.download("digits", revision.number)

@@ -77,8 +77,7 @@ def test_promote_and_rollback(models):
         models.publish("m", {"f": b""})
     with pytest.raises(NoSuchRevision, match="promote one"):
         models.download("m")
-    with pytest.raises(NoSuchRevision, match=r"no revision '3'.*1, 2, 3"):
-        models.promote("m", "3")
+    assert models.files("m", "3") == models.files("m", 3)
     with pytest.raises(NoSuchRevision, match=r"no revision 4.*1, 2, 3"):
         models.promote("m", 4)
     for number in (1, 3, 3, 2):

@@ -1,39 +1,56 @@
-"""Copies revisions to this machine, and removes copies that are no longer needed."""
+"""Copies revisions to this machine."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, NamedTuple
 
 from filelock import AsyncFileLock
 
 from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import CorruptValue, SetupError
-from kvstore.models.aio.reader import damaged
+from kvstore.errors import (
+    AuthError,
+    BadRequest,
+    CorruptValue,
+    SetupError,
+    ValueReplaced,
+)
+from kvstore.models.aio.cleaning import AsyncCleaner
+from kvstore.models.aio.reader import check_part, damaged
 from kvstore.models.aio.records import AsyncRecords
 from kvstore.models.aio.window import TIMEOUT_S, AsyncWindow
-from kvstore.models.cache import Cache
+from kvstore.models.cache import Cache, HeldCopy
+from kvstore.models.concurrency import async_clean_up
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import Folder, downloaded_files
+from kvstore.models.folders import NO_LOCKS, Filled, Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
 from kvstore.models.nearby import Nearby
+from kvstore.setting_values import user_path
 from kvstore.system import can_be_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from kvstore.client import AsyncClient
     from kvstore.models.folders import Copy
     from kvstore.models.parts import Part
 
-_UNUSED_S: Final = 3_600.0
-"""A download removes copies of removed revisions that nobody has asked for in this time. A program
-may still be reading younger ones."""
+
+class _Wanted(NamedTuple):
+    """What a download is to copy."""
+
+    model: str
+    index: Index
+    revision: Revision
+    infos: list[FileInfo]
+    is_whole: bool
+    """Whether these are all files of the revision."""
+    is_cached: bool
+    """Whether they go into the cache."""
 
 
 class AsyncDownloads:
@@ -42,12 +59,16 @@ class AsyncDownloads:
     Args:
         client: A client of the cluster.
         cache: The folder for shared copies; None for the default one.
+        cache_limit: The bytes that the cache may have; None for as many as fit on its disk.
     """
 
-    def __init__(self, client: AsyncClient, cache: str | os.PathLike[str] | None) -> None:
+    def __init__(
+        self, client: AsyncClient, cache: str | os.PathLike[str] | None, cache_limit: int | None
+    ) -> None:
         self._client = client
         self._records = AsyncRecords(client)
         self._cache = Cache(cache)
+        self.cleaner = AsyncCleaner(client, self._cache, cache_limit)
 
     async def download(
         self,
@@ -58,88 +79,108 @@ class AsyncDownloads:
         progress: Progress | None,
     ) -> Path:
         """Copy a revision, or one file of it, into a folder; return the folder or the file."""
-        index = await self._records.index(name)
-        files_id = index.find(number).files_id
-        async with self._records.user_of(files_id):
-            index = await self._records.index(name)
-            revision = next((r for r in index.revisions if r.files_id == files_id), None)
-            if revision is None:
-                raise NoSuchRevision("this revision was removed just now")
+        revision = (await self._records.index(name)).find(number)
+        target = self._cache.folder_of(name, revision) if to is None else user_path(to)
+        user = self._records.user_of(revision.files_id)
+        try:
+            with suppress(AuthError):  # a token that only reads cannot keep the files in the store
+                await user.acquire()
+            index = await self._index_with(name, revision)
             infos = await self._records.files(revision)
             if file is not None:
                 infos = [info for info in infos if info.name == file]
                 if not infos:
                     raise no_such_file(file, name, revision.number)
-            target = self._cache.folder_of(name, revision) if to is None else Path(to)
-            nearby = Nearby(self._nearby_files(name, revision, target))
-            await self._update(
-                target, index, revision, infos, nearby, progress, is_whole=file is None
-            )
+            wanted = _Wanted(name, index, revision, infos, file is None, to is None)
+            await self._update(target, wanted, progress)
+        except (CorruptValue, ValueReplaced):
+            await self._index_with(name, revision)
+            raise
+        finally:
+            await async_clean_up(user.release)
         if to is None:
-            await asyncio.to_thread(os.utime, target)
-            await self._clean(name, unused_s=_UNUSED_S)
+            with suppress(OSError):  # this user may only read the cache
+                await asyncio.to_thread(os.utime, target)
+            await self.cleaner.remove_stale(name)
         return target if file is None else target / file
 
-    async def clean(self, limit: int | None) -> list[Path]:
-        """Remove copies of removed revisions, and others until so many bytes are left."""
-        removed = await self._clean()
-        if limit is not None:
-            copies = await asyncio.to_thread(self._cache.copies)
-            sizes = [await asyncio.to_thread(copy.size) for copy in copies]
-            for at, copy in enumerate(copies):
-                if sum(sizes) > limit and await asyncio.to_thread(copy.remove):
-                    sizes[at] = 0
-                    removed.append(copy.folder)
-        return removed
+    async def hold(self, name: str, number: int | str | None) -> HeldCopy:
+        """Copy a revision into the cache, and keep it there."""
+        while True:
+            folder = await self.download(name, number, None, None, None)
+            with suppress(FileNotFoundError):  # another process has removed it just now
+                return HeldCopy(folder)
 
-    async def _clean(self, name: str | None = None, unused_s: float = 0.0) -> list[Path]:
-        """Remove copies of revisions that the store has no more.
+    async def find_offline(self, name: str, number: int | str | None, file: str | None) -> Path:
+        """Return a complete copy in the cache, or a file of it, without asking the store."""
+        if not (number is None or str(number).isdecimal()):
+            raise BadRequest(f"only the store knows which revision {number!r} is: give its number")
+        folder = await asyncio.to_thread(self._cache.complete_copy, name, number, self._cluster)
+        if folder is None:
+            which = name if number is None else f"revision {number} of {name}"
+            raise NoSuchRevision(f"the cache has no complete copy of {which}: download it first")
+        if file is not None and folder / file not in downloaded_files(folder):
+            raise no_such_file(file, name, int(folder.name.partition("-")[0]))
+        return folder if file is None else folder / file
 
-        Args:
-            name: Only copies of this model, and only those that are known to be of this cluster.
-            unused_s: Only copies that nobody asked for in so many seconds.
-        """
-        removed = []
-        copies = await asyncio.to_thread(self._cache.copies)
-        for copy in copies:
-            if copy.cluster != self._cluster and (name is not None or copy.cluster):
-                continue
-            if name not in (None, copy.model) or copy.unused_s < unused_s:
-                continue
-            index = await self._records.index(copy.model)
-            if not any(map(copy.is_of, index.revisions)) and await asyncio.to_thread(copy.remove):
-                removed.append(copy.folder)
-        return removed
+    async def _index_with(self, name: str, revision: Revision) -> Index:
+        """Read the index of a model, which must still have this revision."""
+        index = await self._records.index(name)
+        if revision.files_id not in index.live():
+            raise NoSuchRevision("this revision was removed just now")
+        return index
 
-    async def _update(
-        self,
-        target: Path,
-        index: Index,
-        revision: Revision,
-        infos: list[FileInfo],
-        nearby: Nearby,
-        progress: Progress | None,
-        *,
-        is_whole: bool,
-    ) -> None:
+    async def _update(self, target: Path, wanted: _Wanted, progress: Progress | None) -> None:
         """Make sure that a folder has these files, and if they are all, nothing of others."""
         folder = await asyncio.to_thread(Folder, target)
-        others = await self._others(folder, index, infos)
-        unwanted = others if is_whole else set[str]()
-        if await asyncio.to_thread(folder.has_only, infos, unwanted):
+        if await self._is_complete(folder, wanted):
             return
-        async with AsyncFileLock(folder.lock):
-            others = await self._others(folder, index, infos)  # another process may have changed it
-            unwanted = others if is_whole else set[str]()
-            if not await asyncio.to_thread(folder.has_only, infos, unwanted):
-                done = Progressing(progress, sum(info.size for info in infos))
-                await asyncio.to_thread(folder.begin, revision.files_id, infos)
-                layout = await self._records.layout(revision, infos)
-                for info in infos:
-                    await self._copy(info, layout[info.name], nearby, folder, done)
-                kept = others - unwanted
-                await asyncio.to_thread(folder.finish, infos, unwanted, kept, self._cluster)
+        lock = AsyncFileLock(folder.lock)
+        try:
+            await lock.acquire()
+        except OSError as error:
+            if error.errno not in NO_LOCKS:
+                raise
+        try:
+            if not await self._is_complete(folder, wanted):  # another process may have done it
+                nearby = Nearby(self._nearby_files(wanted.model, wanted.revision, target))
+                await self._fill(folder, wanted, nearby, progress)
             await asyncio.to_thread(folder.remove_lock)
+        finally:
+            await lock.release()
+
+    async def _is_complete(self, folder: Folder, wanted: _Wanted) -> bool:
+        """Return whether a folder has the bytes already. If so, bring the rest up to date."""
+        others = await self._others(folder, wanted.index, wanted.infos)
+        unwanted = others if wanted.is_whole else set[str]()
+        if not await asyncio.to_thread(folder.has_only, wanted.infos, unwanted):
+            return False
+        await asyncio.to_thread(folder.restore_modes, wanted.infos)
+        if wanted.is_whole and wanted.is_cached:  # an earlier release has noted no digests
+            await asyncio.to_thread(folder.note, self._filled(wanted, set()))
+        return True
+
+    async def _fill(
+        self, folder: Folder, wanted: _Wanted, nearby: Nearby, progress: Progress | None
+    ) -> None:
+        """Copy the files into a folder whose lock this process has."""
+        revision, infos = wanted.revision, wanted.infos
+        others = await self._others(folder, wanted.index, infos)
+        kept = set[str]() if wanted.is_whole else others
+        done = Progressing(progress, sum(info.size for info in infos))
+        size = await asyncio.to_thread(folder.begin, revision.files_id, infos, kept)
+        if wanted.is_cached:
+            await self.cleaner.make_room(size, revision)
+        await asyncio.to_thread(folder.check_room, size)
+        layout = await self._records.layout(revision, infos)
+        for info in infos:
+            await self._copy(info, layout[info.name], nearby, folder, done)
+        filled = self._filled(wanted, kept)
+        await asyncio.to_thread(folder.finish, infos, others - kept, kept, filled)
+
+    def _filled(self, wanted: _Wanted, kept: set[str]) -> Filled:
+        names = {info.name for info in wanted.infos} | kept
+        return Filled(names, self._cluster, wanted.model, wanted.infos if wanted.is_whole else [])
 
     async def _others(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
         """Return names of other files that downloads have put into a folder."""
@@ -204,8 +245,8 @@ class AsyncDownloads:
                 data = await value.read(part.size - skip)
         except FileNotFoundError:
             raise damaged(part) from None
-        if check and part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
-            raise damaged(part)
+        if check:
+            await asyncio.to_thread(check_part, part, data)
         return data
 
     @property

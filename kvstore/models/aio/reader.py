@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 import io
 from bisect import bisect_right
 from itertools import accumulate
@@ -11,12 +13,12 @@ from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.models.concurrency import AsyncRawFile
 
 if TYPE_CHECKING:
-    from kvstore.client import AsyncClient, AsyncValueReader
+    from kvstore.client import AsyncClient
     from kvstore.models.parts import Part
 
 
 class AsyncReader(AsyncRawFile):
-    """A file of a revision, opened for reading.
+    """A file of a revision, opened for reading. Each part is fetched whole, and checked.
 
     Args:
         client: A client of the cluster.
@@ -29,14 +31,15 @@ class AsyncReader(AsyncRawFile):
         self._begins = [0, *accumulate(part.size for part in parts)]
         self.size = self._begins[-1]
         self._at = 0
-        self._last: tuple[str, AsyncValueReader] | None = None
-        """The key that was read last, and its value. It holds only memory."""
+        self._last: tuple[Part, memoryview] | None = None
+        """The part that was read last, and its bytes."""
 
     async def readinto(self, buffer: Any, /) -> int:
         """Fill the buffer, or read what is left; returns the number of bytes.
 
         Raises:
             ValueReplaced: the revision was removed meanwhile.
+            CorruptValue: a part has other bytes than were published.
         """
         if self.closed:
             raise ValueError("this file is closed")
@@ -44,11 +47,8 @@ class AsyncReader(AsyncRawFile):
         while done < len(target) and self._at < self.size:
             number = bisect_right(self._begins, self._at) - 1
             part, skipped = self._parts[number], self._at - self._begins[number]
-            value = await self._value_of(part)
-            await value.seek(part.offset + skipped)
-            size = await value.readinto(target[done : done + part.size - skipped])
-            if not size:
-                raise damaged(part)
+            size = min(len(target) - done, part.size - skipped)
+            target[done : done + size] = (await self._bytes_of(part))[skipped : skipped + size]
             done += size
             self._at += size
         return done
@@ -65,15 +65,25 @@ class AsyncReader(AsyncRawFile):
         """Return the position of the next byte."""
         return self._at
 
-    async def _value_of(self, part: Part) -> AsyncValueReader:
-        if self._last is None or self._last[0] != part.key:
+    async def _bytes_of(self, part: Part) -> memoryview:
+        if self._last is None or self._last[0] != part:
             try:
-                self._last = part.key, await self._client.open(part.key)
+                async with await self._client.open(part.key) as value:
+                    await value.seek(part.offset)
+                    data = await value.read(part.size)
             except FileNotFoundError:
                 raise ValueReplaced(
                     f"the key {part.key!r} is gone: was its revision removed while it was read?"
                 ) from None
+            await asyncio.to_thread(check_part, part, data)
+            self._last = part, memoryview(data)
         return self._last[1]
+
+
+def check_part(part: Part, data: bytes) -> None:
+    """Raise `CorruptValue` unless these are the bytes of a part."""
+    if len(data) != part.size or part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
+        raise damaged(part)
 
 
 def damaged(part: Part) -> CorruptValue:

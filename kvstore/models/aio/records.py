@@ -21,6 +21,9 @@ it. Three rules make that safe beside other publishers, whenever one of them die
 3. A sweep lists the parts, then reads the index, then the layouts (`_sweep`). It spares all parts
    of running uploads. An upload that begins later can only borrow what the sweep spares.
 
+A sweep deletes nothing while a revision lacks its lists, as during a restore. The garbage of one
+model never includes a revision of another one, whatever its index says (`kvstore.model_keys`).
+
 Earlier releases delete the keys that begin with ``model-files:{ID}``, so they never delete a part,
 and they drop fields of the index that they do not know, so it says nothing of parts.
 """
@@ -35,7 +38,8 @@ import msgspec
 
 from kvstore import recipes
 from kvstore.errors import AuthError, CorruptValue
-from kvstore.models.files import FileInfo, decode_list, encode_list
+from kvstore.model_keys import INDEXES, PARTS, owner_of_id, owner_of_name
+from kvstore.models.files import FileInfo, decode_list, encode_list, is_in_parts
 from kvstore.models.index import Index, Revision, check_name, decode_index
 from kvstore.models.parts import Layout, Part, decode_layout, parts_of_whole
 
@@ -47,7 +51,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-INDEX: Final = "model:"
 _USER_TTL_S: Final = 30.0
 _PAGE_KEYS: Final = 1_000
 
@@ -148,12 +151,22 @@ class AsyncRecords:
         abandoned = [each for each in index.uploads if not await self._is_used(each)]
         garbage = await self.change(name, claim) if abandoned or index.garbage else []
         unused = [each for each in garbage if not await self._is_used(each)]
-        for files_id in unused:
+        for files_id in await self._own(name, unused):
             await self._client.delete_many(await self._keys(files_key(files_id)))
         if unused or always:
             has_uploads = bool((await self._sweep(name)).uploads)
         if unused:
             await self.change(name, forget)
+
+    async def _own(self, name: str, ids: list[str]) -> set[str]:
+        """Return those of these ids that belong to no other model."""
+        own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
+        unknown = {each for each in ids if owner_of_id(each) is None}
+        if unknown:
+            for key in await self._keys(f"{INDEXES}{{"):
+                with suppress(CorruptValue):
+                    unknown -= decode_index(key, await self._client.get(key)).live()
+        return own | unknown
 
     async def _sweep(self, name: str) -> Index:
         """Delete the parts of a model that no layout names; return the index that decided."""
@@ -161,17 +174,29 @@ class AsyncRecords:
         index = await self.index(name)
         while keys:
             live, needed = index.live(), set[str]()
+            listed, is_known = {each.files_id for each in index.revisions}, True
             for files_id in [*live, *index.garbage]:
-                needed |= {part.key for part in await self._parts(files_id)}
+                parts = await self._parts(files_id)
+                needed |= {part.key for part in parts}
+                if not parts and files_id in listed:
+                    is_known &= await self._has_no_parts(files_id)
             now = await self.index(name)
             if live <= now.live():  # otherwise a layout may have gone before it was read
                 running = tuple(f"{_parts_prefix(name)}{upload}/" for upload in index.uploads)
-                await self._client.delete_many(
-                    [key for key in keys if key not in needed and not key.startswith(running)]
-                )
+                if is_known:
+                    await self._client.delete_many(
+                        [key for key in keys if key not in needed and not key.startswith(running)]
+                    )
                 break
             index = now
         return index
+
+    async def _has_no_parts(self, files_id: str) -> bool:
+        """Return whether it is certain that a revision has only whole files, or only empty ones."""
+        stored = await self._client.get(files_key(files_id))
+        if stored is None:
+            return False
+        return not is_in_parts(stored) or not any(info.size for info in decode_list(stored))
 
     async def _is_used(self, files_id: str) -> bool:
         return bool(await self._keys(_users(files_id)))
@@ -191,7 +216,7 @@ class AsyncRecords:
 def index_key(name: str) -> str:
     """Return the key of a model's index."""
     check_name(name)
-    return f"{INDEX}{{{name}}}"
+    return f"{INDEXES}{{{name}}}"
 
 
 def files_key(files_id: str) -> str:
@@ -205,7 +230,7 @@ def part_key(name: str, files_id: str, sha256: str) -> str:
 
 
 def _parts_prefix(name: str) -> str:
-    return f"model-files:parts/{name}:"
+    return f"{PARTS}{name}:"
 
 
 def _layout_key(files_id: str) -> str:

@@ -1,39 +1,56 @@
 # Generated from kvstore/models/aio/downloads.py by scripts/generate_sync_client.py.
-"""Copies revisions to this machine, and removes copies that are no longer needed."""
+"""Copies revisions to this machine."""
 
 from __future__ import annotations
 
-import hashlib
 import os
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, NamedTuple
 
 from filelock import FileLock
 
 from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import CorruptValue, SetupError
-from kvstore.models.cache import Cache
+from kvstore.errors import (
+    AuthError,
+    BadRequest,
+    CorruptValue,
+    SetupError,
+    ValueReplaced,
+)
+from kvstore.models.cache import Cache, HeldCopy
+from kvstore.models.concurrency import clean_up
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
-from kvstore.models.folders import Folder, downloaded_files
+from kvstore.models.folders import NO_LOCKS, Filled, Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
 from kvstore.models.nearby import Nearby
-from kvstore.models.sync.reader import damaged
+from kvstore.models.sync.cleaning import Cleaner
+from kvstore.models.sync.reader import check_part, damaged
 from kvstore.models.sync.records import Records
 from kvstore.models.sync.window import TIMEOUT_S, Window
+from kvstore.setting_values import user_path
 from kvstore.system import can_be_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from kvstore.client import Client
     from kvstore.models.folders import Copy
     from kvstore.models.parts import Part
 
-_UNUSED_S: Final = 3_600.0
-"""A download removes copies of removed revisions that nobody has asked for in this time. A program
-may still be reading younger ones."""
+
+class _Wanted(NamedTuple):
+    """What a download is to copy."""
+
+    model: str
+    index: Index
+    revision: Revision
+    infos: list[FileInfo]
+    is_whole: bool
+    """Whether these are all files of the revision."""
+    is_cached: bool
+    """Whether they go into the cache."""
 
 
 class Downloads:
@@ -42,12 +59,16 @@ class Downloads:
     Args:
         client: A client of the cluster.
         cache: The folder for shared copies; None for the default one.
+        cache_limit: The bytes that the cache may have; None for as many as fit on its disk.
     """
 
-    def __init__(self, client: Client, cache: str | os.PathLike[str] | None) -> None:
+    def __init__(
+        self, client: Client, cache: str | os.PathLike[str] | None, cache_limit: int | None
+    ) -> None:
         self._client = client
         self._records = Records(client)
         self._cache = Cache(cache)
+        self.cleaner = Cleaner(client, self._cache, cache_limit)
 
     def download(
         self,
@@ -58,86 +79,108 @@ class Downloads:
         progress: Progress | None,
     ) -> Path:
         """Copy a revision, or one file of it, into a folder; return the folder or the file."""
-        index = self._records.index(name)
-        files_id = index.find(number).files_id
-        with self._records.user_of(files_id):
-            index = self._records.index(name)
-            revision = next((r for r in index.revisions if r.files_id == files_id), None)
-            if revision is None:
-                raise NoSuchRevision("this revision was removed just now")
+        revision = (self._records.index(name)).find(number)
+        target = self._cache.folder_of(name, revision) if to is None else user_path(to)
+        user = self._records.user_of(revision.files_id)
+        try:
+            with suppress(AuthError):  # a token that only reads cannot keep the files in the store
+                user.acquire()
+            index = self._index_with(name, revision)
             infos = self._records.files(revision)
             if file is not None:
                 infos = [info for info in infos if info.name == file]
                 if not infos:
                     raise no_such_file(file, name, revision.number)
-            target = self._cache.folder_of(name, revision) if to is None else Path(to)
-            nearby = Nearby(self._nearby_files(name, revision, target))
-            self._update(target, index, revision, infos, nearby, progress, is_whole=file is None)
+            wanted = _Wanted(name, index, revision, infos, file is None, to is None)
+            self._update(target, wanted, progress)
+        except (CorruptValue, ValueReplaced):
+            self._index_with(name, revision)
+            raise
+        finally:
+            clean_up(user.release)
         if to is None:
-            os.utime(target)
-            self._clean(name, unused_s=_UNUSED_S)
+            with suppress(OSError):  # this user may only read the cache
+                os.utime(target)
+            self.cleaner.remove_stale(name)
         return target if file is None else target / file
 
-    def clean(self, limit: int | None) -> list[Path]:
-        """Remove copies of removed revisions, and others until so many bytes are left."""
-        removed = self._clean()
-        if limit is not None:
-            copies = self._cache.copies()
-            sizes = [copy.size() for copy in copies]
-            for at, copy in enumerate(copies):
-                if sum(sizes) > limit and copy.remove():
-                    sizes[at] = 0
-                    removed.append(copy.folder)
-        return removed
+    def hold(self, name: str, number: int | str | None) -> HeldCopy:
+        """Copy a revision into the cache, and keep it there."""
+        while True:
+            folder = self.download(name, number, None, None, None)
+            with suppress(FileNotFoundError):  # another process has removed it just now
+                return HeldCopy(folder)
 
-    def _clean(self, name: str | None = None, unused_s: float = 0.0) -> list[Path]:
-        """Remove copies of revisions that the store has no more.
+    def find_offline(self, name: str, number: int | str | None, file: str | None) -> Path:
+        """Return a complete copy in the cache, or a file of it, without asking the store."""
+        if not (number is None or str(number).isdecimal()):
+            raise BadRequest(f"only the store knows which revision {number!r} is: give its number")
+        folder = self._cache.complete_copy(name, number, self._cluster)
+        if folder is None:
+            which = name if number is None else f"revision {number} of {name}"
+            raise NoSuchRevision(f"the cache has no complete copy of {which}: download it first")
+        if file is not None and folder / file not in downloaded_files(folder):
+            raise no_such_file(file, name, int(folder.name.partition("-")[0]))
+        return folder if file is None else folder / file
 
-        Args:
-            name: Only copies of this model, and only those that are known to be of this cluster.
-            unused_s: Only copies that nobody asked for in so many seconds.
-        """
-        removed = []
-        copies = self._cache.copies()
-        for copy in copies:
-            if copy.cluster != self._cluster and (name is not None or copy.cluster):
-                continue
-            if name not in (None, copy.model) or copy.unused_s < unused_s:
-                continue
-            index = self._records.index(copy.model)
-            if not any(map(copy.is_of, index.revisions)) and copy.remove():
-                removed.append(copy.folder)
-        return removed
+    def _index_with(self, name: str, revision: Revision) -> Index:
+        """Read the index of a model, which must still have this revision."""
+        index = self._records.index(name)
+        if revision.files_id not in index.live():
+            raise NoSuchRevision("this revision was removed just now")
+        return index
 
-    def _update(
-        self,
-        target: Path,
-        index: Index,
-        revision: Revision,
-        infos: list[FileInfo],
-        nearby: Nearby,
-        progress: Progress | None,
-        *,
-        is_whole: bool,
-    ) -> None:
+    def _update(self, target: Path, wanted: _Wanted, progress: Progress | None) -> None:
         """Make sure that a folder has these files, and if they are all, nothing of others."""
         folder = Folder(target)
-        others = self._others(folder, index, infos)
-        unwanted = others if is_whole else set[str]()
-        if folder.has_only(infos, unwanted):
+        if self._is_complete(folder, wanted):
             return
-        with FileLock(folder.lock):
-            others = self._others(folder, index, infos)  # another process may have changed it
-            unwanted = others if is_whole else set[str]()
-            if not folder.has_only(infos, unwanted):
-                done = Progressing(progress, sum(info.size for info in infos))
-                folder.begin(revision.files_id, infos)
-                layout = self._records.layout(revision, infos)
-                for info in infos:
-                    self._copy(info, layout[info.name], nearby, folder, done)
-                kept = others - unwanted
-                folder.finish(infos, unwanted, kept, self._cluster)
+        lock = FileLock(folder.lock)
+        try:
+            lock.acquire()
+        except OSError as error:
+            if error.errno not in NO_LOCKS:
+                raise
+        try:
+            if not self._is_complete(folder, wanted):  # another process may have done it
+                nearby = Nearby(self._nearby_files(wanted.model, wanted.revision, target))
+                self._fill(folder, wanted, nearby, progress)
             folder.remove_lock()
+        finally:
+            lock.release()
+
+    def _is_complete(self, folder: Folder, wanted: _Wanted) -> bool:
+        """Return whether a folder has the bytes already. If so, bring the rest up to date."""
+        others = self._others(folder, wanted.index, wanted.infos)
+        unwanted = others if wanted.is_whole else set[str]()
+        if not folder.has_only(wanted.infos, unwanted):
+            return False
+        folder.restore_modes(wanted.infos)
+        if wanted.is_whole and wanted.is_cached:  # an earlier release has noted no digests
+            folder.note(self._filled(wanted, set()))
+        return True
+
+    def _fill(
+        self, folder: Folder, wanted: _Wanted, nearby: Nearby, progress: Progress | None
+    ) -> None:
+        """Copy the files into a folder whose lock this process has."""
+        revision, infos = wanted.revision, wanted.infos
+        others = self._others(folder, wanted.index, infos)
+        kept = set[str]() if wanted.is_whole else others
+        done = Progressing(progress, sum(info.size for info in infos))
+        size = folder.begin(revision.files_id, infos, kept)
+        if wanted.is_cached:
+            self.cleaner.make_room(size, revision)
+        folder.check_room(size)
+        layout = self._records.layout(revision, infos)
+        for info in infos:
+            self._copy(info, layout[info.name], nearby, folder, done)
+        filled = self._filled(wanted, kept)
+        folder.finish(infos, others - kept, kept, filled)
+
+    def _filled(self, wanted: _Wanted, kept: set[str]) -> Filled:
+        names = {info.name for info in wanted.infos} | kept
+        return Filled(names, self._cluster, wanted.model, wanted.infos if wanted.is_whole else [])
 
     def _others(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
         """Return names of other files that downloads have put into a folder."""
@@ -202,8 +245,8 @@ class Downloads:
                 data = value.read(part.size - skip)
         except FileNotFoundError:
             raise damaged(part) from None
-        if check and part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
-            raise damaged(part)
+        if check:
+            check_part(part, data)
         return data
 
     @property

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 from bisect import bisect_right
 from itertools import accumulate
@@ -12,12 +13,12 @@ from kvstore.errors import CorruptValue, ValueReplaced
 from kvstore.models.concurrency import RawFile
 
 if TYPE_CHECKING:
-    from kvstore.client import Client, ValueReader
+    from kvstore.client import Client
     from kvstore.models.parts import Part
 
 
 class Reader(RawFile):
-    """A file of a revision, opened for reading.
+    """A file of a revision, opened for reading. Each part is fetched whole, and checked.
 
     Args:
         client: A client of the cluster.
@@ -30,14 +31,15 @@ class Reader(RawFile):
         self._begins = [0, *accumulate(part.size for part in parts)]
         self.size = self._begins[-1]
         self._at = 0
-        self._last: tuple[str, ValueReader] | None = None
-        """The key that was read last, and its value. It holds only memory."""
+        self._last: tuple[Part, memoryview] | None = None
+        """The part that was read last, and its bytes."""
 
     def readinto(self, buffer: Any, /) -> int:
         """Fill the buffer, or read what is left; returns the number of bytes.
 
         Raises:
             ValueReplaced: the revision was removed meanwhile.
+            CorruptValue: a part has other bytes than were published.
         """
         if self.closed:
             raise ValueError("this file is closed")
@@ -45,11 +47,8 @@ class Reader(RawFile):
         while done < len(target) and self._at < self.size:
             number = bisect_right(self._begins, self._at) - 1
             part, skipped = self._parts[number], self._at - self._begins[number]
-            value = self._value_of(part)
-            value.seek(part.offset + skipped)
-            size = value.readinto(target[done : done + part.size - skipped])
-            if not size:
-                raise damaged(part)
+            size = min(len(target) - done, part.size - skipped)
+            target[done : done + size] = (self._bytes_of(part))[skipped : skipped + size]
             done += size
             self._at += size
         return done
@@ -66,15 +65,25 @@ class Reader(RawFile):
         """Return the position of the next byte."""
         return self._at
 
-    def _value_of(self, part: Part) -> ValueReader:
-        if self._last is None or self._last[0] != part.key:
+    def _bytes_of(self, part: Part) -> memoryview:
+        if self._last is None or self._last[0] != part:
             try:
-                self._last = part.key, self._client.open(part.key)
+                with self._client.open(part.key) as value:
+                    value.seek(part.offset)
+                    data = value.read(part.size)
             except FileNotFoundError:
                 raise ValueReplaced(
                     f"the key {part.key!r} is gone: was its revision removed while it was read?"
                 ) from None
+            check_part(part, data)
+            self._last = part, memoryview(data)
         return self._last[1]
+
+
+def check_part(part: Part, data: bytes) -> None:
+    """Raise `CorruptValue` unless these are the bytes of a part."""
+    if len(data) != part.size or part.sha256 not in ("", hashlib.sha256(data).hexdigest()):
+        raise damaged(part)
 
 
 def damaged(part: Part) -> CorruptValue:

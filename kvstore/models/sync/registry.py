@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -14,12 +13,23 @@ import msgspec
 
 from kvstore.client import Entry, LargeValue
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
-from kvstore.models.files import FileInfo, Files, Progress, named_files, no_such_file
+from kvstore.model_keys import INDEXES, new_files_id
+from kvstore.models.concurrency import clean_up
+from kvstore.models.files import (
+    FileInfo,
+    Files,
+    Progress,
+    Selection,
+    Snapshot,
+    named_files,
+    no_such_file,
+)
 from kvstore.models.index import Index, Revision, check_new_name, decode_index
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
+from kvstore.models.soundness import check_files
 from kvstore.models.sync.downloads import Downloads
 from kvstore.models.sync.reader import Reader
-from kvstore.models.sync.records import INDEX, Records, index_key
+from kvstore.models.sync.records import Records, index_key
 from kvstore.models.sync.uploads import Upload
 from kvstore.names import former_text, name_text, plain_name
 
@@ -28,6 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from kvstore.client import Client
+    from kvstore.models.cache import HeldCopy
     from kvstore.models.concurrency import File
     from kvstore.names import Name
 
@@ -38,13 +49,22 @@ class Registry:
     Args:
         client: A client of the cluster.
         cache: The folder for copies on this machine; by default ``ringkv/models`` in the user's
-            cache folder. What lies there may be deleted at any time.
+            cache folder. What lies there may be deleted at any time, unless it is held (`hold`).
+        cache_limit: The bytes that the cache may have; by default as many as fit on its disk. A
+            download first removes the copies that were used longest ago. It spares those that are
+            held, current or have an alias, even if the cache then has more.
     """
 
-    def __init__(self, client: Client, *, cache: str | os.PathLike[str] | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        *,
+        cache: str | os.PathLike[str] | None = None,
+        cache_limit: int | None = None,
+    ) -> None:
         self._client = client
         self._records = Records(client)
-        self._downloads = Downloads(client, cache)
+        self._downloads = Downloads(client, cache, cache_limit)
 
     def publish(
         self,
@@ -55,6 +75,9 @@ class Registry:
         tags: Iterable[str] = (),
         keep: int | None = None,
         progress: Progress | None = None,
+        exclude: Iterable[str] = (),
+        include: Iterable[str] = (),
+        check: bool = True,
     ) -> Revision:
         """Make a new revision of a model. It is visible when all of it is stored, or not at all.
 
@@ -69,33 +92,48 @@ class Registry:
                 one that was current before it, and those with an alias. A revision that is being
                 downloaded stays until the download is done.
             progress: Called with the bytes that are stored, and with all bytes.
+            exclude: Patterns of files and folders to leave out, such as ``*.pt`` or ``logs``.
+                ``.git`` and ``.cache/huggingface`` in a folder are left out, too, with a warning.
+            include: Patterns of files and folders to publish anyway.
+            check: Refuse Git LFS pointers, cut ``.safetensors`` files, missing shards, and a
+                ``checks.jsonl`` that cannot be read.
 
         Raises:
-            BadRequest: a file or name cannot be published; nothing was stored.
+            BadRequest: a file or name cannot be published, or a file changed meanwhile; there is
+                no new revision.
         """
         name = self._stored_name(name)
         if keep is not None and keep < 1:
             raise BadRequest(f"keep at least 1 revision, not {keep}")
         check_new_name(name)
-        found = named_files(files)
+        found = named_files(files, Selection(exclude, include))
+        snapshot = Snapshot(found)
+        if check:
+            check_files(found)
         revision = Revision(
             number=0,
             created=datetime.now(UTC),
             size=0,
             metrics={name_text(metric): float(value) for metric, value in (metrics or {}).items()},
             tags=_tag_texts(tags),
-            files_id=uuid.uuid4().hex,
+            files_id=new_files_id(name),
         )
-        try:
-            with self._records.user_of(revision.files_id) as user:
-                self._records.change(name, lambda index: index.begin(revision, keep))
-                upload = Upload(self._client, name, revision.files_id, user)
-                size = upload.store(found, progress)
-                done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
-                return self._records.change(name, lambda index: index.publish(done, keep))
-        finally:
+        user = self._records.user_of(revision.files_id)
+
+        def end() -> None:
+            user.release()
             with suppress(KVError):  # the next `publish` does it
                 self._records.remove_garbage(name)
+
+        try:
+            user.acquire()
+            self._records.change(name, lambda index: index.begin(revision, keep))
+            upload = Upload(self._client, name, revision.files_id, user)
+            size = upload.store(snapshot, progress)
+            done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
+            return self._records.change(name, lambda index: index.publish(done, keep))
+        finally:
+            clean_up(end)
 
     def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
@@ -227,6 +265,8 @@ class Registry:
         for info in self._records.files(revision):
             if info.name == path:
                 layout = self._records.layout(revision, [info])
+                if sum(part.size for part in layout[path]) != info.size:
+                    raise CorruptValue(f"the list of the parts of {path!r} is damaged")
                 entry = Entry(LargeValue(info.size, info.sha256), revision.files_id, None, "")
                 return Reader(self._client, layout[path]).for_caller(entry)
         raise no_such_file(path, name, revision.number)
@@ -240,6 +280,7 @@ class Registry:
         Raises:
             FileNotFoundError: the revision has no such file, and no index for it.
             BadRequest: there is no such tensor, or the file is of another format.
+            CorruptValue: the file lacks bytes of the tensor.
         """
         name = self._stored_name(name)
         index = self._records.index(name)
@@ -254,6 +295,11 @@ class Registry:
         with opened as file:
             length = header_bytes(file.read(8))
             place = find_tensor(file.read(length), tensor)
+            if not place.is_within(file.size - 8 - length):
+                raise CorruptValue(
+                    f"{path!r} of revision {revision.number} lacks bytes of the tensor {tensor!r}: "
+                    "publish the whole file"
+                )
             begin, end = place.data_offsets
             file.seek(8 + length + begin)
             return Tensor(place.dtype, place.shape, file.read(end - begin))
@@ -275,6 +321,7 @@ class Registry:
         to: str | os.PathLike[str] | None = None,
         file: str | None = None,
         progress: Progress | None = None,
+        offline: bool = False,
     ) -> Path:
         """Copy a revision to this machine, and return the folder, or the path of a single file.
 
@@ -290,19 +337,35 @@ class Registry:
                 there stay. Then, and if it is a mount point, the files are replaced one by one.
             file: Copy only this file, and leave the others in the folder as they are.
             progress: Called with the bytes that are copied, and with all bytes.
+            offline: Do not ask the store, but check and return a copy that the cache has. Without
+                a number, this is the copy that was used last.
 
         Raises:
             NoSuchRevision: there is no such revision.
             FileNotFoundError: the revision has no such file.
         """
-        name = self._stored_name(name)
-        return self._downloads.download(name, number, to, file, progress)
+        if not offline:
+            name = self._stored_name(name)
+            return self._downloads.download(name, number, to, file, progress)
+        if to is not None:
+            raise BadRequest("an offline download only finds copies in the cache: give no folder")
+        return self._downloads.find_offline(name_text(name), number, file)
+
+    def hold(self, name: Name, number: int | str | None = None) -> HeldCopy:
+        """Download a revision into the cache, and keep the copy there while it is in use.
+
+        ``with models.hold("digits") as folder:`` ends the hold with the block.
+
+        Raises:
+            NoSuchRevision: there is no such revision.
+        """
+        return self._downloads.hold(self._stored_name(name), number)
 
     def clean(self, limit: int | None = None) -> list[Path]:
         """Remove what nobody needs; returns the folders that are gone from this machine's cache.
 
-        These are copies of revisions that were removed from the store, unless they are being
-        downloaded, and in the store the parts that no revision has.
+        These are copies of revisions that were removed from the store, and in the store the parts
+        that no revision has. A copy that is held or being downloaded stays.
 
         Args:
             limit: The bytes that the other copies may have. If they have more, those go that were
@@ -311,7 +374,7 @@ class Registry:
         for name, _ in self._all_names():
             with suppress(AuthError, BadRequest, CorruptValue):  # models of others
                 self._records.remove_garbage(name, always=True)
-        return self._downloads.clean(limit)
+        return self._downloads.cleaner.clean(limit)
 
     def _stored_name(self, name: Name) -> str:
         """Return the text of a name, or its former spelling if only that has revisions."""
@@ -326,9 +389,9 @@ class Registry:
     def _all_names(self) -> list[tuple[str, bool]]:
         """Return the names of all models, and whether they have revisions."""
         found = []
-        for key, index in self._client.scan(f"{INDEX}{{"):
+        for key, index in self._client.scan(f"{INDEXES}{{"):
             has_revisions = isinstance(index, dict) and bool(index.get("revisions"))
-            found.append((str(key)[len(INDEX) + 1 : -1], has_revisions))
+            found.append((str(key)[len(INDEXES) + 1 : -1], has_revisions))
         return sorted(found)
 
 

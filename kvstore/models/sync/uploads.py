@@ -7,16 +7,13 @@ import hashlib
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvstore.errors import AuthError, BadRequest
-from kvstore.models.files import FileInfo, Progress, Progressing, is_executable, open_file, size_of
+from kvstore.errors import AuthError
+from kvstore.models.files import FileInfo, Progress, Progressing, Snapshot, changed, is_executable
 from kvstore.models.parts import Part, cut, read_span
 from kvstore.models.sync.records import Records, part_key
 from kvstore.models.sync.window import TIMEOUT_S, Window
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
     from kvstore.client import Client
     from kvstore.recipes.sync import Lease
 
@@ -42,27 +39,28 @@ class Upload:
         """The parts of this revision so far, by their SHA-256."""
         self._done = Progressing(None, 0)
 
-    def store(self, files: Mapping[str, Path | bytes], progress: Progress | None) -> int:
+    def store(self, snapshot: Snapshot, progress: Progress | None) -> int:
         """Store the parts of these files, and then their lists; return the bytes of the files."""
-        self._done = Progressing(progress, sum(map(size_of, files.values())))
+        self._done = Progressing(progress, snapshot.size)
         self._borrowed = self._records.borrow(self._name, self._files_id)
         with Window(self._note) as window:
-            sent = [self._send(path, file, window) for path, file in files.items()]
+            sent = [self._send(path, snapshot, window) for path in snapshot.files]
+        snapshot.check_all()
         layout = {info.name: [self._parts[each] for each in digests] for info, digests in sent}
         infos = [info for info, _ in sent]
         self._records.store_lists(self._files_id, infos, layout)
         return sum(info.size for info in infos)
 
     def _send(
-        self, path: str, file: Path | bytes, window: Window[Part]
+        self, path: str, snapshot: Snapshot, window: Window[Part]
     ) -> tuple[FileInfo, list[str]]:
         """Start to store each part of a file; return what the file is, and the parts' digests."""
         whole, size, digests = hashlib.sha256(), 0, []
-        with open_file(file) as source:
+        with snapshot.open(path) as source:
             for span in cut(path, source):
                 data, sha256 = read_span(source, span)
                 if len(data) < len(span):
-                    raise BadRequest(f"{path!r} became shorter while it was read: publish again")
+                    raise changed(path)
                 if sha256 in self._parts:
                     self._done.advance(len(data))
                 else:
@@ -72,7 +70,8 @@ class Upload:
                 whole.update(data)
                 size += len(data)
                 digests.append(sha256)
-        return FileInfo(path, size, whole.hexdigest(), is_executable(file)), digests
+            snapshot.check(path, source)
+            return FileInfo(path, size, whole.hexdigest(), is_executable(source)), digests
 
     def _store_part(self, new: Part, data: bytes) -> Part:
         """Return a borrowed part with these bytes, or store them as a new one."""

@@ -24,7 +24,8 @@ _JOBS_MAX: Final = 12
 class Window(Generic[T]):
     """Runs jobs at the same time, and passes their results on in order.
 
-    At the end of its ``with`` block all jobs have ended. The first failure is raised.
+    At the end of its ``with`` block all jobs have ended, except after Ctrl-C. The first failure
+    is raised.
 
     Args:
         take: Called with each result, by the caller of this window.

@@ -1,0 +1,45 @@
+"""The keys of a model, as both the registry and the access control of nodes know them.
+
+The record of a model and its parts have its name in their keys. The lists and leases of a revision
+have only the revision's id there, and programs of earlier releases look for them nowhere else. So
+the id ends with a digest of the model's name, its *owner*. It begins with random digits, which name
+the folders of copies.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from typing import Final
+
+INDEXES: Final = "model:"
+PARTS: Final = "model-files:parts/"
+
+_ID: Final = "[0-9a-f]{12}8[0-9a-f]{3}([0-9a-f]{16})"
+"""Earlier releases made UUIDs of version 4, which have a 4 in the place of the 8."""
+
+_KEY_OF_REVISION: Final = re.compile(rf"model-(?:files|users):\{{{_ID}\}}".encode())
+
+
+def owner_of_name(name: bytes) -> str:
+    """Return the digest that stands for a model in ids."""
+    return hashlib.sha256(name).hexdigest()[:16]
+
+
+def new_files_id(name: str) -> str:
+    """Make the id of a new revision of a model."""
+    random = secrets.token_hex(8)
+    return f"{random[:12]}8{random[13:]}{owner_of_name(name.encode())}"
+
+
+def owner_of_id(files_id: str) -> str | None:
+    """Return the owner of a revision; None if an earlier release has published it."""
+    found = re.fullmatch(_ID, files_id)
+    return found[1] if found else None
+
+
+def owner_of_key(key: bytes) -> str | None:
+    """Return the owner of a revision's list or lease; None for all other keys."""
+    found = _KEY_OF_REVISION.match(key)
+    return found[1].decode() if found else None

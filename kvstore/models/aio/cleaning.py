@@ -1,0 +1,110 @@
+"""Removes copies from this machine's cache. A copy that a process holds always stays."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client.lowlevel import cluster_id_of
+from kvstore.errors import AuthError, BadRequest, CorruptValue, Unavailable
+from kvstore.models.aio.records import AsyncRecords
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from kvstore.client import AsyncClient
+    from kvstore.models.cache import Cache, CachedCopy
+    from kvstore.models.index import Index, Revision
+
+_UNUSED_S: Final = 3_600.0
+"""A download removes copies of removed revisions that nobody has asked for in this time. A program
+may still be reading younger ones."""
+
+_SPARE_BYTES: Final = 1 << 20
+"""Files need more room than their bytes: whole blocks, their folders and their list."""
+
+
+class AsyncCleaner:
+    """Decides which copies go.
+
+    Args:
+        client: A client of the cluster.
+        cache: The copies.
+        limit: The bytes that they may have; None for as many as fit on the disk.
+    """
+
+    def __init__(self, client: AsyncClient, cache: Cache, limit: int | None) -> None:
+        self._client = client
+        self._records = AsyncRecords(client)
+        self._cache = cache
+        self._limit = limit
+
+    async def clean(self, limit: int | None) -> list[Path]:
+        """Remove copies of removed revisions, and others until so many bytes are left."""
+        copies = await asyncio.to_thread(self._cache.copies)
+        removed = [
+            copy.folder
+            for copy, index in await self._with_indexes(copies)
+            if _is_removed(copy, index) and await asyncio.to_thread(copy.remove)
+        ]
+        if limit is not None:
+            copies = [copy for copy in copies if copy.folder not in removed]
+            removed += await asyncio.to_thread(_free, copies, await self._size(copies) - limit)
+        return removed
+
+    async def remove_stale(self, name: str) -> None:
+        """Remove a model's copies of removed revisions, if nobody has asked for them for long."""
+        copies = await asyncio.to_thread(self._cache.copies)
+        old = [c for c in copies if c.model == name and c.cluster and c.unused_s >= _UNUSED_S]
+        with suppress(Unavailable):  # the next download does it
+            for copy, index in await self._with_indexes(old):
+                if _is_removed(copy, index):
+                    await asyncio.to_thread(copy.remove)
+
+    async def make_room(self, size: int, revision: Revision) -> None:
+        """Remove copies until so many more bytes of a revision fit on the disk and in the limit.
+
+        Copies of removed revisions go first. Those of revisions that are current or have an alias
+        stay: a program may serve them without holding them.
+        """
+        copies = await asyncio.to_thread(self._cache.copies)
+        disk, free = await asyncio.to_thread(self._cache.disk_space)
+        excess = size + _SPARE_BYTES - free
+        if self._limit is not None:
+            excess = max(excess, size + await self._size(copies) - self._limit)
+        if excess <= 0 or size > disk:
+            return
+        known = await self._with_indexes([copy for copy in copies if not copy.is_of(revision)])
+        known.sort(key=lambda pair: not _is_removed(*pair))
+        spare = [copy for copy, index in known if not any(map(copy.is_of, index.served()))]
+        await asyncio.to_thread(_free, spare, excess)
+
+    async def _size(self, copies: list[CachedCopy]) -> int:
+        return sum([await asyncio.to_thread(copy.size) for copy in copies])
+
+    async def _with_indexes(self, copies: list[CachedCopy]) -> list[tuple[CachedCopy, Index]]:
+        """Pair copies with the index of their model; leave out those of which nothing is known."""
+        ours = [copy for copy in copies if copy.cluster in ("", cluster_id_of(self._client))]
+        indexes = {}
+        for model in {copy.model for copy in ours}:
+            with suppress(AuthError, BadRequest, CorruptValue):  # models of others
+                indexes[model] = await self._records.index(model)
+        return [(copy, indexes[copy.model]) for copy in ours if copy.model in indexes]
+
+
+def _is_removed(copy: CachedCopy, index: Index) -> bool:
+    return not any(map(copy.is_of, index.revisions))
+
+
+def _free(copies: list[CachedCopy], size: int) -> list[Path]:
+    """Remove the first copies until so many bytes are freed; return their folders."""
+    removed = []
+    for copy in copies:
+        if size <= 0:
+            break
+        freed = copy.size()
+        if copy.remove():
+            size -= freed
+            removed.append(copy.folder)
+    return removed

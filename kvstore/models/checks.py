@@ -1,0 +1,47 @@
+"""The file ``checks.jsonl`` of a revision: prompts, and what their answers must contain.
+
+Each line has one::
+
+    {"messages": [{"role": "user", "content": "Where is Tokyo?"}], "answer": "Japan"}
+    {"prompt": "The capital of France is", "answer": "Paris"}
+
+All other fields, such as ``max_tokens``, go to the engine.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.errors import BadRequest
+from kvstore.text_files import decode_text
+
+CHECKS_FILE: Final = "checks.jsonl"
+
+
+def parse_checks(data: bytes) -> list[tuple[dict[str, Any], str]]:
+    """Return each request of the file, with the text that its answer must contain.
+
+    Raises:
+        BadRequest: the file is no text, or a line is no prompt with an answer.
+    """
+    try:
+        lines = decode_text(data).split("\n")
+    except UnicodeError as error:
+        raise BadRequest(f"{CHECKS_FILE}: {error}; save it as UTF-8") from error
+    return [_parse_line(line, number) for number, line in enumerate(lines, 1) if line.strip()]
+
+
+def _parse_line(line: str, number: int) -> tuple[dict[str, Any], str]:
+    place = f"{CHECKS_FILE}, line {number}"
+    try:  # files that were joined have a byte-order mark in the middle
+        body = msgspec.json.decode(line.removeprefix("\ufeff"), type=dict[str, Any])
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise BadRequest(f"{place}: {error}") from error
+    answer = body.pop("answer", None)
+    if ("messages" in body) == ("prompt" in body) or answer is None:
+        raise BadRequest(f'{place}: give "answer", and either "messages" or "prompt"')
+    if type(answer) not in (str, int):
+        raise BadRequest(f'{place}: "answer" must be a text: put it in quotes')
+    return body, str(answer)
