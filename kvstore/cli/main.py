@@ -217,8 +217,13 @@ def main() -> None:
     except click.exceptions.Abort:
         sys.exit(130)
     except click.ClickException as error:
-        error.message = shortened(error.message)
-        error.show()
+        error.show(shown := io.StringIO())
+        text = shown.getvalue()
+        click.echo(
+            text if isinstance(error, click.exceptions.NoArgsIsHelpError) else shortened(text),
+            err=True,
+            nl=False,
+        )
         if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
             click.echo("Write -- before the arguments if one is a negative number.", err=True)
         status = error.exit_code

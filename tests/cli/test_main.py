@@ -546,3 +546,7 @@ def test_an_unreadable_default_configuration_is_not_blamed_on_an_option(tmp_path
     )
     assert done.returncode == ExitStatus.USAGE
     assert done.stderr == f"kvstore: cannot read the configuration file {path}: Is a directory\n"
+
+
+def test_the_help_for_a_missing_command_is_whole(run: Run) -> None:
+    assert run()[1] == run("--help")[1]
