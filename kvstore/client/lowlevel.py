@@ -23,6 +23,7 @@ from kvstore.client.operation_id import OwnId, operation_id_from_text
 from kvstore.client.outcomes import datetime_of, entry_of, refuse, shown, text_key
 from kvstore.client.transport.in_process import IN_PROCESS
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.typed import converter
 from kvstore.client.watch.key_watch import AsyncKeyWatch, KeyWatch
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ __all__ = [
     "async_run_flow",
     "check_seconds",
     "cluster_id_of",
+    "converter",
     "datetime_of",
     "entry_of",
     "is_large",

@@ -1,4 +1,4 @@
-"""Coordination between processes: locks, elections, queues, rate limits, live copies and more.
+"""Coordination between processes: locks, elections, queues, rate limits, caches and more.
 
 Each function takes a client, blocking or asyncio, and returns a recipe of the same kind::
 
@@ -30,6 +30,7 @@ from kvstore.recipes.aio import (
 )
 from kvstore.recipes.aio.line import this_process
 from kvstore.recipes.allowance import Allowance
+from kvstore.recipes.caching import cached
 from kvstore.recipes.errors import JobLost, LeaseLost, NotAcquired
 from kvstore.recipes.sync import (
     Announcement,
@@ -76,6 +77,7 @@ __all__ = [
     "RateLimit",
     "Semaphore",
     "announce",
+    "cached",
     "election",
     "lease",
     "live_copy",
