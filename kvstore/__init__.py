@@ -14,6 +14,8 @@ and Ctrl-C ends a command quietly from its first moment on.
 
 import os
 
+__version__ = "0.5.0"
+
 if not os.path.isdir(os.path.join(__path__[0], "cluster")):
     # In a checkout the core is in `cluster/`, beside this folder. `kvstore/cluster` is a link to it
     # for tools that read files. A clone on Windows and some archives lose the link.

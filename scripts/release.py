@@ -1,8 +1,8 @@
 """Build a release into ``dist/``, and check each file by installing it: ``make release``.
 
 The wheel and the sdist are installed into new environments by the lock file. The image file is
-loaded and run. In each, a node has to store and return a key. The number of the release comes from
-git: tag the commit (``git tag v0.2.0``) for a short one.
+loaded and run. In each, a node has to store and return a key. The number of the release is
+`kvstore.__version__`.
 """
 
 from __future__ import annotations

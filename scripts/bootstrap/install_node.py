@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 USER: Final = "ringkv"
 SETTINGS: Final = Path("/etc/ringkv")
 PROGRAMS: Final = Path("/opt/ringkv")
-"""A link to the release that is in use, such as ``/opt/ringkv-0.1.0``."""
+"""A link to the release that is in use, such as ``/opt/ringkv-0.5.0``."""
 DATA: Final = Path("/var/lib/ringkv")
 UNITS: Final = Path("/etc/systemd/system")
 

@@ -76,7 +76,7 @@ class Packages:
 
 def _build(folder: Path, environment: dict[str, str]) -> Path:
     shutil.rmtree(folder, ignore_errors=True)
-    ready = ["--no-build-isolation"] if find_spec("hatch_vcs") else []
+    ready = ["--no-build-isolation"] if find_spec("hatchling") else []
     _pip("wheel", "--no-deps", *ready, "--wheel-dir", str(folder), str(ROOT), **environment)
     (wheel,) = folder.glob("*.whl")
     return wheel
