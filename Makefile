@@ -7,9 +7,17 @@ NODES ?=
 # Many container images set this. Each node would then compile all its modules at every start.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Each group of `make help`: its title, then its targets.
+HELP := Start: run models install python clean \
+  Test: test test-long test-all test-libraries test-lowest test-machines test-redis \
+  Search: simulate plants nemesis fuzz fuzz-http routines \
+  Develop: lint format lock bench screenshots \
+  Release: check-compatibility check-release release
+
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F ':.*## ' '{printf "  make %-19s %s\n", $$1, $$2}'
+	@for name in $(HELP); do case $$name in *:) echo $$name;; *) \
+	  printf '  make %-20s %s\n' $$name "$$(sed -n "s/^$$name:.*## //p" Makefile)";; esac; done
 
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # Python compiles a module when it is first imported: most never are.
@@ -58,14 +66,14 @@ $(VENV)/pyvenv.cfg: FORCE
 .PHONY: FORCE
 
 # A stamp says that the packages of its lock file are installed.
-$(VENV)/installed: requirements-build.lock pyproject.toml cluster/replication/gets.c $(VENV)/pyvenv.cfg
+$(VENV)/installed: locks/build.lock pyproject.toml cluster/replication/gets.c $(VENV)/pyvenv.cfg
 	@echo 'installing what a node needs (half a minute) ...'
 	@$(install_lock) $<
 	@$(PIP) install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
 # What only some targets need: test, lint, bench.
-$(VENV)/installed-%: requirements-%.lock $(VENV)/installed
+$(VENV)/installed-%: locks/%.lock $(VENV)/installed
 	@echo 'installing what make $* needs ...'
 	@$(install_lock) $<
 	@touch $@
@@ -74,7 +82,7 @@ $(VENV)/installed-%: requirements-%.lock $(VENV)/installed
 install: $(VENV)/installed ## make .venv and install the locked dependencies
 
 .PHONY: run
-run: $(VENV)/installed ## start a 3-node cluster on loopback with the cities data (NODES=5: of 5); Ctrl-C stops it
+run: $(VENV)/installed ## start three nodes with the cities data (NODES=5: five)
 	@$(BIN)/kvstore up $(if $(NODES),--nodes $(NODES)) --dir var --demo
 
 # The newest build without CUDA. With TORCH_INDEX= the package comes from where all others do.
@@ -103,11 +111,11 @@ $(VENV)/installed-schemathesis: $(VENV)/installed
 	@touch $@
 
 .PHONY: models
-models: $(VENV)/installed-torch ## train, publish and serve a model on this machine, with faults: docs/models.md
+models: $(VENV)/installed-torch ## train, publish and serve a model, with faults
 	@$(BIN)/python -m examples.model_service.run $(ARGS)
 
 .PHONY: test
-test: $(VENV)/installed-test ## run the tests: processes, simulation, properties, fuzzing (ARGS='-k watch': some)
+test: $(VENV)/installed-test ## run the tests (ARGS='-k watch': some)
 	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup $(ARGS)
 
 .PHONY: test-long
@@ -134,11 +142,11 @@ test-libraries: $(VENV)/installed-torch $(VENV)/installed-libraries $(VENV)/inst
 test-torch: test-libraries
 
 .PHONY: test-machines
-test-machines: $(VENV)/installed-test ## set up machines with systemd, and follow the pages on production, upgrades and backups (needs root)
+test-machines: $(VENV)/installed-test ## follow the operators' pages on machines with systemd (needs root)
 	@$(BIN)/python -m pytest -q -m machines
 
 .PHONY: test-redis
-test-redis: $(VENV)/installed-test ## the suites of redis-py, Celery, RQ, Django and others against `kvstore redis`
+test-redis: $(VENV)/installed-test ## the suites of redis-py, Celery, RQ and others against the gateway
 	@$(BIN)/python -m scripts.redis_suites $(ARGS)
 
 .PHONY: check-compatibility
@@ -165,115 +173,65 @@ format: $(VENV)/installed-lint ## put the source into its standard form
 	@$(BIN)/ruff check --fix-only --quiet .
 	@$(BIN)/ruff format --quiet .
 
-.PHONY: bench
-bench: $(VENV)/installed-bench ## compare with Redis Cluster, etcd and memcached, into docs/benchmarks
-	@$(BIN)/python -m scripts.compare $(ARGS)
-
-.PHONY: bench-large
-bench-large: $(VENV)/installed-bench ## upload and download 1 GiB beside Redis Cluster, also while a node dies
-	@$(BIN)/python -m scripts.compare.large $(ARGS)
-
-.PHONY: bench-redis
-bench-redis: $(VENV)/installed-test ## Celery on `kvstore redis` beside Redis (needs redis-server)
-	@$(BIN)/python -m scripts.redis_tasks $(ARGS)
-
-.PHONY: bench-tls
-bench-tls: $(VENV)/installed-bench ## measure what TLS costs, beside Redis Cluster
-	@$(BIN)/python -m scripts.compare.tls $(ARGS)
-
-.PHONY: bench-queues
-bench-queues: $(VENV)/installed-bench ## measure a queue with 50 workers beside RQ on Redis: docs/benchmarks/queues.md
-	@$(BIN)/python -m scripts.compare.queues $(ARGS)
-
-.PHONY: bench-quick
-bench-quick: $(VENV)/installed-bench ## the same in three minutes, rougher, into var/bench-quick
-	@$(BIN)/python -m scripts.compare --part main --part bulk --rounds 3 --seconds 0.3 --keys 10000 --bulk-keys 50000 --out var/bench-quick $(ARGS)
-
-.PHONY: bench-own
-bench-own: $(VENV)/installed ## measure a real 3-node cluster alone, phase by phase
-	@$(BIN)/python -m scripts.speed $(ARGS)
-
-RELEASE ?= 19ca2bc
-.PHONY: bench-release
-bench-release: $(VENV)/installed ## the nodes' CPU time for a key beside that of a release (needs wrk)
-	@$(BIN)/python -m scripts.speed.release $(RELEASE) $(ARGS)
-
-.PHONY: bench-failover
-bench-failover: $(VENV)/installed ## measure what clients notice when a node dies, freezes or returns (ARGS=--tls)
-	@$(BIN)/python -m scripts.faults.failover $(ARGS)
-
 .PHONY: routines
-routines: $(VENV)/installed-test ## all that operators do, and faults, under load: docs/benchmarks/failover.md (needs root)
+routines: $(VENV)/installed-test ## all that operators do, and faults, under load (needs root)
 	@$(BIN)/python -m scripts.faults.routines $(ARGS)
-
-.PHONY: bench-faults
-bench-faults: $(VENV)/installed-bench ## the same beside Redis Cluster and etcd, into docs/benchmarks
-	@$(BIN)/python -m scripts.compare.faults
-
-.PHONY: bench-membership
-bench-membership: $(VENV)/installed ## measure what clients notice while nodes join and leave
-	@$(BIN)/python -m scripts.faults.membership $(if $(KEYS),--keys $(KEYS)) $(if $(PAGE),--page $(PAGE))
-
-.PHONY: bench-fairness
-bench-fairness: $(VENV)/installed ## measure small calls beside an upload and a download
-	@$(BIN)/python -m scripts.faults.fairness
-
-.PHONY: bench-overload
-bench-overload: $(VENV)/installed ## measure five times the load that saturates, and a kill in it
-	@$(BIN)/python -m scripts.faults.overload
-
-.PHONY: bench-backup
-bench-backup: $(VENV)/installed ## measure backup and restore, and what other callers notice: docs/benchmarks/backup.md
-	@$(BIN)/python -m scripts.backup $(ARGS)
-
-.PHONY: bench-gossip
-bench-gossip: $(VENV)/installed ## the tables of docs/benchmarks/gossip.md: gossip by cluster size, in virtual time
-	@$(BIN)/python -m scripts.models.gossip
-
-.PHONY: bench-placement
-bench-placement: $(VENV)/installed ## the tables of docs/benchmarks/placement.md: balance and movement by cluster size
-	@$(BIN)/python -m scripts.models.placement
-
-.PHONY: bench-sizes
-bench-sizes: $(VENV)/installed-bench ## CPU time with 3, 12 and 48 nodes, into docs/benchmarks/cluster-sizes.md
-	@$(BIN)/python -m scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.md $(ARGS)
-
-.PHONY: bench-slots
-bench-slots: $(VENV)/installed ## few slots or many: docs/placement.md
-	@$(BIN)/python -m scripts.speed.slots $(ARGS)
 
 SEEDS ?= 0:200
 .PHONY: simulate
-simulate: $(VENV)/installed-test ## whole clusters in virtual time from seeds: make simulate SEEDS=0:1000
+simulate: $(VENV)/installed-test ## whole clusters in virtual time (SEEDS=0:1000)
 	@$(BIN)/python -m tests.simulation.simulate $(SEEDS) $(if $(SHRINK),--shrink) $(if $(LOG),--log $(LOG))
 
 .PHONY: plants
-plants: $(VENV)/installed-test ## plant each bug of tests/simulation and count seeds until it is noticed
+plants: $(VENV)/installed-test ## plant known bugs, and count the seeds until each is noticed
 	@$(BIN)/python -m tests.simulation.plants $(PLANTS)
 
 SEED ?= 1
 .PHONY: nemesis
-nemesis: $(VENV)/installed-test ## hurt real processes under load: make nemesis SEED=1 SECONDS=60 (or OPERATIONS=1000000)
+nemesis: $(VENV)/installed-test ## inject faults into real processes under load (SEED=1 SECONDS=60)
 	@$(BIN)/python -m tests.nemesis.nemesis --seed $(SEED) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(OPERATIONS),--operations $(OPERATIONS)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(PROXIES),--proxies)
 
 INPUTS ?= 100000
 .PHONY: fuzz
-fuzz: $(VENV)/installed-test ## inputs that were valid once for every parser: make fuzz INPUTS=1000000 SEED=1
+fuzz: $(VENV)/installed-test ## mutated inputs for every parser (INPUTS=1000000 SEED=1)
 	@$(BIN)/python -m tests.fuzz.fuzz --inputs $(INPUTS) --seed $(SEED) $(TARGETS)
 
 .PHONY: fuzz-http
-fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis against three real nodes: make fuzz-http ARGS='--max-time 600'
+fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis against three real nodes (ARGS='--max-time 600')
 	@PYTHONPATH="$(CURDIR)/$(VENV)/schemathesis" $(BIN)/python -m tests.fuzz.http_api $(ARGS)
 
-.PHONY: bench-stages
-bench-stages: $(VENV)/installed-bench ## where an operation's CPU time goes
-	@$(BIN)/python -m scripts.speed.stages
+# The benchmarks, each with the arguments of `python -m`. docs/benchmarks.md says what they measure.
+RELEASE ?= 2328b7a
+bench.backup := scripts.backup
+bench.compare := scripts.compare
+bench.failover := scripts.faults.failover
+bench.fairness := scripts.faults.fairness
+bench.faults := scripts.compare.faults
+bench.gossip := scripts.models.gossip
+bench.large := scripts.compare.large
+bench.membership := scripts.faults.membership $(if $(KEYS),--keys $(KEYS)) $(if $(PAGE),--page $(PAGE))
+bench.overload := scripts.faults.overload
+bench.own := scripts.speed
+bench.page := scripts.speed --page docs/benchmarks.md && $(BIN)/python -m scripts.speed.stages --page docs/benchmarks.md
+bench.placement := scripts.models.placement
+bench.queues := scripts.compare.queues
+bench.quick := scripts.compare --part main --part bulk --rounds 3 --seconds 0.3 --keys 10000 --bulk-keys 50000 --out var/bench-quick
+bench.redis := scripts.redis_tasks
+bench.release := scripts.speed.release $(RELEASE)
+bench.sizes := scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.md
+bench.slots := scripts.speed.slots
+bench.stages := scripts.speed.stages
+bench.tls := scripts.compare.tls
+BENCHMARKS := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
-.PHONY: bench-page
-bench-page: $(VENV)/installed-bench ## renew the figures of docs/benchmarks.md (needs wrk, quiet)
-	@$(BIN)/python -m scripts.speed --page docs/benchmarks.md
-	@$(BIN)/python -m scripts.speed.stages --page docs/benchmarks.md
+# Only the command line names one: some systems have NAME in the environment.
+BENCHMARK := $(or $(if $(findstring command,$(origin NAME)),$(NAME)),compare)
+.PHONY: bench $(BENCHMARKS:%=bench-%)
+bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## compare with Redis Cluster, etcd and memcached (NAME=list: the others)
+	@$(if $^,,echo 'make bench NAME=... takes one of: $(BENCHMARKS)'; test '$(BENCHMARK)' = list)
+$(BENCHMARKS:%=bench-%): bench-%: $(VENV)/installed-bench $(VENV)/installed-test
+	@$(BIN)/python -m $(bench.$*) $(ARGS)
 
 .PHONY: screenshots
 screenshots: $(VENV)/installed-test ## renew the picture of the dashboard in the README (needs chromium)
@@ -287,8 +245,8 @@ LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hash
 .PHONY: lock
 lock: ## renew the lock files after a change of pyproject.toml (needs uv)
 	@$(LOCK) --extra redis -o requirements.lock pyproject.toml
-	@$(LOCK) --extra demo --group build -c requirements.lock -o requirements-build.lock pyproject.toml
-	@for group in test lint bench libraries models; do $(LOCK) --group $$group -c requirements.lock -c requirements-build.lock -o requirements-$$group.lock || exit; done
+	@$(LOCK) --extra demo --group build -c requirements.lock -o locks/build.lock pyproject.toml
+	@for group in test lint bench libraries models; do $(LOCK) --group $$group -c requirements.lock -c locks/build.lock -o locks/$$group.lock || exit; done
 
 .PHONY: clean
 clean: ## remove what was built (not the data under var/)

@@ -1,4 +1,4 @@
-"""Compare Celery on `kvstore redis` with Celery on Redis: ``make bench-redis``.
+"""Compare Celery on `kvstore redis` with Celery on Redis: ``make bench NAME=redis``.
 
 Everything runs on this machine. Clients send tasks that add two numbers, and wait for all results:
 first one client and one worker of four threads, then two clients and four such workers. The servers

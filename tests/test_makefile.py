@@ -20,8 +20,9 @@ PYTHON = Path(sys._base_executable)
 def project(tmp_path):
     folder = tmp_path / "my project"
     (folder / "cluster" / "replication").mkdir(parents=True)
+    (folder / "locks").mkdir()
     shutil.copy(ROOT / "Makefile", folder)
-    for name in ("requirements-build.lock", "pyproject.toml", "cluster/replication/gets.c"):
+    for name in ("locks/build.lock", "pyproject.toml", "cluster/replication/gets.c"):
         (folder / name).touch()
     return folder
 

@@ -42,8 +42,10 @@ def test_a_node_refuses_to_run_without_assertions() -> None:
 
 def test_the_commands_of_the_makefile_are_described() -> None:
     makefile = (ROOT / "Makefile").read_text()
-    for target in ("run", "test", "lint", "bench", "help"):
-        assert f"\n{target}: " in makefile
+    described = set(re.findall(r"^([a-z-]+)[ :].*## ", makefile, re.MULTILINE)) - {"help"}
+    printed = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert set(re.findall(r"^  make (\S+) +\S", printed.stdout, re.MULTILINE)) == described
+    assert {"run", "test", "lint", "bench"} <= described
 
 
 def test_the_architecture_page_names_code_that_exists() -> None:

@@ -1,4 +1,4 @@
-"""Compare what callers notice when a server dies or freezes: `make bench-faults`.
+"""Compare what callers notice when a server dies or freezes: `make bench NAME=faults`.
 
 Some callers write one new key after the other. They repeat each write until it is acknowledged,
 like a program that cannot continue without it. So the longest wait is the outage that a user would
@@ -61,8 +61,8 @@ PAGE: Final = Path("docs/benchmarks/faults.md")
 INTRODUCTION: Final = f"""\
 # When a server dies or freezes, beside Redis Cluster and etcd
 
-Written by `make bench-faults`. {CALLERS} callers write new keys with the store's own client, and
-repeat each write until it is acknowledged. Then one server that they need is killed, or frozen
+Written by `make bench NAME=faults`. {CALLERS} callers write new keys with the store's own client,
+and repeat each write until it is acknowledged. Then one server that they need is killed, or frozen
 (`SIGSTOP`). *Longest wait* is the longest time that one caller needed for one write, with all
 repetitions: the outage that a user would have. *Errors* were raised by the client, and the program
 has to catch them. *Lost* counts acknowledged writes that were missing in the end.

@@ -1,4 +1,4 @@
-"""Upload and download one large value: `make bench-large`.
+"""Upload and download one large value: `make bench NAME=large`.
 
 All stores run in one session, one after the other, beside what the machine itself can do: three
 files that are written and synced, and a stream over loopback. Redis Cluster has no values of this

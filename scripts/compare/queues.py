@@ -1,4 +1,4 @@
-"""Compare a queue of `kvstore.recipes` with RQ on Redis: `make bench-queues`.
+"""Compare a queue of `kvstore.recipes` with RQ on Redis: `make bench NAME=queues`.
 
 Many workers, each a process of its own, take jobs that do nothing from a long queue. Then the queue
 is emptied, and they wait for jobs that never come. Both stores run all the time, and the rounds

@@ -1,4 +1,4 @@
-"""Measure the cost of TLS, for ringkv and for Redis Cluster: `make bench-tls`.
+"""Measure the cost of TLS, for ringkv and for Redis Cluster: `make bench NAME=tls`.
 
 Of each store, a cluster with TLS and one without run at the same time, and the phases alternate
 between them. So a ratio compares figures of the same second, and what else the machine does cancels

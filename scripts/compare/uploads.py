@@ -1,4 +1,4 @@
-"""Uploads as a share of what the disk can do: the second table of `make bench-large`.
+"""Uploads as a share of what the disk can do: the second table of `make bench NAME=large`.
 
 Three nodes on one disk cannot be faster than three synced copies, written one after the other by
 plain file writes. The speed of a disk changes from minute to minute. So each round writes these

@@ -1,4 +1,4 @@
-"""Measure what clients notice when a node dies, freezes or returns: `make bench-failover`.
+"""Measure what clients notice when a node dies, freezes or returns: `make bench NAME=failover`.
 
 Clusters of three node processes run under the load of `scripts.faults.load`, which writes
 to all slots all the time. Each fault hits each node in turn. `docs/benchmarks/failover.md` explains

@@ -1,4 +1,4 @@
-"""Measure what clients notice while nodes join and leave: `make bench-membership`.
+"""Measure what clients notice while nodes join and leave: `make bench NAME=membership`.
 
 A cluster of three node processes holds keys and serves a steady load of reads and writes.
 Operations start at a fixed rate, and each is timed from the moment when it was due, so a pause of

@@ -1,4 +1,4 @@
-"""Measure a real cluster of three nodes on this machine: `make bench-own`.
+"""Measure a real cluster of three nodes on this machine: `make bench NAME=own`.
 
 The nodes are separate processes on loopback with temporary data directories. The client is this
 process, or wrk for HTTP. All of them share the CPUs of one machine, so the figures are those

@@ -1,4 +1,4 @@
-"""Measure what grows with the number of nodes: `make bench-sizes`.
+"""Measure what grows with the number of nodes: `make bench NAME=sizes`.
 
 Real clusters of several sizes run on this machine, one after the other. They share its CPUs,
 so rates and latencies would say nothing. The figures are the CPU time of all nodes together

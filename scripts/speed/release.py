@@ -1,4 +1,4 @@
-"""Compare the nodes' CPU time for a key with that of a release: `make bench-release`.
+"""Compare the nodes' CPU time for a key with that of a release: `make bench NAME=release`.
 
 Two clusters of three nodes run side by side, and today's client loads them in turn. A figure is the
 median of the ratios of all rounds, so a machine that becomes slower meanwhile does not change it.

@@ -1,4 +1,4 @@
-"""Compare clusters with few and with many slots: `make bench-slots`.
+"""Compare clusters with few and with many slots: `make bench NAME=slots`.
 
 The clusters take turns on one machine. In each round, each one is created, filled, measured,
 stopped and started again. A figure is the median of the rounds.

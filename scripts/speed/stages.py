@@ -1,4 +1,4 @@
-"""Show where the nodes' CPU time goes, and the limits of the machine: `make bench-stages`.
+"""Show where the nodes' CPU time goes, and the limits of the machine: `make bench NAME=stages`.
 
 py-spy samples the stacks of all nodes from outside, while a phase of the benchmark or an event
 runs, so the nodes run unchanged. A sample counts for the innermost frame of our own code, which
@@ -101,7 +101,7 @@ def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -
     """Show where the CPU time of three nodes goes, and compare with the machine's limits."""
     spy = shutil.which("py-spy") or shutil.which("py-spy", path=str(Path(sys.executable).parent))
     if spy is None:
-        raise click.ClickException("py-spy is not installed: make bench-stages installs it")
+        raise click.ClickException("py-spy is not installed: make bench NAME=stages installs it")
     phases = [name for name in names if name in PHASES]
     events: list[str] = [name for name in Events.NAMES if name in names]
     stage_us: dict[str, dict[str, float]] = {}

@@ -1,7 +1,7 @@
 """One node of three is killed, frozen or restarted: clients notice a longer latency, nothing else.
 
 No call fails, no write is lost or applied twice, no event of a watch is missing, and the node leads
-its slots again afterwards. `make bench-failover` measures the latency.
+its slots again afterwards. `make bench NAME=failover` measures the latency.
 """
 
 from __future__ import annotations

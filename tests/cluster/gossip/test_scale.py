@@ -1,4 +1,4 @@
-"""The cost and the speed of gossip by cluster size: the small sizes of `make bench-gossip`."""
+"""The cost and the speed of gossip by cluster size: the small sizes of `make bench NAME=gossip`."""
 
 from __future__ import annotations
 
