@@ -25,11 +25,13 @@ TYPE_CHECKING = False  # without the module `typing`, which takes longer to load
 if TYPE_CHECKING:
     from kvstore.client import (
         AsyncClient,
+        AsyncTransaction,
         AsyncWatch,
         Client,
         Entry,
         LargeValue,
         ScanPage,
+        Transaction,
         Watch,
         WatchEvent,
         connect,
@@ -61,6 +63,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AsyncClient",
+    "AsyncTransaction",
     "AsyncWatch",
     "AuthError",
     "BadRequest",
@@ -80,6 +83,7 @@ __all__ = [
     "SetupError",
     "SlotsMissing",
     "SlowWatcher",
+    "Transaction",
     "Unavailable",
     "ValueReplaced",
     "ValueTooLarge",

@@ -30,7 +30,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 CLIENT: Final = "kvstore/client/aio.py"
-SOURCES: Final = (CLIENT, "kvstore/models/aio", "kvstore/recipes/aio")
+SOURCES: Final = (
+    CLIENT,
+    "kvstore/client/transactions/aio.py",
+    "kvstore/models/aio",
+    "kvstore/recipes/aio",
+)
 
 _FIRST_LINE: Final = "# Generated from {} by scripts/generate_sync_client.py.\n"
 
@@ -47,7 +52,7 @@ _OF_ALL: Final = (
     (r"\bawait |\basync ", ""),
     (r"\b__a(enter|exit)__", r"__\1__"),
     (r"\bAsync(?=[A-Z])", ""),
-    (r"\b(kvstore\.\w+)\.aio\b", r"\1.sync"),
+    (r"\b(kvstore\.[\w.]+)\.aio\b", r"\1.sync"),
     (r"\basync_(?=\w)", ""),
     (r"\basyncio\.sleep\b", "time.sleep"),
 )

@@ -16,11 +16,14 @@ from kvstore.client.mapping import KeyMapping
 from kvstore.client.outcomes import Entry, Key, LargeValue
 from kvstore.client.scanning import ScanPage
 from kvstore.client.sync import Client, connect
+from kvstore.client.transactions.aio import AsyncTransaction
+from kvstore.client.transactions.sync import Transaction
 from kvstore.client.transport.in_process import InProcessTransport
 from kvstore.client.watch.watch import AsyncWatch, Watch, WatchEvent
 
 __all__ = [
     "AsyncClient",
+    "AsyncTransaction",
     "AsyncTransport",
     "AsyncValueReader",
     "AsyncValueWriter",
@@ -33,6 +36,7 @@ __all__ = [
     "KeyMapping",
     "LargeValue",
     "ScanPage",
+    "Transaction",
     "Transport",
     "ValueReader",
     "ValueWriter",

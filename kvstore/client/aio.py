@@ -23,6 +23,7 @@ from kvstore.client.outcomes import LargeValue, V, value_of
 from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
+from kvstore.client.transactions.aio import AsyncTransaction, transact
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.client.typed import (
     MISSING,
@@ -37,7 +38,7 @@ from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 
     from typing_extensions import TypeForm
 
@@ -456,6 +457,8 @@ class AsyncClient:
         puts: Mapping[Any, Any],
         *,
         deletes: Iterable[Key] = (),
+        if_version: Mapping[Any, str] | None = None,
+        if_absent: Iterable[Key] = (),
         ttl: Seconds | None = None,
         operation_id: str | None = None,
         timeout: float | None = None,
@@ -463,10 +466,77 @@ class AsyncClient:
         """Write several keys, all or nothing; returns their version.
 
         The keys must be in one slot: give them the same ``{tag}``.
+
+        Args:
+            puts: The keys to store, with their values.
+            deletes: The keys to delete.
+            if_version: Write only if these keys still have these versions.
+            if_absent: Write only if these keys do not exist. Both conditions may name keys that
+                the batch does not write.
+            ttl: Seconds after which the stored keys expire; None: never.
+            operation_id: From an `OutcomeUnknown`: settles whether that write happened.
+            timeout: Seconds for the whole call; None is the client's timeout.
+
+        Raises:
+            VersionConflict: a condition is not met.
         """
         return await self._run(
-            flows.batch, timeout, puts, deletes=deletes, ttl=ttl, operation_id=operation_id
+            flows.batch,
+            timeout,
+            puts,
+            deletes=deletes,
+            if_version=if_version,
+            if_absent=if_absent,
+            ttl=ttl,
+            operation_id=operation_id,
         )
+
+    @overload
+    async def transact(
+        self,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        operation_id: None = None,
+        timeout: float | None = None,
+    ) -> T: ...
+
+    @overload
+    async def transact(
+        self,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        operation_id: str,
+        timeout: float | None = None,
+    ) -> T | None: ...
+
+    async def transact(
+        self,
+        function: Callable[[AsyncTransaction], Awaitable[T]],
+        *,
+        operation_id: str | None = None,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Run a function as a serializable transaction over the keys of one ``{tag}``.
+
+        Its writes are committed together when it returns, if no key that it read has changed.
+        Otherwise it runs again, so it should have no other effects. If it raises, nothing is
+        written.
+
+        Args:
+            function: Receives the transaction, and reads and writes through it.
+            operation_id: From an `OutcomeUnknown` of `transact`. If that transaction was
+                committed, this returns None and does not call `function`.
+            timeout: Seconds for all runs of the function; None is the client's timeout.
+
+        Returns:
+            What the function returned in the run that was committed.
+
+        Raises:
+            DeadlineExceeded: other writers were faster until the end; nothing was written.
+            OutcomeUnknown: the transaction may have been committed.
+            BadRequest: the keys do not share a tag.
+        """
+        return await transact(self._driver, function, operation_id, self._driver.deadline(timeout))
 
     async def put_many(
         self,

@@ -7,11 +7,13 @@ A flow checks its arguments before it yields anything, so a bad call never uses 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.client.arguments import number_of, seconds_of
 from kvstore.client.core import Unsettled
@@ -21,7 +23,12 @@ from kvstore.client.large_values.uploads import Upload, is_large, put_bytes
 from kvstore.client.operation_id import OF_MANY, OwnId, operation_id_from_text
 from kvstore.client.outcomes import Entry, Key, LargeValue, entry_of, refuse, shown, value_of
 from kvstore.client.runs import REQUEST_BYTES_SOFT_MAX, operation_bytes
-from kvstore.cluster.limits import ATOMIC_WRITES_MAX, CONTENT_TYPE_BYTES_MAX, TTL_MS_MAX
+from kvstore.cluster.limits import (
+    ATOMIC_WRITES_MAX,
+    CONTENT_TYPE_BYTES_MAX,
+    REQUEST_TIMEOUT_MS_MAX,
+    TTL_MS_MAX,
+)
 from kvstore.cluster.operations import (
     ABSENT,
     KEEP_TTL_MS,
@@ -54,7 +61,7 @@ from kvstore.errors import (
 from kvstore.values import check_key, pack_value, version_from_text, version_to_text
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable
 
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
@@ -107,7 +114,7 @@ def put(
     op = put_operation(key, value, ttl, if_version, content_type, if_absent=if_absent)
     outcome: Outcome | None = None
     if isinstance(operation_id, str) and operation_id.endswith(OF_MANY):
-        outcome = yield from _settle_many(core, deadline, op.key, operation_id)
+        outcome = yield from settle_many(core, deadline, op.key, operation_id)
         operation_id = None
     if outcome is None:
         outcome = yield from _one(core, deadline, op, op.key, operation_id)
@@ -158,7 +165,7 @@ def get(
     while True:
         if outcome is None:
             outcome = yield from _read(core, deadline, key, consistency)
-        record, outcome = _record_of(outcome, key), None
+        record, outcome = record_of(outcome, key), None
         if record is None:
             return default
         value = value_of(record, key)
@@ -173,7 +180,7 @@ def get(
 
 def get_entry(core: ClientCore, deadline: float, key: Key, consistency: str) -> Flow[Entry | None]:
     """Return a key's value with its version, or None."""
-    record = _record_of((yield from _read(core, deadline, key, consistency)), key)
+    record = record_of((yield from _read(core, deadline, key, consistency)), key)
     return None if record is None else entry_of(record, key)
 
 
@@ -194,7 +201,7 @@ def upload_for(
 
 def find(core: ClientCore, deadline: float, key: Key) -> Flow[bytes | None]:
     """Return the record of a key as it is stored, or None if the key does not exist."""
-    return _record_of((yield from _read(core, deadline, key, LINEARIZABLE)), key)
+    return record_of((yield from _read(core, deadline, key, LINEARIZABLE)), key)
 
 
 def settle(core: ClientCore, deadline: float, key: Key, operation_id: str) -> Flow[str | None]:
@@ -203,7 +210,7 @@ def settle(core: ClientCore, deadline: float, key: Key, operation_id: str) -> Fl
     Returns:
         The version that the put wrote; None if it was not carried out and never will be.
     """
-    outcome = yield from _settle_many(core, deadline, check_key(key), operation_id)
+    outcome = yield from settle_many(core, deadline, check_key(key), operation_id)
     if outcome is None:
         return None
     if type(outcome) is Done:
@@ -276,12 +283,14 @@ def batch(
     puts: Mapping[Any, Any],
     *,
     deletes: Iterable[Key] = (),
+    if_version: Mapping[Any, str] | None = None,
+    if_absent: Iterable[Key] = (),
     ttl: Seconds | None = None,
     operation_id: str | None = None,
 ) -> Flow[str]:
     """Write to several keys of one slot, all or nothing; returns their version."""
     ttl_ms = ttl_ms_of(ttl)
-    writes: list[Put | PutManifest | Delete | Check] = []
+    writes: list[Put | Delete] = []
     for key, value in puts.items():
         raw_key = check_key(key)
         try:
@@ -291,24 +300,58 @@ def batch(
     writes += [Delete(check_key(key)) for key in checked_keys(deletes)]
     if not 0 < len(writes) <= ATOMIC_WRITES_MAX:
         raise BadRequest(f"a batch has 1 to {ATOMIC_WRITES_MAX:,} writes, not {len(writes):,}")
-    if (size := sum(map(operation_bytes, writes))) > REQUEST_BYTES_SOFT_MAX:
-        raise ValueTooLarge(
-            f"the batch has {size:,} bytes, the limit is {REQUEST_BYTES_SOFT_MAX:,}: split it"
-        )
     if len({write.key for write in writes}) < len(writes):
         raise BadRequest("a batch writes each key once: one of these is named twice")
+    op = atomic(writes, _conditions(if_version, if_absent), "batch")
     yield from core.ready(deadline)
     first, count = writes[0].key, core.table.slot_count
-    for write in writes:
+    for write in op.writes:
         if slot_of(write.key, count) != slot_of(first, count):
             raise BadRequest(
                 f"keys {shown(first)} and {shown(write.key)} are not in one slot, so they cannot "
                 "be written together: give them one tag, like {cart:7}total and {cart:7}items"
             )
-    outcome = yield from _one(core, deadline, Atomic(writes), first, operation_id)
+    outcome = yield from _one(core, deadline, op, first, operation_id)
     if type(outcome) is Done:
         return version_to_text(outcome.version)
     refuse(outcome, f"batch of {len(writes)} writes beginning with {shown(first)}")
+
+
+def _conditions(
+    if_version: Mapping[Any, str] | None, if_absent: Iterable[Key]
+) -> dict[bytes, bytes]:
+    """Check the conditions of a batch, and return what they expect of each key."""
+    if not isinstance(if_version, Mapping | None) or not isinstance(if_absent, Iterable):
+        raise BadRequest(
+            "the conditions of a batch name their keys: if_version={key: version}, if_absent=[key]"
+        )
+    pairs = [(key, version_from_text(text)) for key, text in (if_version or {}).items()]
+    conditions: dict[bytes, bytes] = {}
+    for key, expect in pairs + [(key, ABSENT) for key in checked_keys(if_absent)]:
+        if conditions.setdefault(check_key(key), expect) != expect:
+            raise BadRequest(f"key {shown(key)} has two conditions that exclude each other")
+    return conditions
+
+
+def atomic(writes: Iterable[Put | Delete], conditions: Mapping[bytes, bytes], what: str) -> Atomic:
+    """Return the operation that writes only if all conditions are met, also those of other keys.
+
+    Raises:
+        BadRequest: it is too large.
+    """
+    left = dict(conditions)
+    parts: list[Put | PutManifest | Delete | Check] = [
+        replace(write, expect=left.pop(write.key)) if write.key in left else write
+        for write in writes
+    ]
+    parts += [Check(key, expect) for key, expect in left.items()]
+    if len(parts) > ATOMIC_WRITES_MAX:
+        raise BadRequest(f"a {what} has up to {ATOMIC_WRITES_MAX:,} keys, not {len(parts):,}")
+    if (size := sum(map(operation_bytes, parts))) > REQUEST_BYTES_SOFT_MAX:
+        raise ValueTooLarge(
+            f"the {what} has {size:,} bytes, the limit is {REQUEST_BYTES_SOFT_MAX:,}: split it"
+        )
+    return Atomic(parts)
 
 
 def update(
@@ -325,34 +368,59 @@ def update(
     if operation_id is not None and (yield from settle(core, deadline, key, operation_id)):
         value = yield from get(core, deadline, key, None, LINEARIZABLE)
         return value if convert is None or value is None else convert(value, key)
-    conflicts = turn_ms = 0
+    conflicts = Conflicts(core, deadline)
     while True:
-        begin = core.now()
         try:
-            value = yield from _try_update(core, deadline, key, change, ttl, turn_ms, convert)
+            value = yield from _try_update(
+                core, deadline, key, change, ttl, conflicts.turn_ms, convert
+            )
         except Unavailable as error:
-            if conflicts and core.now() >= deadline:
-                raise _too_busy(key, conflicts) from error
+            conflicts.check_time(error)
             raise
         if value is not None:
             return value
-        conflicts += 1
-        now = core.now()
-        if deadline - now < UPDATE_SECONDS_MIN:
-            raise _too_busy(key, conflicts)
-        if conflicts == 1:
-            turn_ms = max(UPDATE_TURN_MS_MIN, int(2_000 * (now - begin)))
+        yield conflicts.pause(f"update of {shown(key)}")
+
+
+class Conflicts:
+    """The conflicts of an update or a transaction: how long to wait, and when to give up."""
+
+    def __init__(self, core: ClientCore, deadline: float) -> None:
+        self.turn_ms = 0
+        """The turn that the next attempt asks for."""
+        self._core = core
+        self._deadline = deadline
+        self._begin = core.now()
+        self._count = 0
+        self._what = ""
+
+    def pause(self, what: str) -> Pause:
+        """Count a conflict, and return the pause before the next attempt.
+
+        Raises:
+            DeadlineExceeded: there is no time for another attempt.
+        """
+        self._count, self._what = self._count + 1, what
+        now = self._core.now()
+        if self._deadline - now < UPDATE_SECONDS_MIN:
+            raise self._too_busy()
+        if self._count == 1:
+            self.turn_ms = max(UPDATE_TURN_MS_MIN, int(2_000 * (now - self._begin)))
         else:
-            turn_ms *= 2  # it was too short
-        pause = min(0.001 * 2 ** min(conflicts, 9), UPDATE_PAUSE_SECONDS_MAX)
-        yield Pause(core.chance.random() * min(pause, (deadline - now) / 16))
+            self.turn_ms = min(2 * self.turn_ms, REQUEST_TIMEOUT_MS_MAX)  # it was too short
+        pause = min(0.001 * 2 ** min(self._count, 9), UPDATE_PAUSE_SECONDS_MAX)
+        return Pause(self._core.chance.random() * min(pause, (self._deadline - now) / 16))
 
+    def check_time(self, error: Unavailable) -> None:
+        """Raise `DeadlineExceeded` in place of an error if conflicts have used up the time."""
+        if self._count and self._core.now() >= self._deadline:
+            raise self._too_busy() from error
 
-def _too_busy(key: Key, conflicts: int) -> DeadlineExceeded:
-    return DeadlineExceeded(
-        f"update of {shown(key)}: other writers were faster, {conflicts} times; nothing was "
-        "written; try with more time"
-    )
+    def _too_busy(self) -> DeadlineExceeded:
+        return DeadlineExceeded(
+            f"{self._what}: other writers were faster, {self._count} times; nothing was "
+            "written; try with more time"
+        )
 
 
 def _try_update(
@@ -368,7 +436,7 @@ def _try_update(
 
     With ``turn_ms`` the attempt begins when it is this caller's turn (`cluster.operations.Get`).
     """
-    record = _record_of((yield from _read(core, deadline, key, LINEARIZABLE, turn_ms)), key)
+    record = record_of((yield from _read(core, deadline, key, LINEARIZABLE, turn_ms)), key)
     entry = None if record is None else entry_of(record, key)
     old = None if entry is None else entry.value
     if isinstance(old, LargeValue):
@@ -459,7 +527,7 @@ def _read(
     return core.execute_one(Get(raw_key, eventual, turn_ms), raw_key, deadline)
 
 
-def _record_of(outcome: Outcome, key: Key) -> bytes | None:
+def record_of(outcome: Outcome, key: Key) -> bytes | None:
     """Return the record that was read, or None if the key does not exist; a failure raises."""
     if type(outcome) is Found:
         return outcome.record
@@ -476,7 +544,7 @@ def _one(
     return core.execute_one(op, key, deadline, own)
 
 
-def _settle_many(
+def settle_many(
     core: ClientCore, deadline: float, key: bytes, operation_id: str
 ) -> Flow[Outcome | None]:
     """Find out what happened to several puts that travelled as one operation under this id.

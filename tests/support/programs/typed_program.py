@@ -51,3 +51,21 @@ async def typed_async(db: kvstore.AsyncClient) -> None:
         assert_type(flag, Flag)
     async for event in db.watch(type=Flag):
         assert_type(event.value, Flag | None)
+
+
+def switch(tx: kvstore.Transaction) -> bool:
+    assert_type(tx.get("k"), Any)
+    assert_type(tx.get("k", type=Flag), Flag | None)
+    assert_type(tx.get_many(["k"], type=Flag), dict[Any, Flag])
+    return tx.get("k", Flag(False), type=Flag).on
+
+
+async def switch_async(tx: kvstore.AsyncTransaction) -> bool:
+    return (await tx.get("k", Flag(False), type=Flag)).on
+
+
+async def transactions(db: kvstore.Client, async_db: kvstore.AsyncClient) -> None:
+    assert_type(db.transact(switch), bool)
+    assert_type(db.transact(switch, operation_id="id"), bool | None)
+    assert_type(await async_db.transact(switch_async), bool)
+    db.transact(switch_async)  # type: ignore

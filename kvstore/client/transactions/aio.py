@@ -1,0 +1,100 @@
+"""What the function of a transaction works with, and the loop that runs it."""
+
+# ruff: noqa: A002 - the argument `type` is named as in msgspec
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from kvstore.client.transactions.attempts import Attempt, Attempts, has_committed
+from kvstore.client.transactions.calling import async_call
+from kvstore.client.typed import UNTYPED, converter
+from kvstore.errors import Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from typing_extensions import TypeForm
+
+    from kvstore.client.drivers import AsyncDriver
+    from kvstore.client.flows import Ttl
+    from kvstore.client.outcomes import Key, V
+
+T = TypeVar("T")
+
+
+class AsyncTransaction:
+    """The keys of one ``{tag}``, as the function of ``transact`` sees them.
+
+    Reads show one consistent state, with the transaction's own writes. If that state is gone, a
+    read raises `VersionConflict`, and the function runs again even if it catches the error. `put`
+    and `delete` return at once: their writes are sent when the function has returned.
+    """
+
+    def __init__(self, driver: AsyncDriver, attempt: Attempt) -> None:
+        self._driver = driver
+        self._attempt = attempt
+
+    @overload
+    async def get(self, key: Key, default: Any = None, *, type: None = None) -> Any: ...
+
+    @overload
+    async def get(self, key: Key, default: None = None, *, type: TypeForm[V]) -> V | None: ...
+
+    @overload
+    async def get(self, key: Key, default: T, *, type: TypeForm[V]) -> V | T: ...
+
+    async def get(self, key: Key, default: Any = None, *, type: Any = None) -> Any:
+        """Return the value of a key, or `default` if it does not exist."""
+        found = await self.get_many([key], type=type)
+        return found.get(key, default)
+
+    async def get_many(
+        self, keys: Iterable[Key], *, type: TypeForm[V] | None = UNTYPED
+    ) -> dict[Any, V]:
+        """Return the values of the keys that exist. For many keys it is much faster than `get`."""
+        return await self._driver.run(self._attempt.get_many(keys, converter(type)))
+
+    def put(self, key: Key, value: Any, *, ttl: Ttl = None, content_type: str = "") -> None:
+        """Store a value of up to 1 MiB at the commit. The arguments are those of the client."""
+        self._attempt.put(key, value, ttl, content_type)
+
+    def delete(self, key: Key) -> None:
+        """Delete a key at the commit."""
+        self._attempt.delete(key)
+
+
+async def transact(
+    driver: AsyncDriver,
+    function: Callable[[AsyncTransaction], Awaitable[T]],
+    operation_id: str | None,
+    deadline: float,
+) -> T | None:
+    """Run a function until its writes are committed; see ``transact`` of the client."""
+    core = driver.core
+    if operation_id is not None and await driver.run(has_committed(core, deadline, operation_id)):
+        return None
+    attempts = Attempts(core, deadline)
+    try:
+        return await _repeat(driver, function, attempts)
+    except Unavailable as error:
+        attempts.conflicts.check_time(error)
+        raise
+
+
+async def _repeat(
+    driver: AsyncDriver, function: Callable[[AsyncTransaction], Awaitable[T]], attempts: Attempts
+) -> T:
+    while True:
+        attempt = await driver.run(attempts.begin())
+        try:
+            result = await async_call(function, AsyncTransaction(driver, attempt))
+        except Exception:
+            if attempt.has_conflict:
+                continue
+            await driver.run(attempts.end_turn())
+            raise
+        finally:
+            attempt.is_over = True
+        if await driver.run(attempts.commit(attempt)):
+            return result

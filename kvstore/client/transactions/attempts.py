@@ -1,0 +1,267 @@
+"""Optimistic transactions: run a function, and commit its writes if its reads still hold.
+
+An `Attempt` is one run of the function. It remembers each record that was read, and keeps the
+writes to itself. The commit is one atomic batch in which every key that was read, present or
+absent, is a condition. So transactions are serializable, and a commit happens once like any write.
+
+The function never sees an inconsistent state, not even in an attempt that is going to fail. Before
+a read returns, there is known to be one point in time, during the attempt, at which all its reads
+were true. So an attempt that writes nothing, or raises, needs no commit. There are three ways to
+know, from cheap to expensive:
+
+1. The new records are no newer than one that was read before. Versions grow within a slot, so they
+   were there already at the point in time that is known.
+2. The keys are read again, and have the same versions. No version returns, so they had them all
+   the time in between. A single new key needs no second read: it marks the point in time.
+3. An absent key may have come and gone between two reads. Then a batch of conditions decides.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.client import flows
+from kvstore.client.core import Unsettled
+from kvstore.client.exchange import Pause
+from kvstore.client.large_values.downloads import fetch
+from kvstore.client.outcomes import Key, LargeValue, refuse, shown, text_key, value_of
+from kvstore.client.ranges import through_tag
+from kvstore.cluster.limits import ATOMIC_WRITES_MAX
+from kvstore.cluster.operations import ABSENT, Atomic, Check, Conflict, Delete, Done, Get, Put
+from kvstore.cluster.placement.slots import slots_of
+from kvstore.cluster.records import record_version
+from kvstore.errors import (
+    BadRequest,
+    Unavailable,
+    ValueReplaced,
+    VersionConflict,
+)
+from kvstore.values import check_key, unpack_value
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from kvstore.client.core import ClientCore
+    from kvstore.client.exchange import Flow
+    from kvstore.client.typed import Converter
+
+Records = dict[bytes, bytes | None]
+"""The records that were read, by key; None stands for an absent key."""
+
+_KEY_MARK: Final = "-tx-"
+"""In the id of a commit, a key in hex follows this: only its slot knows the outcome."""
+
+_READ_WAIT_SECONDS: Final = 0.001
+
+
+class Attempt:
+    """The reads and writes of one run of a transaction's function."""
+
+    def __init__(self, core: ClientCore, deadline: float) -> None:
+        self.reads: Records = {}
+        self.writes: dict[bytes, Put | Delete] = {}
+        self.has_conflict = False
+        """Whether the function must run again, whatever it makes of the error."""
+        self.is_over = False
+        self._core = core
+        self._deadline = deadline
+        self._keys: dict[bytes, None] = {}
+        """All keys that the function has named, in order."""
+        self._newest = ABSENT
+        """The highest version in `reads`."""
+        self._reading = threading.Lock()
+
+    @property
+    def what(self) -> str:
+        """Name the transaction in a message."""
+        return f"transaction on {shown(text_key(next(iter(self._keys), b'')))}"
+
+    def put(self, key: Key, value: Any, ttl: flows.Ttl, content_type: str) -> None:
+        """Note a put for the commit."""
+        op = flows.put_operation(key, value, ttl, None, content_type, if_absent=False)
+        self.writes[self._admit(key)] = op
+
+    def delete(self, key: Key) -> None:
+        """Note a delete for the commit."""
+        raw_key = self._admit(key)
+        self.writes[raw_key] = Delete(raw_key)
+
+    def get_many(self, keys: Iterable[Key], convert: Converter | None) -> Flow[dict[Any, Any]]:
+        """Return the values of the keys that exist, with the attempt's own writes."""
+        raw_keys = {key: self._admit(key) for key in flows.checked_keys(keys)}
+        while not self._reading.acquire(blocking=False):  # tasks or threads read one at a time
+            yield Pause(_READ_WAIT_SECONDS)
+        try:
+            yield from self._read(raw_keys.values())
+        finally:
+            self._reading.release()
+        values = {}
+        for key, raw_key in raw_keys.items():
+            write = self.writes.get(raw_key)
+            if isinstance(write, Put):
+                values[key] = unpack_value(bytes(write.value))
+            elif write is None and (record := self.reads[raw_key]) is not None:
+                values[key] = yield from self._value(record, key)
+        return values if convert is None else {k: convert(v, k) for k, v in values.items()}
+
+    def commit(self) -> Flow[bool]:
+        """Write all or nothing; returns False if a key has changed since it was read."""
+        if self.has_conflict or not self.writes:
+            return not self.has_conflict
+        batch = flows.atomic(self.writes.values(), self._conditions(self.reads), "transaction")
+        key = batch.writes[0].key
+        outcome = yield from self._core.execute_one(batch, key, self._deadline)
+        if isinstance(outcome, Unsettled):
+            outcome = Unsettled(f"{outcome.operation_id}{_KEY_MARK}{key.hex()}", outcome.detail)
+        if not isinstance(outcome, Done | Conflict):
+            refuse(outcome, self.what)
+        return isinstance(outcome, Done)
+
+    def _admit(self, key: Key) -> bytes:
+        """Check that the function may use this key now; returns its stored form."""
+        if self.is_over:
+            raise BadRequest("this transaction is over: use it only inside its function")
+        if self.has_conflict:
+            raise self._conflict()
+        raw_key = check_key(key)
+        first = next(iter(self._keys), raw_key)
+        if _tag_of(raw_key) != _tag_of(first):
+            raise BadRequest(
+                f"keys {shown(text_key(first))} and {shown(key)} do not share a tag, so they "
+                "cannot be in one transaction: name them like {shop}:stock and {shop}:order"
+            )
+        if len(self._keys) >= ATOMIC_WRITES_MAX and raw_key not in self._keys:
+            raise BadRequest(f"{self.what}: it may use up to {ATOMIC_WRITES_MAX:,} keys; split it")
+        self._keys[raw_key] = None
+        return raw_key
+
+    def _read(self, keys: Iterable[bytes]) -> Flow[None]:
+        """Add keys to `reads`, if they are consistent with the others."""
+        unknown = [key for key in keys if key not in self.reads and key not in self.writes]
+        if not unknown:
+            return
+        new = yield from self._records(unknown)
+        versions = self._conditions(new).values()
+        if not all(ABSENT < version <= self._newest for version in versions):
+            others = self.reads if len(new) == 1 else self.reads | new
+            if others and not (yield from self._still_hold(self._conditions(others))):
+                raise self._conflict()
+        self.reads |= new
+        self._newest = max(self._newest, *versions)
+
+    def _still_hold(self, conditions: dict[bytes, bytes]) -> Flow[bool]:
+        if ABSENT not in conditions.values():
+            return self._conditions((yield from self._records([*conditions]))) == conditions
+        checks = flows.atomic((), conditions, "transaction")
+        outcome = yield from self._core.execute_one(checks, checks.writes[0].key, self._deadline)
+        if isinstance(outcome, Unsettled):  # conditions write nothing, whatever became of them
+            raise Unavailable(f"{self.what}: {outcome.detail}; nothing was written; try again")
+        if not isinstance(outcome, Done | Conflict):
+            refuse(outcome, self.what)
+        return isinstance(outcome, Done)
+
+    def _records(self, keys: list[bytes]) -> Flow[Records]:
+        core = self._core
+        yield from core.ready(self._deadline)
+        slots, size = slots_of(keys, core.table.slot_count), sum(map(len, keys))
+        outcomes = yield from core.execute(
+            [*map(Get, keys)], slots, self._deadline, size_bytes=size
+        )
+        return {
+            key: flows.record_of(outcome, text_key(key))
+            for key, outcome in zip(keys, outcomes, strict=True)
+        }
+
+    @staticmethod
+    def _conditions(records: Records) -> dict[bytes, bytes]:
+        return {key: _version(record) for key, record in records.items()}
+
+    def _value(self, record: bytes, key: Key) -> Flow[Any]:
+        value = value_of(record, key)
+        if type(value) is not LargeValue:
+            return value
+        try:
+            return (yield from fetch(self._core, key, record, self._deadline - self._core.now()))
+        except ValueReplaced:
+            raise self._conflict() from None
+
+    def _conflict(self) -> VersionConflict:
+        self.has_conflict = True
+        return VersionConflict(f"{self.what}: a key has changed, the function will run again", None)
+
+
+class Attempts:
+    """The attempts of one transaction.
+
+    After a conflict it takes turns with other callers at a key that it reads and writes, as an
+    update does (`cluster.operations.Get`). Otherwise the same callers would lose again and again.
+    """
+
+    def __init__(self, core: ClientCore, deadline: float) -> None:
+        self._core = core
+        self._deadline = deadline
+        self._last: Attempt | None = None
+        self.conflicts = flows.Conflicts(core, deadline)
+        self._contended: bytes | None = None
+        self._turn: Check | None = None
+        """The key at which it is this caller's turn, with its version when the turn began."""
+
+    def begin(self) -> Flow[Attempt]:
+        """Return the next attempt, when it is time for it.
+
+        Raises:
+            DeadlineExceeded: other writers were faster until the end.
+        """
+        if (last := self._last) is not None:
+            yield from self.end_turn()
+            yield self.conflicts.pause(last.what)
+            both = (key for key in last.reads if key in last.writes)
+            self._contended = self._contended or next(both, None)
+        if key := self._contended:
+            read = Get(key, turn_ms=self.conflicts.turn_ms)
+            outcome = yield from self._core.execute_one(read, key, self._deadline)
+            self._turn = Check(key, _version(flows.record_of(outcome, text_key(key))))
+        self._last = Attempt(self._core, self._deadline)
+        return self._last
+
+    def commit(self, attempt: Attempt) -> Flow[bool]:
+        """Commit an attempt; returns False if there must be another."""
+        is_done = yield from attempt.commit()
+        if is_done and self._turn and self._turn.key not in attempt.writes:
+            yield from self.end_turn()
+        return is_done
+
+    def end_turn(self) -> Flow[None]:
+        """Let the next caller begin, unless a write has done that. A failure only delays it."""
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            until = min(self._deadline, self._core.now() + flows.UPDATE_TURN_MS_MIN / 1_000)
+            yield from self._core.execute_one(Atomic([turn]), turn.key, until)
+
+
+def has_committed(core: ClientCore, deadline: float, operation_id: str) -> Flow[bool]:
+    """Settle a commit whose outcome was unknown. If it has not happened, it never will."""
+    own_id, _, key_hex = str(operation_id).partition(_KEY_MARK)
+    try:
+        key = check_key(bytes.fromhex(key_hex))
+    except (ValueError, BadRequest):
+        raise BadRequest(
+            f"{operation_id!r:.120} is not the id of a transaction: pass the operation_id of its "
+            "own OutcomeUnknown"
+        ) from None
+    outcome = yield from flows.settle_many(core, deadline, key, own_id)
+    if isinstance(outcome, Unsettled):
+        outcome = Unsettled(operation_id, outcome.detail)
+    if outcome is not None and not isinstance(outcome, Done):
+        refuse(outcome, f"transaction on {shown(text_key(key))}")
+    return outcome is not None
+
+
+def _version(record: bytes | None) -> bytes:
+    return ABSENT if record is None else record_version(record)
+
+
+def _tag_of(key: bytes) -> bytes:
+    """Return the part of a key that decides its slot, with any number of slots."""
+    return through_tag(key).partition(b"{")[2][:-1] or key

@@ -1,0 +1,33 @@
+"""Calls the function of a transaction, and refuses one that was written for the other client."""
+
+from __future__ import annotations
+
+from inspect import isasyncgen, isawaitable, iscoroutine, isgenerator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from kvstore.errors import BadRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+
+def call(function: Callable[[Any], T], transaction: object) -> T:
+    """Call a plain function. Any other kind would return before it has done anything."""
+    result = function(transaction)
+    if iscoroutine(result):
+        result.close()
+    if iscoroutine(result) or isasyncgen(result):
+        raise BadRequest("transact of the blocking client takes a `def`, not an `async def`")
+    if isgenerator(result):
+        raise BadRequest("the function of a transaction must not return a generator: use a list")
+    return result
+
+
+async def async_call(function: Callable[[Any], Awaitable[T]], transaction: object) -> T:
+    """Call an ``async def`` function."""
+    result = function(transaction)
+    if not isawaitable(result):
+        raise BadRequest("transact of the asyncio client takes an `async def`; nothing was written")
+    return await result
