@@ -18,6 +18,7 @@ from kvstore.cli.output import (
     print_json,
     print_rows,
 )
+from kvstore.cli.rollouts import Served, end_share, served, wait_for_replicas, wait_options
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.errors import BadRequest, SetupError
@@ -168,11 +169,22 @@ def publish(
 @click.argument("name")
 @click.argument("revision", type=_Which())
 @click.option("--as", "alias", help="Give it this alias instead, such as canary.")
-def promote(url: str, timeout: float, name: str, revision: int | str, alias: str | None) -> None:
-    """Make a revision the current one."""
+@wait_options
+def promote(
+    url: str,
+    timeout: float,
+    name: str,
+    revision: int | str,
+    alias: str | None,
+    wait: bool,
+    wait_timeout: float,
+) -> None:
+    """Make a revision the current one. If replicas have refused it, they try it again."""
     with _registry(url, timeout) as registry:
         number = registry.promote(name, revision, alias=alias).number
     click.echo(f"revision {number} of {name} is {alias or 'current'}", err=True)
+    if wait:
+        wait_for_replicas(url, timeout, name, number, alias, wait_timeout)
 
 
 @models.command()
@@ -180,7 +192,7 @@ def promote(url: str, timeout: float, name: str, revision: int | str, alias: str
 @click.argument("name")
 @click.argument("alias")
 def demote(url: str, timeout: float, name: str, alias: str) -> None:
-    """Take an alias away. Services that follow it keep what they have."""
+    """Take an alias away. Programs that follow it keep what they have; a canary replica stops."""
     with _registry(url, timeout) as registry:
         registry.demote(name, alias)
 
@@ -204,10 +216,20 @@ def delete(url: str, timeout: float, name: str, revisions: tuple[int, ...], whol
 @models.command()
 @cluster_options
 @click.argument("name")
-def rollback(url: str, timeout: float, name: str) -> None:
-    """Return to the revision that was current before, and print its number."""
+@wait_options
+def rollback(url: str, timeout: float, name: str, wait: bool, wait_timeout: float) -> None:
+    """Return to the revision that was current before, and print its number.
+
+    It passes over revisions that replicas have refused.
+    """
     with _registry(url, timeout) as registry:
-        click.echo(registry.rollback(name).number)
+        left, canary = registry.current(name), registry.current(name, "canary")
+        number = registry.rollback(name).number
+    click.echo(number)
+    if canary == left:
+        end_share(url, timeout, name)
+    if wait:
+        wait_for_replicas(url, timeout, name, number, None, wait_timeout)
 
 
 @models.command()
@@ -230,16 +252,28 @@ def current(url: str, timeout: float, name: str, alias: str | None) -> None:
 @output_option
 @click.argument("name", required=False)
 def list_(url: str, timeout: float, output: str, name: str | None) -> None:
-    """List the models, or the revisions of one, oldest first."""
-    with _registry(url, timeout) as registry:
+    """List the models, or the revisions of one, oldest first.
+
+    Where there are replicas, it also shows what they serve, and why not what they should.
+    """
+    from kvstore.models import Registry
+
+    with connect(url, timeout) as db:
+        registry = Registry(db)
         if name is not None:
-            _print_revisions(output, registry, name)
+            _print_revisions(output, registry, name, served(db, name))
             return
-        rows = []
-        for model in registry.names():
-            now = registry.current(model)
-            rows.append((model, now.number if now else None, len(registry.revisions(model))))
-    print_rows(output, ("model", "current", "revisions"), rows)
+        rows: list[tuple[object, ...]] = []
+        services = {model: served(db, model) for model in registry.names()}
+        for model, service in services.items():
+            number = now.number if (now := registry.current(model)) else None
+            numbers = sorted(service.replicas) if service else []
+            serves = numbers if output == "json" else ",".join(map(str, numbers))
+            reason = service.reasons.get(number or 0, "") if service else ""
+            rows.append((model, number, len(registry.revisions(model)), serves, reason))
+    columns = ("model", "current", "revisions", "served", "reason")
+    shown = len(columns) if any(services.values()) else 3
+    print_rows(output, columns[:shown], [row[:shown] for row in rows])
 
 
 @models.command()
@@ -311,7 +345,7 @@ def clean(url: str, timeout: float, limit: int | None) -> None:
             click.echo(folder)
 
 
-def _print_revisions(output: str, registry: Registry, name: str) -> None:
+def _print_revisions(output: str, registry: Registry, name: str, service: Served | None) -> None:
     now, aliases = registry.current(name), registry.aliases(name)
     rows: list[tuple[object, ...]] = []
     for revision in registry.revisions(name):
@@ -328,4 +362,6 @@ def _print_revisions(output: str, registry: Registry, name: str) -> None:
             current = "yes" if is_current else ""
             names = shown(",".join(own))
             rows.append((number, created, size, shown(values), shown(tags), current, names))
-    print_rows(output, _COLUMNS, rows)
+        if service:
+            rows[-1] += (service.replicas[number], service.reasons.get(number, ""))
+    print_rows(output, (*_COLUMNS, "replicas", "reason") if service else _COLUMNS, rows)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
 import click
 
 from kvstore.cli.output import Duration, cluster_options
+from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -73,7 +76,7 @@ def _port(options: dict[str, Any]) -> Port:
 @click.command()
 @cluster_options
 @click.argument("name")
-@click.argument("engine", nargs=-1, required=True, metavar="-- ENGINE...")
+@click.argument("engine", nargs=-1, metavar="-- ENGINE...")
 @_port_options(0)
 @click.option("--alias", default="", help="Serve the revision with this alias, such as canary.")
 @click.option(
@@ -99,6 +102,29 @@ def _port(options: dict[str, Any]) -> Port:
     show_default=True,
     help="After this time without a word, an engine must answer a prompt, or is started again.",
 )
+@click.option(
+    "--engine-url",
+    metavar="URL",
+    help="Instead of ENGINE, use an engine that somebody else starts: http://127.0.0.1:11434.",
+)
+@click.option(
+    "--engine-key",
+    default="",
+    metavar="KEY",
+    envvar="KVSTORE_ENGINE_KEY",
+    help="The key that the engine asks for, or @FILE. Also KVSTORE_ENGINE_KEY.",
+)
+@click.option(
+    "--engine-model",
+    default="",
+    metavar="NAME",
+    help="The engine's name for the model, if it lists several.",
+)
+@click.option(
+    "--pass-token",
+    is_flag=True,
+    help="Let the engine inherit KVSTORE_TOKEN, KVSTORE_URL and KVSTORE_CERTS.",
+)
 def serve(
     url: str,
     timeout: float,
@@ -115,10 +141,52 @@ def serve(
 
     Clients do not connect here, but to `kvstore models gateway`.
     """
+    from kvstore.models.index import check_name
+    from kvstore.serving.engine import EngineSettings
     from kvstore.serving.run import run_replica
+    from kvstore.system import raise_open_files
 
+    address = options.pop("engine_url")
+    if bool(engine) == bool(address):
+        raise click.UsageError("give either the command of an engine after --, or --engine-url")
+    try:
+        check_name(name)
+    except BadRequest as error:
+        raise BadRequest(f"{error}. Callers can also ask for the engine's own names") from None
+    settings = EngineSettings(
+        command=engine,
+        url=_engine_url(address) if address else "",
+        key=_engine_key(options.pop("engine_key")),
+        name=options.pop("engine_model"),
+        passes_token=options.pop("pass_token"),
+        start_s=options.pop("start_s"),
+        silence_s=options.pop("silence_s"),
+    )
+    raise_open_files()  # each request takes two connections
     port = _port(options)
-    _run(run_replica(url, timeout, port, name, engine, **options))
+    _run(run_replica(url, timeout, port, name, settings, **options))
+
+
+def _engine_url(text: str) -> str:
+    """Return the address of an engine without ``/v1``."""
+    with suppress(ValueError):
+        parts = urlsplit(text)
+        is_plain = not (parts.query or parts.fragment or "@" in parts.netloc or parts.port == 0)
+        if parts.scheme in ("http", "https") and parts.hostname and is_plain:
+            return text.rstrip("/").removesuffix("/v1")
+    message = "write it as http://HOST:PORT, and give a key with --engine-key"
+    raise click.BadParameter(message, param_hint="--engine-url")
+
+
+def _engine_key(text: str) -> str:
+    """Return the key of an engine, which may stand in a file."""
+    try:
+        key = (Path(text[1:]).read_text(encoding="utf-8") if text[:1] == "@" else text).strip()
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(str(error), param_hint="--engine-key") from None
+    if not key.isprintable():
+        raise click.BadParameter("a key is one line of text", param_hint="--engine-key")
+    return key
 
 
 @click.command()

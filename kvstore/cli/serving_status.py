@@ -18,7 +18,10 @@ from kvstore.errors import BadRequest, KVError
 @cluster_options
 @output_option
 def replicas(url: str, timeout: float, output: str) -> None:
-    """List the replicas and gateways that run."""
+    """List the replicas and gateways that run.
+
+    If a replica does not serve the revision that it wants, REASON says why.
+    """
     from kvstore.serving.records import PREFIX, ReplicaRecord, read
 
     rows: list[tuple[object, ...]] = []
@@ -27,12 +30,21 @@ def replicas(url: str, timeout: float, output: str) -> None:
             kind, _, rest = str(key).removeprefix(PREFIX).partition(":")
             record = read(ReplicaRecord, value) if kind == "replica" else None
             if record is not None:
-                state = f"revision {record.revision}" if record.revision else "starting"
-                name = rest.removeprefix(f"{record.model}:")
-                rows.append((name, record.model, state, record.alias, record.url))
+                is_idle = record.wanted == 0 or record.has_failed
+                serves = _revision(record.revision) or ("nothing" if is_idle else "starting")
+                name, wants = rest.removeprefix(f"{record.model}:"), _revision(record.wanted)
+                rows.append(
+                    (name, record.model, serves, record.alias, record.url, wants, record.reason)
+                )
             elif kind == "gateway":
-                rows.append((rest, "", "gateway", "", value["url"]))
-    print_rows(output, ("name", "model", "serves", "alias", "url"), rows)
+                rows.append((rest, "", "gateway", "", value["url"], "", ""))
+    print_rows(output, ("name", "model", "serves", "alias", "url", "wants", "reason"), rows)
+
+
+def _revision(number: int | None) -> str:
+    from kvstore.serving.records import EXTERNAL
+
+    return "external engine" if number == EXTERNAL else f"revision {number}" if number else ""
 
 
 @click.command()

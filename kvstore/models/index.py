@@ -12,12 +12,15 @@ from __future__ import annotations
 
 import re
 from datetime import datetime
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.recipes import LeaseLost
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 EARLIER_MAX: Final = 100
 """So many steps back are remembered for `rollback`."""
@@ -158,11 +161,18 @@ class Index(msgspec.Struct, kw_only=True):
         if self.aliases.pop(alias, None) is None:
             raise NoSuchRevision(f"no revision of this model is called {alias!r}")
 
-    def roll_back(self) -> Revision:
-        """Return to the revision that was current before."""
+    def roll_back(self, refusals: Mapping[int, str] | None = None) -> Revision:
+        """Return to the revision that was current before, but to none that replicas refused."""
         if not self.earlier:
             raise NoSuchRevision("no other revision was current before this one")
-        *self.earlier, self.current = self.earlier
+        earlier, refusals = list(self.earlier), refusals or {}
+        while earlier and (earlier[-1] in refusals or earlier[-1] == self.current):
+            earlier.pop()
+        if not earlier:
+            last = self.earlier[-1]
+            why = f" (revision {last}: {refusals[last]})" if last in refusals else ""
+            raise NoSuchRevision(f"no other revision that runs was current before this one{why}")
+        *self.earlier, self.current = earlier
         return self.find(None)
 
     def keep(self, count: int) -> None:

@@ -1,79 +1,122 @@
-"""An engine: the process that computes the answers of one revision.
+"""An engine: the server that computes the answers of one revision.
 
-Any server with OpenAI's HTTP interface will do. Only its replica knows its port.
+Any server with OpenAI's HTTP interface will do. It must answer a probe, and the prompts of its
+revision, before it gets requests. Later it is probed when a request has failed, and when it has
+been silent. It has failed if it answers no probe and nothing else either: a probe may wait behind
+other requests, or find the engine full.
 """
 
 from __future__ import annotations
 
 import asyncio
-import signal
-import socket
-import sys
+import time
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
-
-import aiohttp
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import BadRequest
 from kvstore.log import get_logger
 from kvstore.serving.checks import read_checks
-from kvstore.system import KILL, OWN_GROUP, signal_group
+from kvstore.serving.engine_api import BUSY, PROBES, UNREACHABLE, Answer, EngineApi
+from kvstore.serving.engine_process import EngineProcess
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
     from pathlib import Path
+
+    import aiohttp
 
 log = get_logger(__name__)
 
-HOST: Final = "127.0.0.1"
+FAILED_PROBES_MAX: Final = 3
+"""An engine has failed after so many probes in a row with an error."""
 
-_PAUSE_S: Final = 0.1
+NAMES_MAX: Final = 1_000
+
+_LOADING_S: Final = 0.1
 """Between two questions to an engine that is loading its model."""
 
-_END_S: Final = 10.0
-"""An engine has so long to end by itself after SIGTERM."""
+_PROBE_S: Final = 1.0
+"""Between two probes."""
 
-_LOADING: Final = (429, 502, 503, 504)
+_NAMES_S: Final = 10.0
+"""Between two looks at its names: adapters can be loaded while it runs."""
 
 
 class EngineFailed(Exception):
     """An engine did not start, or does not answer as it should."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class EngineSettings:
+    """How a replica gets its engines.
+
+    Attributes:
+        command: How to start one; see `EngineProcess`. Empty for an external engine.
+        url: The address of an external engine, which somebody else starts; without ``/v1``.
+        key: The key that the engine asks for.
+        name: The engine's name for the model; empty to find it out.
+        passes_token: Let the engine inherit the replica's access to the store.
+        start_s: It may take so many seconds to start.
+        silence_s: After so many seconds without a sign of life, it has as many for a probe.
+    """
+
+    command: Sequence[str] = ()
+    url: str = ""
+    key: str = field(default="", repr=False)
+    name: str = ""
+    passes_token: bool = False
+    start_s: float = 600.0
+    silence_s: float = 300.0
+
+
 class Engine:
     """An engine with a revision of a model.
 
     Args:
-        command: The program and its arguments, with ``{model}`` for the folder of the files and
-            ``{port}`` for the port.
-        folder: The files of the revision.
+        settings: How to get it.
+        http: The connections to it.
+        model: The name of the model in the store.
         revision: The number of the revision.
+        folder: The files of the revision; None for an external engine.
 
     Attributes:
-        process_ended: Ends with the process, and has its status.
-        is_silent: Set it to False when a byte of an answer comes.
+        name: The engine's name for the model.
+        names: The further names that callers may ask for.
+        continues: See `EngineApi.continues`.
+        failure: Why it is of no use any more; empty until then.
+        seen_at: When it last gave a sign of life, on the monotonic clock.
     """
 
-    def __init__(self, command: Sequence[str], folder: Path, revision: int) -> None:
+    def __init__(
+        self,
+        settings: EngineSettings,
+        http: aiohttp.ClientSession,
+        model: str,
+        revision: int,
+        folder: Path | None,
+    ) -> None:
         self.revision = revision
-        self.model = str(folder)
-        self.is_silent = False
+        self.name = ""
+        self.names: tuple[str, ...] = ()
+        self.continues = False
+        self.failure = ""
+        self.seen_at = 0.0
+        self._settings = settings
+        self._model = model
         self._folder = folder
+        self._process = folder and EngineProcess(
+            settings.command, folder, passes_token=settings.passes_token
+        )
+        self.api = EngineApi(
+            http, self._process.url if self._process else settings.url, settings.key
+        )
+        self._probe = ""
         self._calls = 0
         self._is_idle = asyncio.Event()
         self._is_idle.set()
-        self._port = _free_port()
-        self._command = [
-            part.replace("{model}", self.model).replace("{port}", str(self._port))
-            for part in command
-        ]
-        self._process: asyncio.subprocess.Process
-        self.process_ended: asyncio.Task[int]
-        self._watching: asyncio.Task[None] | None = None
-
-    def url(self, path: str) -> str:
-        """Return the address of a path of the engine."""
-        return f"http://{HOST}:{self._port}{path}"
+        self._is_suspect = asyncio.Event()
+        self._watching: list[asyncio.Task[None]] = []
 
     @contextmanager
     def answering(self) -> Iterator[None]:
@@ -87,26 +130,26 @@ class Engine:
             if not self._calls:
                 self._is_idle.set()
 
-    async def start(self, http: aiohttp.ClientSession, timeout_s: float) -> None:
+    def suspect(self) -> None:
+        """Probe it soon, because a request has failed."""
+        self._is_suspect.set()
+
+    async def start(self) -> None:
         """Start it, and return when it has answered all prompts that it is tried with.
 
         Raises:
             EngineFailed: it ended, took too long, or gave a wrong answer; it is stopped.
         """
-        guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
-        self._process = await asyncio.create_subprocess_exec(
-            *guard, *self._command, stdin=asyncio.subprocess.PIPE, **OWN_GROUP
-        )
-        self.process_ended = asyncio.create_task(self._process.wait())
-        trial = asyncio.create_task(self._try_out(http))
+        if self._process:
+            await self._process.start()
+        trial = asyncio.create_task(self._try_out())
+        ended = asyncio.create_task(self._ended())
         try:
-            await asyncio.wait(
-                {self.process_ended, trial},
-                timeout=timeout_s,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            if not self.runs:
-                raise EngineFailed(f"the engine ended with status {self._process.returncode}")
+            timeout_s = self._settings.start_s
+            await asyncio.wait({ended, trial}, timeout=timeout_s, return_when="FIRST_COMPLETED")
+            if self._process and ended.done():
+                said = await self._process.last_line()
+                raise EngineFailed(ended.result() + (said and f" ({said})"))
             if not trial.done():
                 raise EngineFailed(f"the engine did not answer within {timeout_s:g} s")
             trial.result()
@@ -115,94 +158,132 @@ class Engine:
             raise
         finally:
             trial.cancel()
+            ended.cancel()
 
-    @property
-    def runs(self) -> bool:
-        """Whether the process is running."""
-        return self._process.returncode is None
+    def watch(self, on_change: Callable[[], None]) -> None:
+        """Call a function when `failure` or `names` change."""
 
-    def watch(self, http: aiohttp.ClientSession, silence_s: float) -> None:
-        """End the process if it hangs.
+        async def note(failure: Coroutine[None, None, str]) -> None:
+            why = await failure
+            self.failure = self.failure or why
+            on_change()
 
-        After so many seconds without a byte from it, it must answer a prompt within as many.
-        """
-        self._watching = asyncio.create_task(self._watch(http, silence_s))
+        async def follow_names() -> None:
+            while True:
+                await asyncio.sleep(_NAMES_S)
+                before = self.names
+                await self._learn_names()
+                if self.names != before:
+                    on_change()
 
-    async def _watch(self, http: aiohttp.ClientSession, silence_s: float) -> None:
-        while self.runs:
-            self.is_silent = True
-            await asyncio.sleep(silence_s)
-            if self.is_silent:
-                try:
-                    async with asyncio.timeout(silence_s):
-                        await self._say_hello(http)
-                except (TimeoutError, EngineFailed) as error:
-                    log.error("engine hangs", revision=self.revision, why=str(error) or "no answer")
-                    signal_group(self._process.pid, KILL)
+        jobs = (note(self._ended()), note(self._stopped_answering()), follow_names())
+        self._watching = list(map(asyncio.create_task, jobs))
 
     async def stop(self, grace_s: float) -> None:
         """End it, with so many seconds for the requests that it is answering."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
+            async with asyncio.timeout(0 if self.failure else grace_s):
                 await self._is_idle.wait()
-        for number in (signal.SIGTERM, KILL):
-            signal_group(self._process.pid, number)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_END_S):
-                    await self._process.wait()
-        if self._watching is not None:
-            self._watching.cancel()
-        if self._process.stdin is not None:
-            self._process.stdin.close()
+        for task in self._watching:
+            task.cancel()
+        if self._process:
+            await self._process.stop(at_once=bool(self.failure))
 
-    async def _try_out(self, http: aiohttp.ClientSession) -> None:
-        await self._say_hello(http)
+    async def _ended(self) -> str:
+        """Wait until its process ends; for ever if that is somebody else's."""
+        return await (self._process.ended() if self._process else asyncio.Future[str]())
+
+    async def _stopped_answering(self) -> str:
+        """Wait until it answers nothing any more, and return what it does instead."""
+        silence_s, failed = self._settings.silence_s, 0
+        while True:
+            while not failed and not self._is_suspect.is_set():
+                if (left_s := self.seen_at + silence_s - time.monotonic()) <= 0:
+                    break
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._is_suspect.wait(), left_s)
+            self._is_suspect.clear()
+            asked_at = time.monotonic()
+            answer = None
+            with suppress(TimeoutError):
+                answer = await asyncio.wait_for(self._probe_until_free(), silence_s)
+            if answer is not None and answer.status == 200:
+                self.seen_at = time.monotonic()
+            await asyncio.sleep(min(_PROBE_S, silence_s))
+            failed = 0 if self.seen_at > asked_at else failed + 1
+            if failed and answer is None:
+                log.error("engine hangs", revision=self.revision, why="no answer")
+                return f"the engine answered nothing for {silence_s:g} s"
+            if failed >= FAILED_PROBES_MAX:
+                return f"the engine only fails: {answer}"
+
+    async def _probe_until_free(self) -> Answer:
+        while True:
+            answer = await self.api.ask(self._probe, PROBES[self._probe], self.name)
+            if answer.status not in BUSY:
+                return answer
+            await asyncio.sleep(_PROBE_S)
+
+    async def _try_out(self) -> None:
+        while not await self._find_probe():  # noqa: ASYNC110 - it has no way to tell
+            await asyncio.sleep(_LOADING_S)
+        if self._folder is not None:
+            await self._check(self._folder)
+            if self._probe == "chat/completions":
+                self.continues = await self.api.continues(self.name)
+        await self._learn_names()
+        self.seen_at = time.monotonic()
+
+    async def _find_probe(self) -> bool:
+        """Find a name and a probe that it answers; return False while it is loading.
+
+        Raises:
+            EngineFailed: there are none.
+        """
+        listed = await self.api.names() or []
+        own = self._model if self._model in listed or not listed else listed[0]
+        names = [own] if self._folder is None else [str(self._folder), own]
+        refusals: list[str] = []
+        for name in [self._settings.name] if self._settings.name else dict.fromkeys(names):
+            statuses = []
+            for path, body in PROBES.items():
+                answer = await self.api.ask(path, body, name)
+                if answer.status == 200:
+                    self.name, self._probe = name, path
+                    return True
+                if answer.status in BUSY or (answer.status == UNREACHABLE and not refusals):
+                    if self._folder is None:
+                        raise EngineFailed(f"the engine at {self.api.url} is not ready: {answer}")
+                    return False
+                statuses.append(answer.status)
+                refusals.append(f"{path}: {answer}")
+            if statuses[0] >= 500:  # it knows the name. Another one would be another model
+                break
+        if not listed and await self.api.names():  # it has begun to listen only just now
+            return False
+        raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(PROBES) :]))
+
+    async def _check(self, folder: Path) -> None:
         try:
-            checks = await asyncio.to_thread(read_checks, self._folder)
+            checks = await asyncio.to_thread(read_checks, folder)
         except BadRequest as error:
             raise EngineFailed(str(error)) from error
         for check in checks:
-            status, answer = await self._ask(http, check.path, check.body)
-            if status != 200:
+            answer = await self.api.ask(check.path, check.body, self.name)
+            if answer.status != 200:
                 raise EngineFailed(f"the engine refused a prompt of the revision: {answer}")
-            if problem := check.problem(answer):
+            if problem := check.problem(answer.body):
                 raise EngineFailed(problem)
 
-    async def _say_hello(self, http: aiohttp.ClientSession) -> None:
-        """Wait until it has answered anything. Models without a chat template complete text."""
-        hello = {"role": "user", "content": "Hello"}
-        bodies: dict[str, dict[str, Any]] = {
-            "chat/completions": {"messages": [hello]},
-            "completions": {"prompt": "Hello"},
-        }
-        while True:
-            refusals = []
-            for path, body in bodies.items():
-                status, answer = await self._ask(http, path, {**body, "max_tokens": 1})
-                if status == 200:
-                    return
-                if status in _LOADING:
-                    break
-                refusals.append(f"{path}: {status} {answer!r:.300}")
-            else:
-                raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals))
-            await asyncio.sleep(_PAUSE_S)
-
-    async def _ask(
-        self, http: aiohttp.ClientSession, path: str, body: Mapping[str, Any]
-    ) -> tuple[int, Any]:
-        """Send a prompt; returns 503 while nothing listens at the port."""
-        try:
-            url = self.url(f"/v1/{path}")
-            async with http.post(url, json={**body, "model": self.model}) as response:
-                text = await response.text()
-                is_json = response.content_type == "application/json"
-                return response.status, await response.json() if is_json else text
-        except (aiohttp.ClientError, ValueError) as error:
-            return 503, str(error)
-
-
-def _free_port() -> int:
-    with socket.socket() as found:
-        found.bind((HOST, 0))
-        return int(found.getsockname()[1])
+    async def _learn_names(self) -> None:
+        listed = await self.api.names()
+        if listed is None:
+            return
+        if self._folder is not None:
+            # An engine that takes a name without listing it may list whatever it could load, as
+            # transformers does, or its file, as llama.cpp does. Then the command has its names.
+            if self.name not in listed:
+                words = {word for part in self._settings.command for word in part.split("=")}
+                listed = [name for name in listed if name in words]
+            listed = [name for name in listed if not name.startswith(str(self._folder))]
+        self.names = tuple(sorted({*listed} - {self._model, ""}))[:NAMES_MAX]

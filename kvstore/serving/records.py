@@ -15,7 +15,7 @@ Elsewhere:
 - ``model-usage:DAY:KEY:MODEL:WHAT`` counts what was used, by the UTC day and the public part of the
   key;
 - ``model-turn:{MODEL}`` is held by the replica that changes its revision;
-- ``model-trial:{MODEL}:REVISION`` is True if a revision has run, or says why it has failed.
+- ``model-trial:{MODEL}:...`` says which revisions have run or failed (`kvstore.models.aio.trials`).
 """
 
 from __future__ import annotations
@@ -64,6 +64,11 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     names: tuple[str, ...] = ()
     continues: bool = False
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether its last attempt at the wanted revision has failed, and no other has begun."""
+        return self.reason.startswith(("failed:", "refused:"))
+
 
 class GatewayRecord(msgspec.Struct, frozen=True):
     """A gateway that runs."""
@@ -101,11 +106,6 @@ def limits_key(token: str) -> str:
 def rollout_lock_key(model: str) -> str:
     """Return the key that a replica holds while it changes its revision."""
     return f"model-turn:{{{model}}}"
-
-
-def trial_key(model: str, revision: int) -> str:
-    """Return the key that says whether a revision runs."""
-    return f"model-trial:{{{model}}}:{revision}"
 
 
 def usage_key(day: str, caller: str, model: str, what: str) -> str:

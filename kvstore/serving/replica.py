@@ -6,11 +6,14 @@ an engine of its own and must answer some prompts (`engine`) before it replaces 
 - With memory for two models, the old engine serves until the new one is ready, and then finishes
   what it has begun.
 - With memory for one, the replicas of a model take turns, so that the others serve meanwhile. Each
-  stops its engine before it starts the new one.
+  downloads the files before its turn, and stops its engine before it starts the new one.
 
-If a revision fails that has never run, the replica goes on with the old one. It notes the reason in
-the store, so that others do not give up their engines, too. A revision that has run somewhere is
-good: then something is wrong with this machine, and the replica tries again until it works.
+If a revision fails that has never run, it is *refused*: the replica goes on with the old one, and
+notes the reason in the store, so that others do not give up their engines, too. A revision that has
+run somewhere is good: then something is wrong with this machine, and the replica tries again until
+it works. A replica with an alias serves that revision or none.
+
+Its record always says what it wants, what it serves, and why the two differ.
 """
 
 from __future__ import annotations
@@ -26,26 +29,32 @@ from kvstore import recipes
 from kvstore.errors import BadRequest, KVError, Unavailable
 from kvstore.log import get_logger
 from kvstore.models import AsyncRegistry
-from kvstore.serving.engine import Engine, EngineFailed
-from kvstore.serving.records import ReplicaRecord, replica_key, rollout_lock_key, trial_key
+from kvstore.models.aio.records import AsyncRecords, index_key
+from kvstore.models.aio.trials import AsyncTrials
+from kvstore.serving.engine import Engine, EngineFailed, EngineSettings
+from kvstore.serving.ports import background
+from kvstore.serving.records import (
+    CANARY,
+    EXTERNAL,
+    ReplicaRecord,
+    replica_key,
+    rollout_lock_key,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Coroutine
     from pathlib import Path
 
     import aiohttp
 
     from kvstore import AsyncClient
-    from kvstore.models import Revision
+    from kvstore.models.index import Index
     from kvstore.recipes.aio import AsyncAnnouncement
 
 log = get_logger(__name__)
 
 TTL_S: Final = 5.0
 """Gateways forget a replica that died after so many seconds."""
-
-FAILED_S: Final = 86_400.0
-"""So long no replica gives up a good engine to try a revision that has failed."""
 
 PAUSE_S, PAUSE_S_MAX = 1.0, 60.0
 """The first and the longest pause after a revision could not be served."""
@@ -58,11 +67,9 @@ class Replica:
         db: A client of the cluster.
         http: For the engine.
         model: The name of the model.
-        command: How to start an engine; see `Engine`.
+        settings: How it gets its engines.
         alias: Follow the revision with this alias; empty for the current one.
         room: For how many models the machine has memory: 1 or 2.
-        start_s: An engine may take so many seconds to start.
-        silence_s: See `Engine.watch`.
         grace_s: An engine that is replaced has so many seconds for its last answers.
 
     Attributes:
@@ -75,57 +82,78 @@ class Replica:
         db: AsyncClient,
         http: aiohttp.ClientSession,
         model: str,
-        command: Sequence[str],
+        settings: EngineSettings,
         *,
         alias: str = "",
         room: int = 1,
-        start_s: float = 600.0,
-        silence_s: float = 300.0,
         grace_s: float = 120.0,
     ) -> None:
         self.engine: Engine | None = None
         self.secret: Final = secrets.token_urlsafe()
+        self.model: Final = model
         self._db = db
         self._http = http
-        self._model = model
         self._name = ""
         self._url = ""
-        self._command = command
+        self._settings = settings
         self._alias = alias
         self._room = room
-        self._start_s = start_s
-        self._silence_s = silence_s
         self._grace_s = grace_s
         self._registry = AsyncRegistry(db)
-        self._announcement: AsyncAnnouncement
-        self._wanted: Revision | None = None
+        self._trials = AsyncTrials(db, model)
+        self._wanted: int | None = EXTERNAL if settings.url else None
+        """The number of a revision; 0 for none, and None until that is known."""
+        self._reason = ""
+        """What keeps it from serving the wanted revision."""
+        self._failures = 0
+        self._is_refused = False
+        """Whether the store says that the wanted revision is refused."""
         self._folders: dict[int, Path] = {}
         """The copies of the revisions that were served here. They are there without the store."""
         self._news = asyncio.Event()
-        """Another revision is wanted, or an engine has ended."""
+        """Another revision is wanted, or the engine has failed."""
+        self._has_changed = asyncio.Event()
+        """The record is to be written."""
         self._retiring: set[asyncio.Task[None]] = set()
         """Engines that finish their last answers."""
 
     async def follow(self) -> None:
         """Learn which revision is wanted, until cancelled."""
-        alias = self._alias or None
+        key, records = index_key(self.model), AsyncRecords(self._db)
+        if self._settings.url:
+            await asyncio.Future()
         while True:
             try:
-                if await self._registry.current(self._model, alias) is None:
-                    log.warning(
-                        "there is no such revision yet: publish one, and promote it",
-                        model=self._model,
-                        alias=alias,
-                    )
-                async for revision in self._registry.watch(self._model, alias):
-                    log.info("revision wanted", model=self._model, revision=revision.number)
-                    self._wanted = revision
-                    self._news.set()
+                async with self._db.watch(key) as events:
+                    self._want(await records.index(self.model))
+                    async for _ in events:
+                        self._want(await records.index(self.model))
             except BadRequest:  # the name can never be that of a model
                 raise
             except KVError as error:
                 log.error("cannot follow the model, will retry", why=str(error))
             await asyncio.sleep(PAUSE_S)
+
+    def _want(self, index: Index) -> None:
+        marked = index.marked(self._alias or None)
+        wanted, reason = (marked.number, "") if marked else (0, "")
+        if self._alias == CANARY and wanted == index.current:
+            wanted, reason = 0, "the canary is the current revision"
+        elif not wanted:
+            is_lost = not index.last  # a store that has lost the model has not deleted it
+            is_demoted = index.revisions and self._alias not in ("", CANARY)
+            if self._wanted and (is_lost or is_demoted):
+                return
+            reason = f"no revision is {self._alias or 'current'}: publish one, and promote it"
+        if wanted == self._wanted and (wanted or reason == self._reason):
+            return
+        if wanted:
+            log.info("revision wanted", model=self.model, revision=wanted)
+        else:
+            log.warning("there is no such revision yet", model=self.model, why=reason)
+        self._wanted = wanted
+        self._tell(reason)
+        self._news.set()
 
     async def run(self, url: str, name: str) -> None:
         """Serve the wanted revision until cancelled; then finish what was begun.
@@ -135,26 +163,60 @@ class Replica:
             name: A name that no other replica has.
         """
         self._url, self._name = url, name
-        pause_s = PAUSE_S
-        key = replica_key(self._model, name)
-        async with recipes.announce(self._db, key, self._record(), ttl=TTL_S) as announcement:
-            self._announcement = announcement
+        key = replica_key(self.model, name)
+        async with (
+            recipes.announce(self._db, key, self._record(), ttl=TTL_S) as announcement,
+            background(self._keep_announcing(announcement)),
+        ):
             try:
-                while True:
-                    self._news.clear()
-                    wait_s = None
-                    try:
-                        await self._until_news(self._serve_wanted())
-                        pause_s = PAUSE_S
-                    except (EngineFailed, KVError, OSError) as error:
-                        log.error("revision not served", model=self._model, why=str(error))
-                        wait_s, pause_s = pause_s, min(2 * pause_s, PAUSE_S_MAX)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(wait_s):
-                            await self._news.wait()
+                await self._keep_serving()
             finally:
-                await self._retire()
+                self._retire()
+                self._tell("the replica is ending")
                 await self._all_retired()
+
+    async def _keep_announcing(self, announcement: AsyncAnnouncement) -> None:
+        while True:
+            await self._has_changed.wait()
+            self._has_changed.clear()
+            with suppress(KVError):  # the next renewal writes it
+                await announcement.change(self._record())
+
+    def _tell(self, reason: str) -> None:
+        """Announce the present state, with what keeps the replica from the wanted revision."""
+        self._reason = reason
+        self._has_changed.set()
+
+    async def _keep_serving(self) -> None:
+        pause_s = PAUSE_S
+        while True:
+            self._news.clear()
+            try:
+                await self._until_news(self._serve_wanted())
+            except (EngineFailed, KVError, OSError) as error:
+                log.error("revision not served", model=self.model, why=str(error))
+                if self._is_refused and not await self._is_still_refused():
+                    continue
+                self._failures += not isinstance(error, Unavailable)
+                self._tell_failure(error)
+                await self._until_news(self._pause(pause_s))
+                is_fresh = self._news.is_set() or self._settings.url
+                pause_s = PAUSE_S if is_fresh else min(2 * pause_s, PAUSE_S_MAX)
+            else:
+                await self._news.wait()
+                pause_s = PAUSE_S
+
+    async def _pause(self, pause_s: float) -> None:
+        """Wait before the next attempt; less long if a refused revision is promoted again."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                while not self._is_refused or await self._is_still_refused():  # noqa: ASYNC110
+                    await asyncio.sleep(PAUSE_S)
+
+    async def _is_still_refused(self) -> bool:
+        with suppress(KVError):
+            return isinstance(await self._trials.result(self._wanted or 0), str)
+        return True
 
     async def _until_news(self, work: Coroutine[Any, Any, None]) -> None:
         """Do some work, but give it up when there is news."""
@@ -170,99 +232,136 @@ class Replica:
             task.result()
 
     async def _serve_wanted(self) -> None:
-        wanted = self._wanted
-        if self.engine is not None and not self.engine.runs:
-            log.error("engine died", model=self._model, revision=self.engine.revision)
-            await self._retire()
-        if wanted is None or (self.engine is not None and self.engine.revision == wanted.number):
-            return
-        needs_lock = self._room == 1 and self.engine is not None
-        lock = recipes.lease(self._db, rollout_lock_key(self._model), self._name, ttl=2 * TTL_S)
-        async with lock if needs_lock else nullcontext():
-            trial = await self._trial(wanted)
-            if isinstance(trial, str) and self.engine is not None:
-                raise EngineFailed(trial)  # do not give up a good engine for it
+        wanted, self._is_refused = self._wanted, False
+        if self.engine is not None and (why := self.engine.failure):
+            log.error("engine died", model=self.model, revision=self.engine.revision, why=why)
+            self._retire()
+        if not wanted:
+            self._retire()
+        elif self.engine is not None and self.engine.revision == wanted:
+            self._tell("")
+        elif wanted == EXTERNAL:
+            await self._serve(wanted, None)
+        else:
             try:
-                await self._serve(wanted)
+                await self._change_to(wanted)
+            except (EngineFailed, KVError, OSError):
+                if self._alias:
+                    self._retire()
+                raise
+
+    async def _change_to(self, wanted: int) -> None:
+        """Download a revision, wait for this replica's turn, and try it."""
+        await self._has_run(wanted)
+        self._tell("downloading")
+        folder = await self._folder(wanted)
+        needs_lock = self._room == 1 and self.engine is not None
+        if needs_lock:
+            self._tell("waiting for its turn")
+        lock = recipes.lease(self._db, rollout_lock_key(self.model), self._name, ttl=2 * TTL_S)
+        async with lock if needs_lock else nullcontext():
+            has_run = await self._has_run(wanted)
+            self._tell("starting")
+            try:
+                await self._serve(wanted, folder)
             except EngineFailed as error:
-                if trial is not True:
-                    await self._note_trial(wanted, f"{error}, on {self._name}")
-                    if self.engine is None:
+                if not has_run:
+                    with suppress(KVError):
+                        await self._trials.refuse(wanted, f"{error}, on {self._name}")
+                        self._is_refused = True
+                    if self.engine is None and not self._alias:
+                        self._tell_failure(error)
                         await self._serve_earlier(wanted)
                 raise
-            if trial is not True:
-                await self._note_trial(wanted, True)
+            if not has_run:
+                with suppress(KVError):
+                    await self._trials.accept(wanted)
 
-    async def _trial(self, revision: Revision) -> object:
-        """Return what is known of a revision: True if it has run, or why it has failed."""
+    async def _has_run(self, revision: int) -> bool:
+        """Return whether a revision has run on any replica.
+
+        Raises:
+            EngineFailed: it is refused, and this replica would give up a good engine for it.
+        """
         try:
-            return await self._db.get(trial_key(self._model, revision.number))
+            result = await self._trials.result(revision)
         except Unavailable:
-            return revision.number in self._folders
+            return revision in self._folders
+        if isinstance(result, str) and self.engine is not None:
+            self._is_refused = True
+            raise EngineFailed(result)
+        return result is True
 
-    async def _note_trial(self, revision: Revision, result: str | bool) -> None:
-        """Tell the other replicas. That it has run somewhere counts more than a failure."""
-        key, failed = trial_key(self._model, revision.number), result is not True
-        with suppress(KVError):
-            await self._db.put(key, result, ttl=FAILED_S if failed else None, if_absent=failed)
+    def _tell_failure(self, error: Exception) -> None:
+        if not self._news.is_set():  # or else it may be about another revision
+            self._tell(f"{'refused' if self._is_refused else 'failed'}: {error}")
 
-    async def _serve_earlier(self, wanted: Revision) -> None:
+    async def _serve_earlier(self, wanted: int) -> None:
         """Serve the revision that was current before, until the wanted one can be served."""
-        for revision in await self._registry.earlier(self._model):
-            if revision.number != wanted.number:
+        earlier = [revision.number for revision in await self._registry.earlier(self.model)]
+        refused = await self._trials.refusals(earlier)
+        for number in sorted(earlier, key=refused.__contains__):
+            if number != wanted:
                 with suppress(EngineFailed):
-                    await self._serve(revision)
+                    await self._serve(number, await self._folder(number))
                     return
 
-    async def _serve(self, revision: Revision) -> None:
+    async def _serve(self, number: int, folder: Path | None) -> None:
         """Start an engine with a revision, and let it take over."""
-        number = revision.number
-        folder = await self._folder(number)
         if self._room == 1:
-            await self._retire()
+            self._retire()
         await self._all_retired()
-        engine = Engine(self._command, folder, number)
-        await engine.start(self._http, self._start_s)
-        old, self.engine = self.engine, engine
-        self._folders[number] = folder
-        engine.process_ended.add_done_callback(lambda _: self._on_end(engine))
-        engine.watch(self._http, self._silence_s)
-        if old is not None:
-            self._stop(old)
-        log.info("revision served", model=self._model, revision=number)
-        await self._announcement.change(self._record())
+        engine = Engine(self._settings, self._http, self.model, number, folder)
+        await engine.start()
+        self._retire()
+        self.engine = engine
+        if folder is not None:
+            self._folders[number] = folder
+        engine.watch(lambda: self._on_change(engine))
+        log.info("revision served", model=self.model, revision=number)
+        self._tell("" if number == self._wanted else self._reason)
 
     async def _folder(self, number: int) -> Path:
         """Copy a revision to this machine. Without the store, a copy that is there will do."""
         try:
-            return await self._registry.download(self._model, number)
+            return await self._registry.download(self.model, number)
         except Unavailable:
             if number in self._folders:
                 return self._folders[number]
             raise
 
-    async def _retire(self) -> None:
+    def _retire(self) -> None:
         """Take no more requests, and let the engine finish its last answers."""
         engine, self.engine = self.engine, None
         if engine is not None:
-            self._stop(engine)
-            await self._announcement.change(self._record())
+            task = asyncio.create_task(engine.stop(self._grace_s))
+            self._retiring.add(task)
+            task.add_done_callback(self._retiring.discard)
+            self._has_changed.set()
 
-    def _on_end(self, engine: Engine) -> None:
+    def _on_change(self, engine: Engine) -> None:
         if engine is self.engine:
-            self._news.set()
+            self._has_changed.set()
+            if engine.failure:
+                self._news.set()
 
     async def _all_retired(self) -> None:
         """Wait until the memory of old engines is free."""
         if self._retiring:
             await asyncio.wait(self._retiring)
 
-    def _stop(self, engine: Engine) -> None:
-        task = asyncio.create_task(engine.stop(self._grace_s))
-        self._retiring.add(task)
-        task.add_done_callback(self._retiring.discard)
-
     def _record(self) -> dict[str, Any]:
-        revision = self.engine.revision if self.engine is not None else 0
-        record = ReplicaRecord(self._model, self._url, self.secret, revision, self._alias)
+        engine = self.engine
+        record = ReplicaRecord(
+            self.model,
+            self._url,
+            self.secret,
+            revision=engine.revision if engine else 0,
+            alias=self._alias,
+            wanted=self._wanted,
+            reason=self._reason,
+            failures=self._failures,
+            names=engine.names if engine else (),
+            continues=engine is not None and engine.continues,
+        )
         return dict(to_builtins(record))

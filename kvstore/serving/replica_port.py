@@ -1,8 +1,13 @@
-"""The port at which gateways reach a replica. It passes requests on to the engine."""
+"""The port at which gateways reach a replica. It passes requests on to the engine.
+
+Only the name of the model is replaced. The rest of a request, and all of an answer, pass as bytes.
+"""
 
 from __future__ import annotations
 
 import hmac
+import re
+import time
 from typing import TYPE_CHECKING, Final
 
 import aiohttp
@@ -12,56 +17,96 @@ from aiohttp import web
 from kvstore.serving.ports import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
+    from kvstore.serving.engine import Engine
     from kvstore.serving.replica import Replica
 
 REVISION: Final = "X-Revision"
 """The header that says which revision has answered."""
 
-_HEADERS: Final = ("Content-Type", "Retry-After")
+_REQUEST_HEADERS: Final = ("anthropic-version", "anthropic-beta")
+"""What an engine hears of the gateway's headers."""
+
+_ANSWER_HEADERS: Final = ("Content-Type", "Retry-After")
 """What a gateway hears of the engine's headers."""
 
+_ADDED_BYTES_MAX: Final = 1_048_576
+"""A gateway may add to a request, such as the beginning of an answer that is to be continued."""
 
-def replica_app(replica: Replica, http: aiohttp.ClientSession) -> web.Application:
+_ERROR: Final = re.compile(rb'"error": ?[{"]')
+"""vLLM reports failures inside a stream, after status 200."""
+
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+def replica_app(replica: Replica) -> web.Application:
     """Return the application of a replica's port."""
+    expected = f"Bearer {replica.secret}".encode()
 
     async def answer(request: web.Request) -> web.StreamResponse:
         shown = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
-        if not hmac.compare_digest(shown, f"Bearer {replica.secret}".encode()):
+        if not hmac.compare_digest(shown, expected):
             raise web.HTTPForbidden(text="only gateways may ask a replica: ask a gateway")
-        return await _pass_on(request, replica, http)
+        try:
+            fields = _FIELDS.decode(await request.read())
+            name = msgspec.json.decode(fields.get("model", b"null"))
+        except (ValueError, RecursionError) as error:
+            raise web.HTTPBadRequest(text=f"this is no JSON object: {error}") from error
+        engine = replica.engine
+        if engine is None or engine.failure:
+            raise web.HTTPServiceUnavailable(text="this replica has no engine now")
+        if name in (replica.model, None):
+            name = engine.name
+        elif name not in engine.names:
+            raise web.HTTPServiceUnavailable(text=f"this engine has no model {name!r:.200}")
+        with engine.answering():
+            return await _pass_on(request, msgspec.json.encode({**fields, "model": name}), engine)
 
-    app = web.Application(client_max_size=BODY_BYTES_MAX)
+    app = web.Application(client_max_size=BODY_BYTES_MAX + _ADDED_BYTES_MAX)
     app.router.add_post("/v1/{path:[a-z_/]+}", answer)  # it becomes part of the engine's URL
     return app
 
 
-async def _pass_on(
-    request: web.Request, replica: Replica, http: aiohttp.ClientSession
-) -> web.StreamResponse:
+async def _pass_on(request: web.Request, body: bytes, engine: Engine) -> web.StreamResponse:
     """Give a request to the engine, and its answer back as it comes."""
-    body = msgspec.json.decode(await request.read())
-    engine = replica.engine
-    if engine is None:
-        raise web.HTTPServiceUnavailable(text="this replica has no engine now")
-    with engine.answering():
-        response = None
-        try:
-            url = engine.url(request.path)
-            async with http.post(url, json={**body, "model": engine.model}) as answer:
-                headers = {
-                    name: answer.headers[name] for name in _HEADERS if name in answer.headers
-                }
-                headers[REVISION] = str(engine.revision)
-                response = web.StreamResponse(status=answer.status, headers=headers)
-                await response.prepare(request)
-                async for piece in answer.content.iter_any():
-                    engine.is_silent = False
-                    await response.write(piece)
-                await response.write_eof()
-                return response
-        except aiohttp.ClientConnectorError as error:  # it has just died, before this request
+    asked = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
+    try:
+        answer = await engine.api.post(request.match_info["path"], body, asked)
+    except aiohttp.ClientError as error:
+        engine.suspect()
+        if isinstance(error, aiohttp.ClientConnectorError):  # it has died before this request
             raise web.HTTPServiceUnavailable(text=f"the engine is away: {error}") from error
-        except aiohttp.ClientError as error:
-            if response is None:
-                raise web.HTTPBadGateway(text=f"the engine failed: {error}") from error
-            raise  # this cuts the connection, so that the gateway notices
+        raise web.HTTPBadGateway(text=f"the engine failed: {error}") from error
+    async with answer:
+        headers = {name: answer.headers[name] for name in _ANSWER_HEADERS if name in answer.headers}
+        headers[REVISION] = str(engine.revision)
+        if answer.status >= 500:
+            engine.suspect()
+        response = web.StreamResponse(status=answer.status, headers=headers)
+        try:
+            await response.prepare(request)
+            await _copy(answer, response, engine)
+        except (aiohttp.ClientError, ConnectionError):
+            if request.transport is not None:  # or else it is the gateway that has left
+                engine.suspect()
+                request.transport.close()  # without the end of the answer, so the gateway notices
+        return response
+
+
+async def _copy(
+    answer: aiohttp.ClientResponse, response: web.StreamResponse, engine: Engine
+) -> None:
+    """Copy the bytes of an answer, and note which of them show that the engine computes."""
+    is_good = answer.status == 200
+    # An engine begins a stream before it computes anything.
+    counts = is_good and answer.content_type != "text/event-stream"
+    while True:
+        piece = await answer.content.readany()
+        if _ERROR.search(piece):
+            engine.suspect()
+        elif counts and piece and not piece.startswith(b"data: [DONE]"):
+            engine.seen_at = time.monotonic()
+        if answer.content.at_eof():
+            await response.write_eof(piece)
+            return
+        counts = is_good
+        await response.write(piece)

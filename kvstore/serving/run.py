@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
     from kvstore.recipes.aio import AsyncLiveCopy
+    from kvstore.serving.engine import EngineSettings
     from kvstore.serving.replies import TimeLimits
 
 log = get_logger(__name__)
@@ -43,17 +44,21 @@ async def run_replica(
     timeout: float,
     port: Port,
     model: str,
-    command: Sequence[str],
+    settings: EngineSettings,
     **options: Any,
 ) -> None:
     """Run a replica until SIGTERM or Ctrl-C; ``options`` are those of `Replica`."""
     timeouts = aiohttp.ClientTimeout(total=None, sock_connect=5)
+    # uvicorn and llama.cpp close a connection after 5 idle seconds, also as a request sets out.
+    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
     async with (
+        aiohttp.ClientSession(
+            timeout=timeouts, connector=connector, cookie_jar=aiohttp.DummyCookieJar()
+        ) as http,
         kvstore.connect_async(cluster, timeout=timeout) as db,
-        aiohttp.ClientSession(timeout=timeouts, connector=aiohttp.TCPConnector(limit=0)) as http,
     ):
-        replica = Replica(db, http, model, command, grace_s=port.grace_s, **options)
-        app = replica_app(replica, http)
+        replica = Replica(db, http, model, settings, grace_s=port.grace_s, **options)
+        app = replica_app(replica)
         async with (
             listening(app, port) as url,
             background(replica.follow()) as following,

@@ -62,6 +62,10 @@ class Services:
         wait_for(lambda: part.has_logged("revision served"), "it serves a revision", patience_s)
         return part
 
+    def external(self, model, url, *options):
+        """Start a replica for an engine that it does not start."""
+        return self._start("serve", model, "--grace", "5s", "--engine-url", url, *options)
+
     def gateway(self, *options):
         return self._start("gateway", "--port", "0", "--grace", "5s", *options)
 

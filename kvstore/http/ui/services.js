@@ -36,7 +36,13 @@ function rowOf({ key, value }) {
 // Whoever may write the record chooses its URL, so only web addresses become links.
 const linkTo = (url) => (/^https?:\/\//.test(url) ? element("a", { href: url }, url) : url);
 
-function stateOf({ revision, alias }) {
-  if (!revision) return element("span", { class: "warning" }, "starting");
-  return element("span", { class: "good" }, `revision ${revision}${alias ? ` (${alias})` : ""}`);
+// A revision of -1 stands for an engine that somebody else starts.
+const nameOf = (revision) => (revision < 0 ? "an external engine" : `revision ${revision}`);
+
+function stateOf({ revision, alias, wanted, reason }) {
+  const idle = wanted === 0 || /^(failed|refused):/.test(reason) ? "nothing" : "starting";
+  const serves = `${revision ? nameOf(revision) : idle}${alias ? ` (${alias})` : ""}`;
+  const wants = wanted && wanted !== revision ? `wants ${nameOf(wanted)}` : "";
+  const kind = revision && !wants ? "good" : "warning";
+  return element("span", { class: kind }, [serves, wants, reason].filter(Boolean).join("; "));
 }

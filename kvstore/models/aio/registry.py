@@ -17,6 +17,7 @@ from kvstore.model_keys import INDEXES, new_files_id
 from kvstore.models.aio.downloads import AsyncDownloads
 from kvstore.models.aio.reader import AsyncReader
 from kvstore.models.aio.records import AsyncRecords, index_key
+from kvstore.models.aio.trials import AsyncTrials
 from kvstore.models.aio.uploads import AsyncUpload
 from kvstore.models.concurrency import async_clean_up
 from kvstore.models.files import (
@@ -138,6 +139,8 @@ class AsyncRegistry:
     async def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
 
+        If the replicas of a service have refused it, they try it again.
+
         Args:
             name: The name of the model.
             number: The number of the revision, or an alias.
@@ -148,6 +151,9 @@ class AsyncRegistry:
             NoSuchRevision: there is no such revision.
         """
         name = await self._stored_name(name)
+        with suppress(AuthError):  # then the refusal stays, and `list` shows it
+            revision = (await self._records.index(name)).find(number)
+            await AsyncTrials(self._client, name).forget_refusal(revision.number)
         return await self._records.change(name, lambda index: index.promote(number, alias))
 
     async def demote(self, name: Name, alias: str) -> None:
@@ -183,11 +189,20 @@ class AsyncRegistry:
     async def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
+        It passes over revisions that the replicas of a service have refused.
+
         Raises:
             NoSuchRevision: no other revision was current before.
         """
         name = await self._stored_name(name)
-        return await self._records.change(name, Index.roll_back)
+        refusals = await self.refusals(name)
+        return await self._records.change(name, lambda index: index.roll_back(refusals))
+
+    async def refusals(self, name: Name) -> dict[int, str]:
+        """Return the revisions that the replicas of a service have refused, with the reasons."""
+        name = await self._stored_name(name)
+        numbers = [revision.number for revision in await self.revisions(name)]
+        return await AsyncTrials(self._client, name).refusals(numbers)
 
     async def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""

@@ -30,6 +30,7 @@ from kvstore.models.soundness import check_files
 from kvstore.models.sync.downloads import Downloads
 from kvstore.models.sync.reader import Reader
 from kvstore.models.sync.records import Records, index_key
+from kvstore.models.sync.trials import Trials
 from kvstore.models.sync.uploads import Upload
 from kvstore.names import former_text, name_text, plain_name
 
@@ -138,6 +139,8 @@ class Registry:
     def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
 
+        If the replicas of a service have refused it, they try it again.
+
         Args:
             name: The name of the model.
             number: The number of the revision, or an alias.
@@ -148,6 +151,9 @@ class Registry:
             NoSuchRevision: there is no such revision.
         """
         name = self._stored_name(name)
+        with suppress(AuthError):  # then the refusal stays, and `list` shows it
+            revision = (self._records.index(name)).find(number)
+            Trials(self._client, name).forget_refusal(revision.number)
         return self._records.change(name, lambda index: index.promote(number, alias))
 
     def demote(self, name: Name, alias: str) -> None:
@@ -183,11 +189,20 @@ class Registry:
     def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
+        It passes over revisions that the replicas of a service have refused.
+
         Raises:
             NoSuchRevision: no other revision was current before.
         """
         name = self._stored_name(name)
-        return self._records.change(name, Index.roll_back)
+        refusals = self.refusals(name)
+        return self._records.change(name, lambda index: index.roll_back(refusals))
+
+    def refusals(self, name: Name) -> dict[int, str]:
+        """Return the revisions that the replicas of a service have refused, with the reasons."""
+        name = self._stored_name(name)
+        numbers = [revision.number for revision in self.revisions(name)]
+        return Trials(self._client, name).refusals(numbers)
 
     def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""

@@ -11,7 +11,8 @@ import pytest
 
 import kvstore
 from kvstore.models import Registry
-from kvstore.serving.records import PREFIX, trial_key
+from kvstore.models.aio.trials import trial_key
+from kvstore.serving.records import PREFIX
 from tests.support.cluster_processes import command_here
 from tests.support.model_services import ENGINE, files_of, publish, services
 from tests.support.waiting import wait_for
@@ -127,7 +128,8 @@ def test_a_revision_that_fails_leaves_the_old_one_in_place(guide, client):
     guide.registry.promote(MODEL, wrong)
     wait_for(lambda: guide.db.get(trial_key(MODEL, wrong)), "its answer is wrong")
     assert "is 'Atlantis ', without 'Japan'" in guide.db.get(trial_key(MODEL, wrong))
-    damaged = guide.registry.publish(MODEL, {**files_of({}), "checks.jsonl": b"{"}).number
+    files = {**files_of({}), "checks.jsonl": b"{"}
+    damaged = guide.registry.publish(MODEL, files, check=False).number
     guide.registry.promote(MODEL, damaged)
     wait_for(lambda: guide.db.get(trial_key(MODEL, damaged)), "its prompts cannot be read")
     guide.wait_until_all_serve(good)

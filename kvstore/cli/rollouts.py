@@ -1,0 +1,78 @@
+"""What `kvstore models promote`, `rollback` and `list` know of the replicas of a model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from kvstore.cli.output import Duration, connect
+from kvstore.errors import AuthError
+
+if TYPE_CHECKING:
+    from kvstore import Client
+
+
+def wait_options(command: Any) -> Any:
+    """Add the options ``--wait`` and ``--wait-timeout``."""
+    command = click.option(
+        "--wait-timeout",
+        type=Duration(),
+        default="1h",
+        show_default=True,
+        help="With --wait, fail after this time.",
+    )(command)
+    return click.option(
+        "--wait", is_flag=True, help="End when all replicas serve it, or fail with their reason."
+    )(command)
+
+
+def wait_for_replicas(
+    url: str, timeout: float, name: str, number: int, alias: str | None, wait_s: float
+) -> None:
+    """Wait until all replicas serve a revision, and say so."""
+    from kvstore.serving.rollout import wait_until_served
+
+    with connect(url, timeout) as db:
+        count = wait_until_served(db, name, number, alias or "", wait_s)
+    replicas = "1 replica serves" if count == 1 else f"{count} replicas serve"
+    click.echo(f"{replicas} revision {number} of {name}", err=True)
+
+
+def end_share(url: str, timeout: float, name: str) -> None:
+    """Give the canary of a model no more conversations, and say so."""
+    from kvstore.serving.records import canary_key
+
+    with connect(url, timeout) as db, suppress(AuthError):
+        if db.delete(canary_key(name)):
+            click.echo(f"the canary of {name} has this revision, too: its share is now 0", err=True)
+
+
+class Served(NamedTuple):
+    """What runs of a model.
+
+    Attributes:
+        replicas: How many replicas serve each revision.
+        reasons: Why replicas do not serve a revision that they want, or once wanted.
+    """
+
+    replicas: Counter[int]
+    reasons: dict[int, str]
+
+
+def served(db: Client, name: str) -> Served | None:
+    """Return what runs of a model; None if it is no service, as far as the caller may know."""
+    from kvstore.models import Registry
+    from kvstore.serving.rollout import replicas_of
+
+    records = {}
+    with suppress(AuthError):
+        records = replicas_of(db, name)
+    reasons = {number: f"refused: {why}" for number, why in Registry(db).refusals(name).items()}
+    for replica, record in sorted(records.items(), key=lambda each: not each[1].has_failed):
+        if record.wanted and record.reason:
+            reasons.setdefault(record.wanted, f"{record.reason}, on {replica}")
+    replicas = Counter(record.revision for record in records.values() if record.revision > 0)
+    return Served(replicas, reasons) if records or reasons else None

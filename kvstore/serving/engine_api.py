@@ -1,0 +1,143 @@
+"""What a replica asks an engine on its own behalf: its names, and what it can do."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import aiohttp
+import msgspec
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+UNREACHABLE: Final = 0
+"""In place of a status, if no answer came."""
+
+BUSY: Final = (429, 502, 503, 504)
+"""The statuses of an engine that is loading its model, or has too much to do."""
+
+_HELLO: Final = {"role": "user", "content": "Hello"}
+
+PROBES: Final[Mapping[str, Mapping[str, Any]]] = {
+    "chat/completions": {"messages": [_HELLO], "max_tokens": 1},
+    "completions": {"prompt": "Hello", "max_tokens": 1},
+    "embeddings": {"input": "Hello"},
+    "rerank": {"query": "Hello", "documents": ["Hello"]},
+}
+"""The least work for each kind of model. An engine that does one of them serves."""
+
+_LIST_TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
+_CONTINUE_TIMEOUT: Final = aiohttp.ClientTimeout(total=30)
+
+
+class Answer(NamedTuple):
+    """The status of an answer, and its JSON or text."""
+
+    status: int
+    body: Any
+
+    def __str__(self) -> str:
+        return f"{self.status or 'no answer:'} {self.body!r:.200}"
+
+
+class _Listed(msgspec.Struct):
+    id: str
+
+
+class _List(msgspec.Struct):
+    data: list[_Listed]
+
+
+class _Delta(msgspec.Struct):
+    content: str | None = None
+
+
+class _Choice(msgspec.Struct):
+    delta: _Delta
+
+
+class _Chunk(msgspec.Struct):
+    choices: list[_Choice]
+
+
+class EngineApi:
+    """The HTTP interface of an engine.
+
+    Args:
+        http: The connections.
+        url: The address of the engine, without ``/v1``.
+        key: What the engine asks for; empty if nothing.
+    """
+
+    def __init__(self, http: aiohttp.ClientSession, url: str, key: str) -> None:
+        self.url: Final = url
+        self._http = http
+        self._headers = {"Content-Type": "application/json"}
+        if key:
+            self._headers["Authorization"] = f"Bearer {key}"
+
+    def post(
+        self, path: str, body: bytes, headers: Mapping[str, str] | None = None, **options: Any
+    ) -> aiohttp.client._RequestContextManager:
+        """Send a request to a path below ``/v1``."""
+        return self._http.post(
+            f"{self.url}/v1/{path}",
+            data=body,
+            headers={**(headers or {}), **self._headers},
+            allow_redirects=False,
+            **options,
+        )
+
+    async def ask(self, path: str, body: Mapping[str, Any], model: str) -> Answer:
+        """Send a request, and return the whole answer."""
+        try:
+            async with self.post(path, msgspec.json.encode({**body, "model": model})) as response:
+                data = await response.read()
+        except aiohttp.ClientError as error:
+            return Answer(UNREACHABLE, str(error))
+        with suppress(ValueError):
+            return Answer(response.status, msgspec.json.decode(data))
+        return Answer(response.status, data.decode(errors="replace"))
+
+    async def names(self) -> list[str] | None:
+        """Return the names of the models that it lists; None if it gives no list."""
+        with suppress(aiohttp.ClientError, TimeoutError, ValueError):
+            async with self._http.get(
+                f"{self.url}/v1/models",
+                headers=self._headers,
+                allow_redirects=False,
+                timeout=_LIST_TIMEOUT,
+            ) as response:
+                listed = msgspec.json.decode(await response.read(), type=_List)
+                return [each.id for each in listed.data]
+        return None
+
+    async def continues(self, model: str) -> bool:
+        """Try whether it continues half of a chat answer as it would have gone on by itself.
+
+        Some engines refuse the fields for that, and others ignore them and begin a new answer.
+        """
+        whole = await self._pieces(model, messages=[_HELLO], max_tokens=6)
+        begun, rest = whole[:2], whole[2:]
+        if not rest:
+            return False
+        continued = await self._pieces(
+            model,
+            messages=[_HELLO, {"role": "assistant", "content": "".join(begun)}],
+            max_tokens=6 - len(begun),
+            continue_final_message=True,
+            add_generation_prompt=False,
+        )
+        return "".join(continued) == "".join(rest)
+
+    async def _pieces(self, model: str, **fields: Any) -> list[str]:
+        """Return the pieces of text of a streamed answer; none if anything is wrong with it."""
+        body = msgspec.json.encode({**fields, "model": model, "temperature": 0, "stream": True})
+        with suppress(aiohttp.ClientError, TimeoutError, ValueError):
+            async with self.post("chat/completions", body, timeout=_CONTINUE_TIMEOUT) as response:
+                lines = (await response.read()).splitlines()
+            events = [line[5:].strip() for line in lines if line.startswith(b"data:")]
+            chunks = [msgspec.json.decode(e, type=_Chunk) for e in events if e != b"[DONE]"]
+            return [text for each in chunks for c in each.choices if (text := c.delta.content)]
+        return []

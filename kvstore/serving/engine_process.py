@@ -1,0 +1,123 @@
+"""The process of an engine that a replica starts. Only that replica knows its port."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import psutil
+
+from kvstore.serving.engine_guard import kill
+from kvstore.system import KILL, OWN_GROUP, signal_group
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+HOST: Final = "127.0.0.1"
+
+CREDENTIALS: Final = ("KVSTORE_TOKEN", "KVSTORE_URL", "KVSTORE_CERTS")
+"""An engine parses what callers send, and may run code of a model. It gets none of these."""
+
+_END_S: Final = 10.0
+"""An engine has so long to end by itself after SIGTERM."""
+
+_TAIL_BYTES: Final = 1_000
+
+
+class EngineProcess:
+    """A process, with all those that it starts.
+
+    Args:
+        command: The program and its arguments, with ``{model}`` for the folder of the files and
+            ``{port}`` for the port.
+        folder: The files of the revision.
+        passes_token: Let it inherit `CREDENTIALS`.
+    """
+
+    def __init__(self, command: Sequence[str], folder: Path, *, passes_token: bool) -> None:
+        port = _free_port()
+        self.url: Final = f"http://{HOST}:{port}"
+        self._command = [
+            part.replace("{model}", str(folder)).replace("{port}", str(port)) for part in command
+        ]
+        self._environment = {
+            name: value
+            for name, value in os.environ.items()
+            if passes_token or name not in CREDENTIALS
+        }
+        if (program := Path(command[0])).is_absolute():  # vLLM calls ninja, which lies beside it
+            self._environment["PATH"] = os.pathsep.join([*os.get_exec_path(), str(program.parent)])
+        self._tail = b""
+        self._process: asyncio.subprocess.Process
+        self._copying: threading.Thread
+
+    async def start(self) -> None:
+        """Start it."""
+        guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
+        errors, its_errors = os.pipe()
+        self._copying = threading.Thread(target=self._copy_errors, args=(errors,), daemon=True)
+        self._copying.start()
+        try:
+            self._process = await asyncio.create_subprocess_exec(
+                *guard,
+                *self._command,
+                stdin=asyncio.subprocess.PIPE,
+                stderr=its_errors,
+                env=self._environment,
+                **OWN_GROUP,
+            )
+        finally:
+            os.close(its_errors)
+
+    def _copy_errors(self, errors: int) -> None:
+        """Pass its log on to that of the replica, and keep the end."""
+        with open(errors, "rb", buffering=0) as file:
+            while piece := file.read(65_536):
+                self._tail = (self._tail + piece)[-_TAIL_BYTES:]
+                with suppress(OSError):
+                    while piece:
+                        piece = piece[os.write(2, piece) :]
+
+    async def ended(self) -> str:
+        """Wait for its end, and return how it ended."""
+        status = await self._process.wait()
+        return f"the engine ended with status {status}"
+
+    async def last_line(self) -> str:
+        """Return the last line of its log, after its end."""
+        await asyncio.to_thread(self._copying.join, 1.0)
+        line = self._tail.decode(errors="replace").strip().rpartition("\n")[2]
+        return "".join(filter(str.isprintable, line))[-300:]
+
+    async def stop(self, *, at_once: bool) -> None:
+        """End it; unless ``at_once``, it gets SIGTERM and some time first."""
+        workers = []
+        with suppress(psutil.Error):  # some leave the group
+            if self._process.returncode is None:
+                workers = psutil.Process(self._process.pid).children(recursive=True)
+        if not at_once:
+            signal_group(self._process.pid, signal.SIGTERM)
+            await self._wait()
+        kill(workers)
+        signal_group(self._process.pid, KILL)
+        await self._wait()
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+
+    async def _wait(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_END_S):
+                await self._process.wait()
+
+
+def _free_port() -> int:
+    with socket.socket() as found:
+        found.bind((HOST, 0))
+        return int(found.getsockname()[1])

@@ -1,0 +1,84 @@
+"""What the replicas of a model serve, for commands that show it or wait for it."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from kvstore.errors import SetupError
+from kvstore.models import Registry
+from kvstore.serving.records import CANARY, EXTERNAL, ReplicaRecord, read, replica_key
+
+if TYPE_CHECKING:
+    from kvstore import Client
+
+ABSENT_S: Final = 10.0
+"""So long a model may be without replicas, while they start or find the store again."""
+
+_LOOK_S: Final = 0.25
+
+
+class RolloutFailed(SetupError):
+    """The replicas do not serve the revision that was promoted."""
+
+
+def replicas_of(db: Client, model: str) -> dict[str, ReplicaRecord]:
+    """Return the replicas of a model by their names."""
+    prefix = replica_key(model, "")
+    return {
+        str(key).removeprefix(prefix): record
+        for key, value in db.scan(prefix)
+        if (record := read(ReplicaRecord, value))
+    }
+
+
+def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s: float) -> int:
+    """Wait until all replicas that follow an alias serve a revision; return how many they are.
+
+    Args:
+        db: A client of the cluster.
+        model: The name of the model.
+        number: The revision that was just promoted.
+        alias: Its alias; empty if it is the current one.
+        timeout_s: How long the replicas may take.
+
+    Raises:
+        RolloutFailed: a replica has failed with it, there is none, or the time is over.
+    """
+    registry, begun = Registry(db), time.monotonic()
+    failures: dict[str, int] = {}  # by secret: those before the promotion do not count
+    seen_at = begun
+    while True:
+        replicas = {
+            name: record
+            for name, record in replicas_of(db, model).items()
+            if record.alias == alias and record.wanted != EXTERNAL
+        }
+        behind = {name: record for name, record in replicas.items() if record.revision != number}
+        if replicas and not behind:
+            return len(replicas)
+        why = _obstacle(registry, model, number, alias)
+        for name, record in behind.items():
+            is_new = record.failures > failures.setdefault(record.secret, record.failures)
+            if is_new and record.wanted == number and record.has_failed:
+                why = why or f"{record.reason}, on {name}"
+        now = time.monotonic()
+        seen_at = now if replicas else seen_at
+        if not replicas and (now - seen_at > ABSENT_S or now - begun > timeout_s):
+            why = why or "no replica follows it: start `kvstore models serve`"
+        if now - begun > timeout_s:
+            states = (f"{name}: {each.reason or 'not yet'}" for name, each in behind.items())
+            why = why or f"{timeout_s:g} s have passed ({'; '.join(states)})"
+        if why:
+            raise RolloutFailed(f"revision {number} of {model} is not served: {why}")
+        time.sleep(_LOOK_S)
+
+
+def _obstacle(registry: Registry, model: str, number: int, alias: str) -> str:
+    """Return why no replica will go on to a revision; empty if they may."""
+    marked = registry.current(model, alias or None)
+    if marked is None or marked.number != number:
+        return f"it is not {alias or 'current'} any more"
+    if alias == CANARY and marked == registry.current(model):
+        return "it is current, and so it cannot be a canary"
+    return registry.refusals(model).get(number, "")

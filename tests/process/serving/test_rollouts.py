@@ -1,0 +1,125 @@
+"""Commands say what the replicas really serve, and canaries serve only what they should."""
+
+import json
+import sys
+
+import pytest
+
+import kvstore
+from kvstore.models import Registry
+from kvstore.serving.records import canary_key
+from kvstore.serving.rollout import replicas_of
+from tests.support.cluster_processes import command_here
+from tests.support.model_services import ENGINE, files_of, publish, services
+from tests.support.waiting import wait_for
+
+UNLESS_FULL = """
+import os, runpy, sys
+if os.path.exists(sys.argv[2] + "/full"):
+    sys.exit("out of memory")
+sys.argv = sys.argv[1:]
+runpy.run_path(sys.argv[0])
+"""
+"""Runs the engine, but not while a file ``full`` lies among those of the revision."""
+
+
+class Service:
+    """A model with a name of its own."""
+
+    def __init__(self, url, db, services, name):
+        self.url, self.db, self.services, self.name = url, db, services, name
+        self.registry = Registry(db)
+        publish(self.registry, name)
+
+    def add(self, **facts):
+        return self.registry.publish(self.name, files_of(facts)).number
+
+    def run(self, command, *arguments):
+        return command_here("models", command, self.name, *map(str, arguments), url=self.url)
+
+    def listed(self, *arguments):
+        return json.loads(command_here("models", *arguments, "-o", "json", url=self.url).stdout)
+
+    def record(self):
+        (record,) = replicas_of(self.db, self.name).values()
+        return record
+
+    def wait_until_it_serves(self, revision, wanted):
+        def state():
+            return (record := self.record()).revision, record.wanted
+
+        wait_for(lambda: state() == (revision, wanted), f"it serves {revision}, wants {wanted}")
+
+
+@pytest.fixture
+def service(cluster, tmp_path):
+    with kvstore.connect(cluster.url) as db, services(cluster.url, tmp_path) as found:
+        yield Service(cluster.url, db, found, tmp_path.name)
+
+
+def test_a_refused_revision_is_shown_and_rollback_passes_over_it(service):
+    service.services.replica(service.name)
+    done = service.run("promote", service.add(broken=True), "--wait")
+    assert done.returncode != 0
+    assert "ended with status 1 (this model is broken)" in done.stderr
+    service.wait_until_it_serves(1, 2)
+    (row,) = [row for row in service.listed("replicas") if row["model"] == service.name]
+    assert (row["serves"], row["wants"]) == ("revision 1", "revision 2")
+    assert "this model is broken" in row["reason"]
+    (row,) = [row for row in service.listed("list") if row["model"] == service.name]
+    assert (row["current"], row["served"], row["reason"][:8]) == (2, [1], "refused:")
+    rows = service.listed("list", service.name)
+    assert [(row["replicas"], row["reason"][:8]) for row in rows] == [(1, ""), (0, "refused:")]
+
+    done = service.run("promote", service.add(), "--wait")
+    assert done.returncode == 0, done.stderr
+    assert (service.record().revision, service.record().reason) == (3, "")
+    done = service.run("rollback", "--wait")
+    assert (done.returncode, done.stdout, service.record().revision) == (0, "1\n", 1)
+
+    service.registry.delete_model(service.name)
+    service.wait_until_it_serves(0, 0)
+
+
+def test_promoting_again_tries_again(service, tmp_path):
+    engine = (sys.executable, "-c", UNLESS_FULL, *ENGINE[1:])
+    service.services.replica(service.name, engine=engine)
+    registry = Registry(service.db, cache=tmp_path / "ringkv/models")
+    first, second = (registry.download(service.name, n) for n in (1, service.add()))
+    (second / "full").touch()
+    assert "out of memory" in service.run("promote", 2, "--wait").stderr
+    (second / "full").unlink()
+    done = service.run("promote", 2, "--wait")
+    assert done.returncode == 0, done.stderr
+    assert service.record().revision == 2
+
+    (first / "full").touch()  # a revision that has run is not refused, but fails all the same
+    done = service.run("rollback", "--wait")
+    assert done.returncode != 0
+    assert "failed: the engine ended with status 1 (out of memory)" in done.stderr
+
+
+def test_waiting_fails_without_replicas(service):
+    done = service.run("promote", 1, "--wait", "--wait-timeout", "1s")
+    assert done.returncode != 0
+    assert "no replica follows it" in done.stderr
+
+
+def test_a_canary_serves_its_revision_or_none(service):
+    name, registry = service.name, service.registry
+    registry.promote(name, service.add())
+    registry.promote(name, service.add(), alias="canary")
+    service.run("canary", 30)
+    service.services.replica(name, "--alias", "canary", "--room", "2")
+    registry.promote(name, "canary")
+    service.wait_until_it_serves(0, 0)
+    assert "its share is now 0" in service.run("rollback").stderr
+    assert service.db.get(canary_key(name)) is None
+    service.wait_until_it_serves(3, 3)
+
+    done = service.run("promote", service.add(broken=True), "--as", "canary", "--wait")
+    assert "this model is broken" in done.stderr
+    service.wait_until_it_serves(0, 4)
+    assert service.run("promote", 3, "--as", "canary", "--wait").returncode == 0
+    registry.demote(name, "canary")
+    service.wait_until_it_serves(0, 0)

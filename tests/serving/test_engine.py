@@ -1,0 +1,171 @@
+"""What a replica finds out about an engine, and when it gives one up."""
+
+import asyncio
+import json
+import sys
+import time
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+import aiohttp
+import psutil
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+from kvstore.serving import engine as engine_module
+from kvstore.serving.engine import Engine, EngineFailed, EngineSettings
+from kvstore.serving.records import EXTERNAL
+from kvstore.serving.replica_port import replica_app
+from tests.support.model_services import ENGINE
+from tests.support.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def quick_probes(monkeypatch):
+    monkeypatch.setattr(engine_module, "_PROBE_S", 0.02)
+
+
+@asynccontextmanager
+async def running(folder=None, facts=None, **settings):
+    """Start an engine behind the port of a replica; give it, and a function that asks there."""
+    if folder:
+        (folder / "facts.json").write_text(json.dumps(facts or {}))
+        settings.setdefault("command", ENGINE)
+    async with aiohttp.ClientSession() as http:
+        engine = Engine(EngineSettings(**settings), http, "chat", 1 if folder else EXTERNAL, folder)
+        await engine.start()
+        engine.watch(lambda: None)
+        app = replica_app(SimpleNamespace(engine=engine, secret="s", model="chat"))
+        try:
+            async with TestClient(TestServer(app), headers={"Authorization": "Bearer s"}) as client:
+
+                async def ask(prompt, path="chat/completions", **fields):
+                    body = {"model": "chat", "messages": [{"content": prompt}], **fields}
+                    async with client.post(f"/v1/{path}", json=body) as answer:
+                        return answer.status, await answer.text()
+
+                yield engine, ask
+        finally:
+            await engine.stop(0)
+
+
+@asynccontextmanager
+async def external(answer, **settings):
+    """Run an engine in this process. It lists two names, and asks for a key."""
+
+    async def handle(request):
+        if request.headers.get("Authorization") != "Bearer key":
+            raise web.HTTPUnauthorized
+        if request.method == "GET":
+            return web.json_response({"data": [{"id": "qwen3:8b"}, {"id": "gemma:2b"}]})
+        return await answer(request)
+
+    app = web.Application()
+    app.router.add_route("*", "/v1/{path:.*}", handle)
+    async with (
+        TestServer(app) as server,
+        running(url=f"http://127.0.0.1:{server.port}", **{"key": "key", **settings}) as found,
+    ):
+        yield found
+
+
+async def echo(request):
+    return web.Response(body=await request.read())
+
+
+async def test_an_engine_is_asked_by_the_names_that_it_lists(tmp_path):
+    async with running(tmp_path, {"names": ["qwen3:8b", "adapter"]}) as (engine, ask):
+        assert engine.names == ("adapter", "qwen3:8b")
+        assert engine.continues
+        assert '"model": "qwen3:8b"' in (await ask("Hi"))[1]
+        assert '"model": "adapter"' in (await ask("Hi", model="adapter"))[1]
+        assert (await ask("Hi", model="gone"))[0] == 503
+        for path in ("responses", "messages", "messages/count_tokens"):
+            assert (await ask("Hi", path))[0] == 200
+
+
+async def test_an_engine_that_cannot_continue_serves_and_its_folder_is_no_name(tmp_path):
+    async with running(tmp_path, {"continues": False}) as (engine, _):
+        assert (engine.continues, engine.names) == (False, ())
+
+
+async def test_an_embedding_model_serves(tmp_path):
+    async with running(tmp_path, {"embeds": True}) as (_, ask):
+        assert (await ask("Hi", "embeddings"))[0] == 200
+
+
+async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
+    async with external(echo, name="gemma:2b") as (engine, ask):
+        assert engine.names == ("gemma:2b", "qwen3:8b")
+        assert await ask("é", seed=10**30) == (
+            200,
+            f'{{"model":"gemma:2b","messages":[{{"content": "\\u00e9"}}],"seed":{10**30}}}',
+        )
+    with pytest.raises(EngineFailed, match="401"):
+        async with external(echo, key="wrong"):
+            pass
+
+
+async def test_an_engine_that_only_fails_is_given_up(tmp_path):
+    async with running(tmp_path) as (engine, ask):
+        assert (await ask("fail"))[0] == 500
+        await until(lambda: engine.failure, "it is probed")
+        assert "only fails: 500" in engine.failure
+
+
+async def test_an_engine_that_fails_inside_its_streams_is_given_up():
+    has_failed = False
+
+    async def answer(request):
+        if not (await request.json()).get("stream"):
+            return web.Response(status=500 if has_failed else 200)
+        return web.Response(text='data: {"error": {}}\n\n', content_type="text/event-stream")
+
+    async with external(answer) as (engine, ask):
+        has_failed = True
+        await ask("Hi", stream=True)
+        await until(lambda: engine.failure, "it is probed")
+
+
+@pytest.mark.parametrize("probes", ["wait", "fail"])
+async def test_an_engine_whose_other_answers_flow_is_kept(probes):
+    is_busy, probed = False, []
+
+    async def answer(request):
+        if is_busy and "Hello" in await request.text():
+            probed.append(time.monotonic())
+            engine.suspect()
+            await ask("Hi")
+            await asyncio.sleep(1.5 if probes == "wait" else 0)
+            raise web.HTTPInternalServerError
+        return await echo(request)
+
+    async with external(answer, silence_s=1) as (engine, ask):
+        is_busy = True
+        engine.suspect()
+        await until(lambda: len(probed) > (1 if probes == "wait" else 5), "it is probed again")
+        assert not engine.failure
+
+
+WITH_A_WORKER = """
+import json, os, runpy, subprocess, sys
+worker = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(300)"],
+    start_new_session=True)
+sys.argv = sys.argv[1:]
+with open(sys.argv[1] + "/seen", "w") as file:
+    json.dump([worker.pid, dict(os.environ)], file)
+runpy.run_path(sys.argv[0])
+"""
+
+
+@pytest.mark.parametrize("passes_token", [False, True])
+async def test_an_engine_gets_no_token_and_leaves_no_worker(tmp_path, monkeypatch, passes_token):
+    monkeypatch.setenv("KVSTORE_TOKEN", "secret-1")
+    monkeypatch.setenv("KVSTORE_URL", "kv://secret-2@127.0.0.1")
+    command = (sys.executable, "-c", WITH_A_WORKER, *ENGINE[1:])
+    async with running(tmp_path, command=command, passes_token=passes_token):
+        pid, environment = json.loads((tmp_path / "seen").read_text())
+        worker = psutil.Process(pid)
+    assert ("secret-1" in str(environment)) == ("secret-2" in str(environment)) == passes_token
+    await until(lambda: not worker.is_running() or worker.status() == "zombie", "the worker ends")
