@@ -25,10 +25,10 @@ from kvstore.client.transport import sockets
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.errors import (
     KVError,
-    Unavailable,
 )
 from kvstore.wire.protocol import Refused, RouteQuery, Routes
 from tests.support.fake_cluster import FakeCluster
+from tests.support.waiting import WAIT_S, wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -226,21 +226,27 @@ def test_a_forked_child_has_its_own_connections_and_ids(
 def test_a_forked_child_keeps_no_connection_open(cluster: FakeCluster, db: Client) -> None:
     """This includes a connection on which another thread waits: otherwise the node would not notice
     that its caller is gone."""
+
+    connections = []
+
+    def find_connections():
+        objects = [each for each in gc.get_objects() if isinstance(each, sockets._Connection)]
+        connections.extend(each for each in objects if each.sock.fileno() != -1)
+        return connections
+
     db.get("k")
     cluster.requests.clear()
     cluster.rule = lambda _: "silent"
     with ThreadPoolExecutor(1) as threads:
-        call = threads.submit(db.get, "k", timeout=0.5)
-        while not cluster.requests:
-            time.sleep(0)
-        objects = [each for each in gc.get_objects() if isinstance(each, sockets._Connection)]
-        connections = [each for each in objects if each.sock.fileno() != -1]
+        call = threads.submit(db.get, "k", timeout=WAIT_S)
+        wait_for(lambda: cluster.requests, "the node has the request")
+        wait_for(find_connections, "the call has a connection")
         child = os.fork()
         if child == 0:
             os._exit(sum(each.sock.fileno() != -1 for each in connections))
         assert os.waitpid(child, 0)[1] == 0
-        assert connections
-        assert isinstance(call.exception(), Unavailable)
+        cluster.rule = None
+        assert call.result() is None
 
 
 @pytest.mark.usefixtures("interrupts")
