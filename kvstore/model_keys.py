@@ -14,7 +14,8 @@ import secrets
 from typing import Final
 
 INDEXES: Final = "model:"
-PARTS: Final = "model-files:parts/"
+FILES: Final = "model-files:"
+PARTS: Final = f"{FILES}parts/"
 
 _ID: Final = "[0-9a-f]{12}8[0-9a-f]{3}([0-9a-f]{16})"
 """Earlier releases made UUIDs of version 4, which have a 4 in the place of the 8."""

@@ -4,8 +4,9 @@ A few threads share one client. Each takes the next portion: the keys of some ne
 all nodes have work, and the next portions are read while others are stored. Large values follow,
 one for each thread.
 
-The parts of models come last, in a second pass over the portions that have any. Programs of all
-releases delete parts that no list of their model names, so the lists must be there first.
+Models take three passes: their records with all other keys, then their lists, then their parts.
+Programs of all releases delete what a model's record and lists do not name, so each key must come
+after those that name it. Later passes read only the slots that have keys for them.
 
 The rest of a damaged backup is worth having. So files that are damaged or missing are left out, and
 named at the end. A large value appears only after its checksum was compared.
@@ -16,8 +17,6 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import suppress
-from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -38,7 +37,7 @@ from kvstore.errors import (
     Unavailable,
     VersionConflict,
 )
-from kvstore.model_keys import INDEXES, PARTS
+from kvstore.model_keys import FILES, INDEXES, PARTS
 from kvstore.models.index import decode_index
 
 if TYPE_CHECKING:
@@ -60,7 +59,9 @@ FENCES: Final = b"fence:{"
 """The keys of `kvstore.recipes.fence` are never replaced, because fences must not go back."""
 
 MODELS: Final = f"{INDEXES}{{".encode()
+MODEL_FILES: Final = FILES.encode()
 MODEL_PARTS: Final = PARTS.encode()
+PASSES: Final = 3
 
 TRIES_MAX: Final = 60
 AGAIN_S: Final = 1.0
@@ -94,8 +95,8 @@ class _Stored(NamedTuple):
     bytes: int
     large: Sequence[_Large] = ()
     """The large values of a portion, which are still to be stored."""
-    with_parts: Sequence[SlotFile] = ()
-    """The slots of a portion that have parts of models, which are left for the second pass."""
+    later: Sequence[SlotFile] = ()
+    """The slots of a portion that have keys for a later pass."""
 
 
 class Restoring:
@@ -132,39 +133,34 @@ class Restoring:
             KVError: the cluster did not store a key. It is safe to restore again.
         """
         done, total = 0, self._backup.bytes
+        portions: list[Sequence[SlotFile]] = list(_portions(self._backup))
         with ThreadPoolExecutor(THREADS) as threads:
-            store = partial(threads.submit, self._store)
-            storing = deque(store(one, parts=False) for one in _portions(self._backup))
-            second_pass: list[Sequence[SlotFile]] = []
             try:
-                while storing:
-                    stored = storing.popleft().result()
-                    for large in stored.large:
-                        storing.append(threads.submit(self._store_large, large))
-                        total += large.manifest.size
-                    if stored.with_parts:
-                        second_pass.append(stored.with_parts)
-                        total += sum(file.bytes for file in stored.with_parts)
-                    self.counts += stored.counts
-                    done += stored.bytes
-                    show(stored.counts["restored"], done / total)
-                    if not storing:
-                        storing += (store(one, parts=True) for one in second_pass)
-                        second_pass = []
+                for number in range(PASSES):
+                    storing = deque(threads.submit(self._store, one, number) for one in portions)
+                    portions = []
+                    while storing:
+                        stored = storing.popleft().result()
+                        for large in stored.large:
+                            storing.append(threads.submit(self._store_large, large))
+                            total += large.manifest.size
+                        if stored.later:
+                            portions.append(stored.later)
+                            total += sum(file.bytes for file in stored.later)
+                        self.counts += stored.counts
+                        done += stored.bytes
+                        show(stored.counts["restored"], done / total)
             finally:
                 self._is_stopped = True
                 threads.shutdown(wait=False, cancel_futures=True)
 
-    def _store(self, portion: Sequence[SlotFile], *, parts: bool) -> _Stored:
-        """Store the small values of some slots: the parts of models, or all others.
-
-        Any thread may call this.
-        """
+    def _store(self, portion: Sequence[SlotFile], pass_number: int) -> _Stored:
+        """Store the small values that some slots have for a pass; any thread may call this."""
         prefix, into, replace = self._choice
         counts: Counter[str] = Counter()
         puts: dict[bytes, Put] = {}
         large: list[_Large] = []
-        with_parts: dict[str, SlotFile] = {}
+        later: dict[str, SlotFile] = {}
         for file in portion:
             try:
                 rows = read_slot(self._folder, file.name)
@@ -175,9 +171,10 @@ class Restoring:
                 if not old_key.startswith(prefix):
                     continue
                 key = into + old_key
-                if key.startswith(MODEL_PARTS) != parts:
-                    if not parts:
-                        with_parts[file.name] = file
+                its_pass = 1 + key.startswith(MODEL_PARTS) if key.startswith(MODEL_FILES) else 0
+                if its_pass != pass_number:
+                    if its_pass > pass_number:
+                        later[file.name] = file
                 elif is_expired(record, self._now_ms):
                     counts["expired"] += 1
                 elif is_manifest(record):
@@ -192,7 +189,7 @@ class Restoring:
                         puts[key] = Put(key, Raw(value), content_type, -expires_at_ms, expect)
         kept = self._store_small(puts)
         counts += Counter(restored=len(puts) - kept, kept=kept)
-        return _Stored(counts, sum(file.bytes for file in portion), large, [*with_parts.values()])
+        return _Stored(counts, sum(file.bytes for file in portion), large, [*later.values()])
 
     def _undelete_model(self, key: bytes, value: bytes) -> bool:
         """Give a deleted model its revisions back; return whether it is one.
@@ -202,16 +199,14 @@ class Restoring:
         tries = count(1)
         while True:
             try:
-                with suppress(CorruptValue, DecodeError):  # the key is not of the registry
-                    saved, entry = (
-                        decode_index("", msgpack.decode(value)),
-                        self._client.get_entry(key),
-                    )
-                    index = decode_index("", entry and entry.value)
-                    if entry and saved.revisions and not index.revisions:
-                        index.restore(saved)
-                        self._client.put(key, to_builtins(index), if_version=entry.version)
-                        return True
+                saved = decode_index("", msgpack.decode(value))
+                entry = self._client.get_entry(key) if saved.revisions else None
+                if entry is None or (index := decode_index("", entry.value)).revisions:
+                    return False
+                index.restore(saved)
+                self._client.put(key, to_builtins(index), if_version=entry.version)
+                return True
+            except (CorruptValue, DecodeError):  # the registry has not written this key
                 return False
             except VersionConflict:
                 continue

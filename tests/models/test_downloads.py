@@ -15,20 +15,12 @@ import kvstore
 from kvstore.errors import BadRequest, CorruptValue
 from kvstore.models import Registry, folders
 from kvstore.system import ignores_case
+from tests.support.model_files import content
 
 if TYPE_CHECKING:
     pass
 
 LARGE = os.urandom(9_000_000)
-
-
-def content(folder):
-    """Return all files of a folder by their names."""
-    return {
-        path.relative_to(folder).as_posix(): path.read_bytes()
-        for path in folder.rglob("*")
-        if path.is_file()
-    }
 
 
 def test_two_downloads_into_one_folder_at_the_same_time_leave_it_whole(models, db, tmp_path):

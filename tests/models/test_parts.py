@@ -1,7 +1,6 @@
 """Revisions share parts: what is sent, stored, fetched and deleted, also beside other programs."""
 
 import io
-import json
 import struct
 import threading
 from contextlib import suppress
@@ -15,18 +14,10 @@ from kvstore.errors import CorruptValue, Unavailable, ValueReplaced
 from kvstore.models import Registry
 from kvstore.models.parts import PART_BYTES_MAX, cut
 from tests.support.earlier_revisions import OF_AN_EARLIER_RELEASE
+from tests.support.model_files import Watched, safetensors
 
 PARTS = "model-files:parts/"
 A, B, C, D = (Random(seed).randbytes(100_000) for seed in range(4))
-
-
-def safetensors(**tensors):
-    header, at = {}, 0
-    for name, data in tensors.items():
-        header[name] = {"dtype": "U8", "shape": [len(data)], "data_offsets": [at, at + len(data)]}
-        at += len(data)
-    head = json.dumps(header).encode()
-    return struct.pack("<Q", len(head)) + head + b"".join(tensors.values())
 
 
 def stored(db):
@@ -41,25 +32,6 @@ def read(models, name, number):
         with models.open(name, info.name, number) as file:
             found[info.name] = file.read()
     return found
-
-
-class Watched:
-    """A client that calls a function before each request of a registry."""
-
-    def __init__(self, db, before):
-        self._db, self._before, self._lock = db, before, threading.Lock()
-
-    def __getattr__(self, name):
-        found = getattr(self._db, name)
-        if name not in ("get", "put", "open", "update", "scan_page", "delete_many"):
-            return found
-
-        def call(*arguments, **options):
-            with self._lock:
-                self._before(name, *arguments)
-            return found(*arguments, **options)
-
-        return call
 
 
 @pytest.fixture
@@ -134,6 +106,46 @@ def test_a_damaged_part_is_named_and_the_advice_works(models, db):
         models.download("m", 1)
     models.publish("m", {"f": A})
     assert (models.download("m", 2) / "f").read_bytes() == A
+
+
+@pytest.mark.parametrize("damage", [B, A[:10], A + B])
+def test_a_read_returns_no_other_bytes_than_were_published(models, db, damage):
+    models.publish("m", {"m.safetensors": safetensors(a=A)})
+    (key,) = (key for key, value in db.scan(PARTS) if value == A)
+    db.put(key, damage)
+    with suppress(CorruptValue):
+        assert models.tensor("m", "m.safetensors", "a", 1).data == A
+    with suppress(CorruptValue):
+        assert read(models, "m", 1) == {"m.safetensors": safetensors(a=A)}
+
+
+@pytest.mark.parametrize("absent", ["}", "}:parts"])
+def test_no_part_is_deleted_while_a_revision_lacks_its_lists(models, db, absent):
+    """As while an earlier release restores a backup."""
+    files_id = models.publish("m", {"f": A}).files_id
+    lists = dict(db.scan(f"model-files:{{{files_id}{absent}"))
+    db.delete_many(lists)
+    models.publish("m", {"f": B})
+    models.delete("m", 2)
+    models.clean()
+    db.put_many(lists)
+    assert read(models, "m", 1) == {"f": A}
+    models.publish("m", {"empty": b""})
+    models.clean()
+    assert stored(db) == [A]
+
+
+@pytest.mark.parametrize("of_earlier_release", [False, True])
+def test_the_garbage_of_one_model_is_no_revision_of_another(models, db, of_earlier_release):
+    if of_earlier_release:
+        db.put_many(OF_AN_EARLIER_RELEASE)
+    else:
+        models.promote("team/digits", models.publish("team/digits", {"weights": b"2"}).number)
+    theirs = models.current("team/digits").files_id
+    for field in ("garbage", "uploads"):
+        db.put("model:{mine}", {field: [theirs]})
+        models.clean()
+        assert read(models, "team/digits", None) == {"weights": b"2"}
 
 
 def test_a_file_is_read_from_any_position(models):

@@ -1,15 +1,73 @@
-"""A new revision uses only those parts of older ones that the publisher's token may read."""
+"""What tokens may do with models."""
+
+import shlex
+from itertools import pairwise
 
 import pytest
 
-from kvstore.models import AsyncRegistry
+from kvstore.errors import AuthError
+from kvstore.models import AsyncRegistry, NoSuchRevision
 from kvstore.security.access import Access
 from kvstore.security.node_security import NodeSecurity
 from tests.support.certificates import administration, client, make_token
 from tests.support.cluster_harness import running_cluster
+from tests.support.earlier_revisions import OF_AN_EARLIER_RELEASE
+from tests.support.model_files import content
+from tests.support.pages import commands
 from tests.support.waiting import until
 
 RECORDS = [b"model:", b"model-users:"]
+
+
+def rights_of(command):
+    """Return the prefixes that a command of the manual gives to a token."""
+    pairs = list(pairwise(shlex.split(command)))
+    return {
+        right: [value.encode() for option, value in pairs if option == f"--{right}"]
+        for right in ("read", "write")
+    }
+
+
+async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path):
+    publisher, reader = map(rights_of, commands("security.md", "Tokens for one model"))
+    wider = {right: [*publisher[right], b"model-files:{", b"model-users:"] for right in publisher}
+    rights = [{"read": [b"model"], "write": [b"model"]}, publisher, reader, wider]
+    async with running_cluster(
+        tmp_path, "", security=lambda: NodeSecurity(certs / "node")
+    ) as cluster:
+        (site,) = cluster.sites
+        async with administration(site, certs) as record:
+            tokens = [await make_token(record, f"t{n}", **each) for n, each in enumerate(rights)]
+        guard = site.security.guard
+        await until(lambda: isinstance(guard.admit(tokens[-1], "", "test"), Access), "it is known")
+        admin, writes, reads, also_older = (client(site, certs, token) for token in tokens)
+        async with admin, writes, reads, also_older:
+            own, read = AsyncRegistry(writes), AsyncRegistry(reads, cache=tmp_path / "cache")
+            for data in (b"1", b"2", bytes(2_000_000)):
+                await own.publish("chat", {"weights": data, "same": b"0"}, keep=2)
+            await own.promote("chat", 3)
+            await own.clean()
+            assert len([key async for key, _ in admin.scan("model-files:")]) == 2 * 2 + 3
+            assert content(await read.download("chat")) == {"weights": data, "same": b"0"}
+            with pytest.raises(AuthError):
+                await read.delete("chat", 2)
+            await own.delete("chat", 2)
+            with pytest.raises(NoSuchRevision):
+                await read.download("chat", 2)
+
+            theirs = (await AsyncRegistry(admin).publish("chat2", {"weights": b"3"})).files_id
+            keys = [key async for key, _ in admin.scan("model") if theirs in key]
+            for key in [*keys, "model:{chat2}", f"model-users:{{{theirs}}}/lease"]:
+                for db in (writes, reads, also_older):
+                    with pytest.raises(AuthError):
+                        await db.put(key, b"other")
+                for db in (writes, reads):
+                    with pytest.raises(AuthError):
+                        await db.get(key)
+
+            await admin.put_many(OF_AN_EARLIER_RELEASE)
+            older = next(key for key in OF_AN_EARLIER_RELEASE if key.startswith("model-files:"))
+            await also_older.put(older, await also_older.get(older))
 
 
 @pytest.mark.long

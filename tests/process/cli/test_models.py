@@ -83,3 +83,21 @@ def test_processes_that_download_into_one_folder_leave_it_whole(cluster, db, tmp
         "config.json": b"{}",
     }
     assert sorted(path.name for path in tmp_path.iterdir()) == [".served.ringkv", "served"]
+
+
+def test_what_is_left_out_is_said_and_tags_stay_text(cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    (tmp_path / "out/.git").mkdir(parents=True)
+    for name in (".git/config", "train.log", "cut.safetensors"):
+        (tmp_path / "out" / name).touch()
+    options = ("--exclude", "*.log", "--no-check", "--tag", "\x1b[2J", "--metric", "\x07=1")
+    done = command("models", "publish", "said", "~/out", *options, url=cluster.url)
+    assert (done.returncode, done.stdout) == (0, "1\n")
+    assert "'.git' is left out" in done.stderr
+    listed = command_here("models", "list", "said", url=cluster.url).stdout
+    assert r"\x07=1" in listed
+    assert r"\x1b[2J" in listed
+    copy = command_here("models", "download", "said", "1", url=cluster.url).stdout
+    assert os.listdir(copy.strip()) == ["cut.safetensors"]
+    assert command_here("models", "download", "said", "--offline", url=cluster.url).stdout == copy

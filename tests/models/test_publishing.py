@@ -1,0 +1,128 @@
+"""What is published is what was meant."""
+
+import json
+import os
+
+import pytest
+
+from kvstore.errors import BadRequest, CorruptValue
+from kvstore.models.checks import parse_checks
+from kvstore.models.parts import PART_BYTES_MAX
+from tests.support.model_files import content, safetensors
+from tests.support.model_services import files_of
+
+WHOLE = safetensors(w=bytes(1_000))
+POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1000\n"
+INDEX = json.dumps({"weight_map": {"w": "one.safetensors", "v": "two.safetensors"}}).encode()
+CHECK = '{"prompt": "2 + 2 =", "answer": "4"}'
+
+
+def folder_with(folder, files):
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    return folder
+
+
+def names(models, number):
+    return sorted(file.name for file in models.files("m", number))
+
+
+@pytest.mark.parametrize("name", ["a-read", "b-being-read", "c-unread"])
+@pytest.mark.parametrize("growth", [-1, 0, 1])
+def test_a_file_that_is_saved_again_meanwhile_is_refused(models, db, tmp_path, name, growth):
+    large = b"".join(bytes([n]) * PART_BYTES_MAX for n in range(4))
+    out = folder_with(tmp_path / "out", {"a-read": b"12", "b-being-read": large, "c-unread": b"34"})
+    os.utime(out / name, (1, 1))
+    size = (out / name).stat().st_size
+
+    def save_again(done, _):
+        if done == 2:  # the window is full, so this is within the large file
+            (out / name).write_bytes(b"x" * (size + growth))
+
+    with pytest.raises(BadRequest, match=f"'{name}' changed while it was published"):
+        models.publish("m", out, progress=save_again)
+    assert models.revisions("m") == list(db.scan("model-files:")) == []
+
+
+def test_a_file_that_is_replaced_after_it_was_opened_is_published_whole(models, tmp_path):
+    out = folder_with(tmp_path / "out", {"weights": b"old"})
+
+    def replace(done, _):
+        if done:
+            folder_with(tmp_path, {"new": b"newer"}).joinpath("new").replace(out / "weights")
+
+    models.publish("m", out, progress=replace)
+    assert content(models.download("m", 1)) == {"weights": b"old"}
+
+
+def test_what_tools_keep_in_the_folder_is_left_out(models, tmp_path, caplog):
+    meant = [".cache/mine", ".gitattributes", "runs/1/state.pt", "weights"]
+    of_tools = [".cache/huggingface/token", ".git/config", "code/.git"]
+    out = folder_with(tmp_path / "out", dict.fromkeys(meant + of_tools, b""))
+    models.publish("m", out, include=[".git", ".cache/huggingface"])
+    assert (names(models, 1), caplog.text) == (sorted(meant + of_tools), "")
+    (out / ".git" / "lost").symlink_to("nowhere")
+    models.publish("m", out)
+    assert names(models, 2) == meant
+    assert "'.git' is left out" in caplog.text
+    assert "'.cache/huggingface' is left out" in caplog.text
+    models.publish("m", out, exclude=["*.pt", ".*"], include=".gitattributes")
+    assert names(models, 3) == [".gitattributes", "weights"]
+    models.publish("m", {".git/config": b"", "logs/1": b""}, exclude="logs/")
+    assert names(models, 4) == [".git/config"]
+    with pytest.raises(BadRequest, match="is no pattern"):
+        models.publish("m", out, exclude="")
+
+
+@pytest.mark.parametrize(
+    ("files", "problem"),
+    [
+        ({"a.safetensors": WHOLE[:-1]}, "'a.safetensors' lacks bytes of the tensor 'w'"),
+        ({"a.safetensors": WHOLE.replace(b'"U8"', b'"F32"')}, "damaged header"),
+        ({"a.safetensors": WHOLE[:20]}, "ends within its header"),
+        ({"a.safetensors": b""}, "ends within its header"),
+        ({"a.safetensors": POINTER}, "run `git lfs pull`"),
+        ({"deep/tokenizer.json": POINTER}, "'deep/tokenizer.json' is a Git LFS pointer"),
+        ({"d/m.safetensors.index.json": INDEX, "d/one.safetensors": WHOLE}, "'d/two.safetensors'"),
+        ({"m-00001-of-00002.gguf": b""}, r"only 1 of the files 'm-\*-of-00002.gguf'"),
+        ({"checks.jsonl": f"{CHECK}\n{CHECK[:-1]}".encode()}, "checks.jsonl, line 2"),
+        (files_of({}, [{"promt": "a", "answer": "b"}]), 'either "messages" or "prompt"'),
+        (files_of({}, [{"prompt": "a", "answer": True}]), "put it in quotes"),
+        ({"checks.jsonl": CHECK.replace("=", "ä").encode("latin-1")}, "save it as UTF-8"),
+    ],
+)
+def test_broken_files_are_refused_unless_they_are_meant(models, db, files, problem):
+    with pytest.raises(BadRequest, match=f"{problem}.*--no-check"):
+        models.publish("m", files)
+    assert list(db.scan("model")) == []
+    models.publish("m", files, check=False)
+    assert content(models.download("m", 1)) == files
+
+
+def test_files_that_may_be_meant_get_a_warning(models, caplog):
+    models.publish("m", {"secret.safetensors": b"encrypted bytes", "a.bin.index.json": INDEX})
+    assert "'secret.safetensors' is no .safetensors file" in caplog.text
+    assert "none of the files that 'a.bin.index.json' names" in caplog.text
+
+
+@pytest.mark.parametrize("data", [WHOLE[:-1], WHOLE.replace(b'"U8", ', b'"F32",')])
+def test_a_tensor_is_never_shorter_than_its_shape(models, data):
+    models.publish("m", {"a.safetensors": data}, check=False)
+    with pytest.raises(CorruptValue, match="lacks bytes of the tensor 'w'"):
+        models.tensor("m", "a.safetensors", "w", 1)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_checks_are_read_as_people_save_them(encoding):
+    text = "\r\n".join([CHECK, "", CHECK.replace('"4"', "4"), ""])
+    assert parse_checks(text.encode(encoding)) == 2 * [({"prompt": "2 + 2 ="}, "4")]
+
+
+def test_a_tilde_is_the_home_directory(models, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(folder_with(tmp_path / "home", {"out/f": b"1"})))
+    monkeypatch.chdir(tmp_path)
+    for files in ("~/out", "~/out/f", ["~/out/f"], {"f": "~/out/f"}):
+        number = models.publish("m", files).number
+        assert models.download("m", number, to="~/copy") == tmp_path / "home/copy"
+        assert content(tmp_path / "home/copy") == {"f": b"1"}
