@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 import pytest
@@ -39,6 +39,9 @@ _OWN_URL: Final = pytest.StashKey[str]()
 
 _UNDO: Final = pytest.StashKey[ExitStack]()
 """Leads the clients back to the real cluster after a test."""
+
+_VARIABLES: Final = pytest.StashKey[dict[str, tuple[str, str | None]]]()
+"""The environment variables that this plugin has set: its value, and the one before."""
 
 
 @pytest.fixture(scope="session")
@@ -89,9 +92,13 @@ def _kvstore_isolation(kvstore_url: str, request: pytest.FixtureRequest) -> Exit
     from kvstore.client.redirection import redirected
 
     undo = request.node.stash[_UNDO] = ExitStack()
-    undo.enter_context(_variable("KVSTORE_URL", kvstore_url))
-    if kvstore_url == request.config.stash.get(_OWN_URL, None):  # that node has no TLS
-        undo.enter_context(_variable("KVSTORE_CERTS", None))
+    if os.environ.get("KVSTORE_URL") != kvstore_url:
+        # Another spelling tells our value from that of a fixture which sets it for later tests too.
+        ending = "&" if "?" in kvstore_url else "?"
+        _set_variable(request.config, "KVSTORE_URL", kvstore_url + ending)
+    is_own = kvstore_url == request.config.stash.get(_OWN_URL, None)
+    if is_own and os.environ.get("KVSTORE_CERTS"):  # that node has no TLS
+        _set_variable(request.config, "KVSTORE_CERTS", "")
     undo.enter_context(redirected(kvstore_url))
     return undo
 
@@ -131,22 +138,19 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     yield
     if _UNDO in item.stash:
         item.stash[_UNDO].close()
+    _restore_variables(item.config)
 
 
-@contextmanager
-def _variable(name: str, value: str | None) -> Iterator[None]:
-    """Set or remove an environment variable for a block. A change by another fixture stays."""
-    before = os.environ.get(name)
-    _set_variable(name, value)
-    try:
-        yield
-    finally:
+def _set_variable(config: pytest.Config, name: str, value: str) -> None:
+    """Set an environment variable until the end of the test, unless a fixture changes it."""
+    config.stash.setdefault(_VARIABLES, {})[name] = value, os.environ.get(name)
+    os.environ[name] = value
+
+
+def _restore_variables(config: pytest.Config) -> None:
+    """Take back this plugin's values, also those that a shared fixture has just put back."""
+    for name, (value, before) in config.stash.get(_VARIABLES, {}).items():
         if os.environ.get(name) == value:
-            _set_variable(name, before)
-
-
-def _set_variable(name: str, value: str | None) -> None:
-    if value is None:
-        os.environ.pop(name, None)
-    else:
-        os.environ[name] = value
+            del os.environ[name]
+            if before is not None:
+                os.environ[name] = before

@@ -107,6 +107,33 @@ def test_it(earlier, kvstore_db):
     assert kvstore_db.get("shop:earlier") == 1
 """
 
+WITH_A_VARIABLE_OF_ITS_OWN = """
+import os, kvstore, pytest
+
+REAL = os.environ["KVSTORE_URL"]
+
+class TestWithTheVariable:
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def store_for_all(kvstore_url):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("KVSTORE_URL", kvstore_url)
+            patch.delenv("KVSTORE_CERTS", raising=False)
+            yield
+
+    @pytest.mark.parametrize("again", range(2))
+    def test_with_the_fixture(self, kvstore_db, again):
+        pass
+
+    def test_without_the_fixture(self):
+        assert "KVSTORE_CERTS" not in os.environ
+        kvstore.connect().put("shop:later", 1)
+
+def test_afterwards():
+    assert os.environ["KVSTORE_URL"] == REAL
+    assert os.environ["KVSTORE_CERTS"] == "certs"
+"""
+
 
 def run_pytest(folder, **variables):
     done = subprocess.run(
@@ -136,3 +163,10 @@ def test_a_project_prepares_its_own_store_before_it_is_used(cluster, db, tmp_pat
     output = run_pytest(tmp_path, KVSTORE_URL=cluster.url)
     assert db.get("shop:earlier") is None
     assert "1 passed" in output, output
+
+
+def test_a_shared_fixture_may_keep_all_its_tests_from_the_real_cluster(cluster, db, tmp_path):
+    (tmp_path / "test_shop.py").write_text(WITH_A_VARIABLE_OF_ITS_OWN)
+    output = run_pytest(tmp_path, KVSTORE_URL=cluster.url, KVSTORE_CERTS="certs")
+    assert db.get("shop:later") is None
+    assert "4 passed" in output, output
