@@ -223,6 +223,7 @@ bench.sizes := scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.
 bench.slots := scripts.speed.slots
 bench.stages := scripts.speed.stages
 bench.tls := scripts.compare.tls
+bench.ycsb := scripts.compare.ycsb
 BENCHMARKS := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 # Only the command line names one: some systems have NAME in the environment.

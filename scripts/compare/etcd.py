@@ -98,6 +98,11 @@ class Etcd:
         """The process ids, one for each member."""
         return self._processes.pids
 
+    @property
+    def leader_url(self) -> str:
+        """The address of the leader's gateway."""
+        return f"http://{HOST}:{self._leader_port}"
+
     def start(self) -> None:
         """Start all members, and return when there is a leader that serves."""
         peers = {port: f"http://{HOST}:{port + MEMBERS}" for port in self._ports}
@@ -237,7 +242,7 @@ class Etcd:
     async def _calling(
         self, path: str, document: Callable[[], Any]
     ) -> AsyncIterator[Callable[[], Awaitable[object]]]:
-        url = f"http://{HOST}:{self._leader_port}{path}"
+        url = self.leader_url + path
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=TASKS)) as session:
 
             async def call() -> None:
@@ -260,8 +265,7 @@ class Etcd:
             path=path,
             rest=rest,
         )
-        url = f"http://{HOST}:{self._leader_port}"
-        return run_wrk(script, url, self._directory, seconds)
+        return run_wrk(script, self.leader_url, self._directory, seconds)
 
 
 class EtcdCaller:

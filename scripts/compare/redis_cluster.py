@@ -75,6 +75,11 @@ class RedisCluster:
         return self._client
 
     @property
+    def port(self) -> int:
+        """The port of one server, which tells a client of the others."""
+        return self._ports[0]
+
+    @property
     def version(self) -> str:
         """The versions of the server and the client."""
         output = subprocess.run([self._server, "--version"], capture_output=True, text=True)

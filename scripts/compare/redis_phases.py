@@ -214,13 +214,13 @@ class _AsyncCalls:
     def put_wait(self, load: Load) -> CallContext:
         async def call(client: Any) -> None:
             key = random.choice(load.drawn)
-            await _with_wait(client, key, client.pipeline().set(key, load.value))
+            await with_wait(client, key, client.pipeline().set(key, load.value))
 
         return self._calling(call)
 
     def incr_wait(self, load: Load) -> CallContext:
         async def call(client: Any) -> None:
-            await _with_wait(client, COUNTER, client.pipeline().incr(COUNTER))
+            await with_wait(client, COUNTER, client.pipeline().incr(COUNTER))
 
         return self._calling(call)
 
@@ -234,7 +234,8 @@ class _AsyncCalls:
             yield lambda: call(client)
 
 
-async def _with_wait(client: Any, key: str, pipeline: Any) -> None:
+async def with_wait(client: Any, key: str, pipeline: Any) -> None:
+    """Send a pipeline of writes to one master, and wait until its replica has them."""
     node = client.get_node_from_key(key)
     pipeline.execute_command("WAIT", 1, WAIT_MS, target_nodes=node)
     check((await pipeline.execute())[-1])

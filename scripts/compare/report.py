@@ -70,10 +70,7 @@ class Comparison:
 
 def page(comparison: Comparison, plots: Sequence[str]) -> str:
     """Format the page in Markdown."""
-    parts = [INTRODUCTION, *(f"- {note}\n" for note in comparison.notes)]
-    block = [*comparison.machine.lines(), f"{'software':12} {'; '.join(comparison.versions)}"]
-    block.append(f"{'run':12} {comparison.settings}")
-    parts.append("```text\n" + "\n".join(block) + "\n```\n")
+    parts = [INTRODUCTION, *conditions(comparison)]
     parts.append("## What each promises\n")
     parts.append(
         table(
@@ -96,6 +93,14 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
     if comparison.large:
         parts += ["## One large value\n", LARGE, *comparison.large, ""]
     return "\n".join(parts)
+
+
+def conditions(comparison: Comparison) -> list[str]:
+    """Return the paragraphs on what went wrong, the machine, the software and the run."""
+    block = [*comparison.machine.lines(), f"{'software':12} {'; '.join(comparison.versions)}"]
+    block.append(f"{'run':12} {comparison.settings}")
+    notes = [f"- {note}\n" for note in comparison.notes]
+    return [*notes, "```text\n" + "\n".join(block) + "\n```\n"]
 
 
 def rows(cases: Iterable[Case], samples: Sequence[Sample]) -> Iterable[list[str]]:
