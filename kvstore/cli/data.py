@@ -28,12 +28,13 @@ from kvstore.cli.output import (
     is_for_people,
     output_option,
     print_columns,
+    status_of,
 )
 from kvstore.client import LargeValue
 from kvstore.client.ranges import KeyRange, checked_range
 from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import PART_BYTES
-from kvstore.errors import BadRequest, ValueTooLarge, WrongType
+from kvstore.errors import BadRequest, PartialFailure, ValueTooLarge, WrongType
 from kvstore.json_values import dump_json, load_json
 from kvstore.units import human_bytes
 
@@ -160,13 +161,19 @@ def _output_file(_: click.Context, __: click.Parameter, name: str | None) -> Pat
     "--entry", is_flag=True, help="Print JSON with the value, version, expiry and content type."
 )
 @click.option(
-    "-o",
     "--output-file",
     "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write to FILE. Run the same command again to continue after an interruption.",
+)
+@click.option(
+    "-o",
+    "short_path",
     type=click.Path(dir_okay=False),
     callback=_output_file,
     metavar="FILE",
-    help="Write to FILE. Run the same command again to continue after an interruption.",
+    help="Short for --output-file. Write ./json for a file that is named like a format.",
 )
 @_consistency
 def get(
@@ -176,6 +183,7 @@ def get(
     as_json: bool,
     entry: bool,
     path: Path | None,
+    short_path: Path | None,
     consistency: str,
 ) -> ExitStatus:
     """Print the value of KEY. The exit status is 1 if the key does not exist.
@@ -183,6 +191,7 @@ def get(
     Text is printed with a line end, and other values as JSON. Bytes are printed as they are; on a
     terminal, a line end follows.
     """
+    path = short_path or path
     with connect(url, timeout) as client:
         found = client.get_entry(key_argument(key), consistency=consistency)
         if found is not None and isinstance(found.value, LargeValue) and not entry:
@@ -301,7 +310,12 @@ def _delete_below(client: Client, prefix: str, *, is_sure: bool) -> ExitStatus:
             raise BadRequest(f"{found}; nothing was deleted: add --yes to delete them")
         if count and not click.confirm(f"{found}. Delete?", err=True):
             return ExitStatus.OK
-    deleted = client.delete_prefix(begin)
+    try:
+        deleted = client.delete_prefix(begin)
+    except PartialFailure as failure:
+        first = next(iter(failure.errors.values()))
+        click.echo(f"kvstore: stopped, and keys may be left. The first error: {first}", err=True)
+        return status_of(failure)
     click.echo(deleted)
     return ExitStatus.OK if deleted else ExitStatus.NOT_FOUND
 

@@ -133,8 +133,9 @@ def _with_shared_options(
         if option.name in _SHARED_OPTIONS and ctx.params.get(option.name) is not None
         for word in (option.opts[0], ctx.params[option.name])
     ]
-    at = 1 if isinstance(command, click.Group) and args and args[0] in command.commands else 0
-    return [*args[:at], *given, *args[at:]]
+    if not isinstance(command, click.Group):
+        return [*given, *args]
+    return [args[0], *given, *args[1:]] if args and args[0] in command.commands else args
 
 
 def read_config(path: Path) -> dict[str, Any]:
@@ -185,7 +186,7 @@ def _check_names(given: Iterable[str], known: Collection[str], what: str) -> Non
 )
 @click.option("--url", metavar="URL", help="The same as --url after the command.")
 @click.option("--timeout", metavar="TIME", help="The same as --timeout after the command.")
-@click.option("-o", "--output", metavar="FORMAT", help="The same as --output after the command.")
+@click.option("-o", "--output", metavar="FORMAT", help="The same as -o after the command.")
 @click.pass_context
 def cli(ctx: click.Context, /, config: Path, **_shared: str | None) -> None:
     """Run the nodes of a replicated key-value store, use its data, and look after it."""

@@ -496,7 +496,8 @@ def test_get_refuses_the_name_of_a_format_as_a_file(run, tmp_path):
             assert (status, "--json" in text, f"./{name}" in text) == (ExitStatus.USAGE, True, True)
             assert not (tmp_path / name).exists()
         assert run("get", "k", "-o", "./json", "--url", cluster.url) == (0, "")
-    assert (tmp_path / "json").read_text() == "hello\n"
+        assert run("get", "k", "--output-file", "wide", "--url", cluster.url) == (0, "")
+    assert (tmp_path / "json").read_text() == (tmp_path / "wide").read_text() == "hello\n"
 
 
 def test_shared_options_may_stand_before_the_command(run, monkeypatch):
@@ -506,7 +507,7 @@ def test_shared_options_may_stand_before_the_command(run, monkeypatch):
         assert run(*before, "put", "--", "--url", "-1")[0] == 0
         assert run(*before, "-o", "name", "scan") == (0, "--url\n")
         assert run(*before, "-o", "json", "scan", "-o", "name") == (0, "--url\n")
-        assert run(*before, "models", "list")[0] == 0
+        assert run(*before, "models", "list")[0] == run(*before, "models", "--help")[0] == 0
         status, text = run(*before, "-o", "json", "get", "k")
         assert (status, "--json" in text) == (ExitStatus.USAGE, True)
     status, text = run(*before, "up")

@@ -63,6 +63,9 @@ OPERATIONS = {
     "get": (lambda db: db.get("a:1"), READS),
     "get_many": (lambda db: db.get_many(["a:1", "a:2"]), READS),
     "scan": (lambda db: db.scan_page("a:"), READS),
+    "range": (lambda db: db.scan_page("a:{t}", reverse=True), READS),
+    "count": (lambda db: db.count("a:"), READS),
+    "delete_prefix": (lambda db: db.delete_prefix("a:2"), {"admin"}),
     "put": (lambda db: db.put("a:3", 1), WRITES),
     "put_many": (lambda db: db.put_many({"a:4": 1, "a:5": 2}), WRITES),
     "batch": (lambda db: db.batch({"a:{t}1": 1}, deletes=["a:{t}2"]), WRITES),
@@ -157,13 +160,19 @@ async def test_a_scan_shows_only_keys_that_the_token_may_read(certs, tmp_path):
         (site,) = cluster.sites
         async with administration(site, certs) as record:
             admin = await make_token(record, "admin", admin=True)
-            some = await make_token(record, "some", read=[b"a:", b"c:"])
+            some = await make_token(record, "some", read=[b"a:", b"c:", b"{t}a", b"{t}c"])
         guard = site.node.security.guard
         await until(lambda: not hasattr(guard.admit(some, "", "test"), "detail"), "tokens known")
         async with client(site, certs, admin) as db, client(site, certs, some) as narrow:
             await db.put_many({f"{letter}:{n}": n for letter in "abc" for n in range(50)})
             seen = {key async for key, _ in narrow.scan("")}
             assert seen == {f"{letter}:{n}" for letter in "ac" for n in range(50)}
+            await db.put_many({f"{{t}}{letter}{n}": n for letter in "abcd" for n in range(2)})
+            ranged = narrow.scan("{t}", start="{t}a1", reverse=True)
+            assert [key async for key, _ in ranged] == ["{t}c1", "{t}c0", "{t}a1"]
+            with pytest.raises(PartialFailure, match=r"has stopped.*may not write"):
+                await narrow.delete_prefix("{t}")
+            assert (await narrow.count("{t}"), await db.delete_prefix("{t}")) == (4, 8)
         for token, prefix, is_whole in (
             (admin, "", True),
             (some, "", False),
