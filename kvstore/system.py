@@ -500,8 +500,9 @@ def ignores_case(folder: Path) -> bool:
     import tempfile  # takes long to load
 
     # Inode numbers do not tell: exfat-fuse gives each spelling one of its own.
-    with tempfile.NamedTemporaryFile(dir=folder, prefix=".case-") as file:
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=".case-") as file:
         return (folder / Path(file.name).name.upper()).exists()
+    return False  # no file can be made there, so none is lost
 
 
 def reuse_address(sock: socket.socket) -> None:

@@ -12,6 +12,7 @@ import click
 from kvstore.cli.data import shown
 from kvstore.cli.files.transfer import TransferBar
 from kvstore.cli.output import (
+    Size,
     cluster_options,
     connect,
     output_option,
@@ -22,7 +23,7 @@ from kvstore.cli.rollouts import Served, end_share, served, wait_for_replicas, w
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.errors import BadRequest, SetupError
-from kvstore.setting_values import parse_size, user_path
+from kvstore.setting_values import user_path
 from kvstore.units import human_bytes
 
 if TYPE_CHECKING:
@@ -43,19 +44,6 @@ class _Which(click.ParamType):  # type: ignore[type-arg]
     ) -> int | str:
         """Return the number or the alias."""
         return int(value) if str(value).isdecimal() else str(value)
-
-
-class _Size(click.ParamType):  # type: ignore[type-arg]
-    """A number of bytes, such as 20GiB."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Return the bytes."""
-        try:
-            return parse_size(value, low=0, high=2**60, allowed="such as 20GiB")
-        except ValueError as error:
-            self.fail(f"{value!r}: {error}")
 
 
 class _UserPath(click.Path):
@@ -331,7 +319,7 @@ def download(
 @cluster_options
 @click.option(
     "--limit",
-    type=_Size(),
+    type=Size(),
     help="Also remove the copies used longest ago, until this much is left. Copies in use stay.",
 )
 def clean(url: str, timeout: float, limit: int | None) -> None:

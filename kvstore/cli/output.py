@@ -28,7 +28,7 @@ from kvstore.errors import (
     Unavailable,
     VersionConflict,
 )
-from kvstore.setting_values import URL_DEFAULT
+from kvstore.setting_values import URL_DEFAULT, parse_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -64,6 +64,19 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
         if not parts or "".join(number + unit for number, unit in parts) != text:
             self.fail(f"{value!r} is not a time: give seconds, or units as in 90s, 1h30m or 7d")
         return sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+
+
+class Size(click.ParamType):  # type: ignore[type-arg]
+    """A number of bytes, such as 20GiB."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Return the bytes."""
+        try:
+            return parse_size(value, low=0, high=2**60, allowed="such as 20GiB")
+        except ValueError as error:
+            self.fail(f"{value!r}: {error}")
 
 
 class ExitStatus(IntEnum):

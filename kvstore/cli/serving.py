@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from kvstore.cli.output import Duration, cluster_options
+from kvstore.cli.output import Duration, Size, cluster_options
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -85,6 +85,13 @@ def _port(options: dict[str, Any]) -> Port:
     default=1,
     show_default=True,
     help="For how many models there is memory. With 2, a new revision starts beside the old one.",
+)
+@click.option(
+    "--cache-limit",
+    type=Size(),
+    default="50GiB",
+    show_default=True,
+    help="Before a download, remove copies of revisions that are not in use down to this size.",
 )
 @click.option(
     "--start",

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import BadRequest
 from kvstore.log import get_logger
-from kvstore.serving.checks import read_checks
+from kvstore.models import HeldCopy
+from kvstore.serving.checks import Check, read_checks
 from kvstore.serving.engine_api import BUSY, PROBES, UNREACHABLE, Answer, EngineApi
 from kvstore.serving.engine_process import EngineProcess
 
@@ -105,6 +106,7 @@ class Engine:
         self._settings = settings
         self._model = model
         self._folder = folder
+        self._copy: HeldCopy | None = None
         self._process = folder and EngineProcess(
             settings.command, folder, passes_token=settings.passes_token
         )
@@ -145,6 +147,7 @@ class Engine:
         trial = asyncio.create_task(self._try_out())
         ended = asyncio.create_task(self._ended())
         try:
+            self._copy = HeldCopy(self._folder) if self._folder else None
             timeout_s = self._settings.start_s
             await asyncio.wait({ended, trial}, timeout=timeout_s, return_when="FIRST_COMPLETED")
             if self._process and ended.done():
@@ -188,6 +191,8 @@ class Engine:
             task.cancel()
         if self._process:
             await self._process.stop(at_once=bool(self.failure))
+        if self._copy:
+            self._copy.close()
 
     async def _ended(self) -> str:
         """Wait until its process ends; for ever if that is somebody else's."""
@@ -264,11 +269,7 @@ class Engine:
         raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(PROBES) :]))
 
     async def _check(self, folder: Path) -> None:
-        try:
-            checks = await asyncio.to_thread(read_checks, folder)
-        except BadRequest as error:
-            raise EngineFailed(str(error)) from error
-        for check in checks:
+        for check in await checks_of(folder):
             answer = await self.api.ask(check.path, check.body, self.name)
             if answer.status != 200:
                 raise EngineFailed(f"the engine refused a prompt of the revision: {answer}")
@@ -287,3 +288,15 @@ class Engine:
                 listed = [name for name in listed if name in words]
             listed = [name for name in listed if not name.startswith(str(self._folder))]
         self.names = tuple(sorted({*listed} - {self._model, ""}))[:NAMES_MAX]
+
+
+async def checks_of(folder: Path) -> list[Check]:
+    """Read the prompts of a revision.
+
+    Raises:
+        EngineFailed: they cannot be read, so no engine would pass them.
+    """
+    try:
+        return await asyncio.to_thread(read_checks, folder)
+    except BadRequest as error:
+        raise EngineFailed(str(error)) from error

@@ -28,10 +28,10 @@ from msgspec import to_builtins
 from kvstore import recipes
 from kvstore.errors import BadRequest, KVError, Unavailable
 from kvstore.log import get_logger
-from kvstore.models import AsyncRegistry
+from kvstore.models import AsyncRegistry, HeldCopy
 from kvstore.models.aio.records import AsyncRecords, index_key
 from kvstore.models.aio.trials import AsyncTrials
-from kvstore.serving.engine import Engine, EngineFailed, EngineSettings
+from kvstore.serving.engine import Engine, EngineFailed, EngineSettings, checks_of
 from kvstore.serving.ports import background
 from kvstore.serving.records import (
     CANARY,
@@ -71,6 +71,7 @@ class Replica:
         alias: Follow the revision with this alias; empty for the current one.
         room: For how many models the machine has memory: 1 or 2.
         grace_s: An engine that is replaced has so many seconds for its last answers.
+        cache_limit: See `AsyncRegistry`.
 
     Attributes:
         engine: The engine that gets the requests; None while there is none.
@@ -87,6 +88,7 @@ class Replica:
         alias: str = "",
         room: int = 1,
         grace_s: float = 120.0,
+        cache_limit: int | None = None,
     ) -> None:
         self.engine: Engine | None = None
         self.secret: Final = secrets.token_urlsafe()
@@ -99,7 +101,7 @@ class Replica:
         self._alias = alias
         self._room = room
         self._grace_s = grace_s
-        self._registry = AsyncRegistry(db)
+        self._registry = AsyncRegistry(db, cache_limit=cache_limit)
         self._trials = AsyncTrials(db, model)
         self._wanted: int | None = EXTERNAL if settings.url else None
         """The number of a revision; 0 for none, and None until that is known."""
@@ -251,10 +253,14 @@ class Replica:
                 raise
 
     async def _change_to(self, wanted: int) -> None:
-        """Download a revision, wait for this replica's turn, and try it."""
+        """Download a revision, and try it."""
         await self._has_run(wanted)
         self._tell("downloading")
-        folder = await self._folder(wanted)
+        with await self._hold(wanted) as folder:
+            await self._try(wanted, folder)
+
+    async def _try(self, wanted: int, folder: Path) -> None:
+        """Wait for this replica's turn, and try a revision."""
         needs_lock = self._room == 1 and self.engine is not None
         if needs_lock:
             self._tell("waiting for its turn")
@@ -302,12 +308,14 @@ class Replica:
         refused = await self._trials.refusals(earlier)
         for number in sorted(earlier, key=refused.__contains__):
             if number != wanted:
-                with suppress(EngineFailed):
-                    await self._serve(number, await self._folder(number))
+                with suppress(EngineFailed), await self._hold(number) as folder:
+                    await self._serve(number, folder)
                     return
 
     async def _serve(self, number: int, folder: Path | None) -> None:
         """Start an engine with a revision, and let it take over."""
+        if folder is not None:
+            await checks_of(folder)  # before a good engine stops
         if self._room == 1:
             self._retire()
         await self._all_retired()
@@ -321,13 +329,13 @@ class Replica:
         log.info("revision served", model=self.model, revision=number)
         self._tell("" if number == self._wanted else self._reason)
 
-    async def _folder(self, number: int) -> Path:
+    async def _hold(self, number: int) -> HeldCopy:
         """Copy a revision to this machine. Without the store, a copy that is there will do."""
         try:
-            return await self._registry.download(self.model, number)
+            return await self._registry.hold(self.model, number)
         except Unavailable:
             if number in self._folders:
-                return self._folders[number]
+                return HeldCopy(self._folders[number])
             raise
 
     def _retire(self) -> None:
