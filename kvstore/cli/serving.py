@@ -222,14 +222,42 @@ def _engine_key(text: str) -> str:
     type=Duration(),
     default="2m",
     show_default=True,
-    help="Time for a replica to begin its answer. Then another one is asked.",
+    help="Time for a silent replica to begin a stream. Then another one is asked.",
 )
 @click.option(
     "--silence",
     type=Duration(),
     default="1m",
     show_default=True,
-    help="Time between two pieces of an answer.",
+    help="Time between two pieces of a stream, for the replica and for the client.",
+)
+@click.option(
+    "--whole-answer",
+    "whole",
+    type=Duration(),
+    default="10m",
+    show_default=True,
+    help="Time for an answer that is not streamed, and for a busy replica to go on with a stream.",
+)
+@click.option(
+    "--connect",
+    type=Duration(),
+    default="2s",
+    show_default=True,
+    help="Time to connect to a replica.",
+)
+@click.option(
+    "--health-check",
+    type=Duration(),
+    default="5s",
+    show_default=True,
+    help="After this silence a replica is asked whether it is there, and has as long to say so.",
+)
+@click.option("--require-tls", is_flag=True, help="Use no replica that listens without TLS.")
+@click.option(
+    "--private-metrics",
+    is_flag=True,
+    help="Show /metrics only to keys that were made with --read model-usage:.",
 )
 @click.option(
     "--wait",
@@ -244,8 +272,6 @@ def gateway(
     timeout: float,
     requests: int | None,
     tokens: int | None,
-    first_text: float,
-    silence: float,
     **options: Any,
 ) -> None:
     """Answer requests for all models that are served, with OpenAI's interface.
@@ -260,7 +286,7 @@ def gateway(
     raise_open_files()  # each request takes two connections, and each valid key one
     port = _port(options)
     limits = Limits(requests, tokens)
-    times = TimeLimits(first_text=first_text, silence=silence)
+    times = TimeLimits(*(options.pop(name) for name in TimeLimits._fields))
     _run(run_gateway(url, timeout, port, limits, times, **options))
 
 

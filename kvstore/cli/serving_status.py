@@ -8,7 +8,6 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 import click
-from msgspec import to_builtins
 
 from kvstore.cli.output import cluster_options, connect, output_option, print_rows
 from kvstore.errors import BadRequest, KVError
@@ -67,23 +66,35 @@ def canary(url: str, timeout: float, name: str, percent: float) -> None:
 @click.argument("key")
 @click.option("--requests", type=click.IntRange(1), help="Requests in a minute.")
 @click.option("--tokens", type=click.IntRange(1), help="Tokens of text in a minute.")
-def limit(url: str, timeout: float, key: str, requests: int | None, tokens: int | None) -> None:
+@click.option(
+    "--unlimited",
+    type=click.Choice(["requests", "tokens"]),
+    multiple=True,
+    help="Lift this limit, also that of the gateways.",
+)
+def limit(
+    url: str, timeout: float, key: str, unlimited: tuple[str, ...], **limits: int | None
+) -> None:
     """Limit what the owner of a key may use in a minute.
 
     KEY is the name of an access token (`kvstore tokens list`), or "anybody" for callers of a
-    cluster without tokens. Without options, the limits of the gateways hold again.
+    cluster without tokens. A limit that is not named stays. Without options, the limits of the
+    gateways hold again.
     """
-    from kvstore.serving.records import Limits, limits_key
+    from kvstore.serving.records import limits_key
 
     ids = {name: id_ for id_, name in _names(url).items()}
     if key not in ids:
         raise BadRequest(f"there is no token {key!r}; there are: {', '.join(sorted(ids))}")
-    limits = Limits(requests, tokens)
+    given = {name: count for name, count in limits.items() if count is not None}
+    if both := given.keys() & unlimited:
+        raise BadRequest(f"give either --{min(both)} or --unlimited {min(both)}")
+    named = given | dict.fromkeys(unlimited)
     with connect(url, timeout) as db:
-        if limits == Limits():
-            db.delete(limits_key(ids[key]))
+        if named:
+            db.update(limits_key(ids[key]), lambda before: (before or {}) | named)
         else:
-            db.put(limits_key(ids[key]), to_builtins(limits))
+            db.delete(limits_key(ids[key]))
 
 
 @click.command()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import SetupError, system_reason
 from kvstore.http.connection import HttpConnection
-from kvstore.node.ports.listening import open_sockets
+from kvstore.listening import open_sockets
 from kvstore.security.listener import TlsListener
 
 if TYPE_CHECKING:

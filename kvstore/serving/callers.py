@@ -27,6 +27,7 @@ from kvstore.client.lowlevel import StreamTransport, parse_url
 from kvstore.errors import AuthError, BadRequest, KVError, SetupError
 from kvstore.models.aio.records import index_key
 from kvstore.serving.problems import Problem
+from kvstore.serving.records import USAGE
 from kvstore.values import check_key
 
 T = TypeVar("T")
@@ -49,7 +50,7 @@ _REMEMBERED_MAX: Final = 1_000
 """Valid keys, refused keys, and models of one key. A cluster has no more tokens than this."""
 
 _ASKING_MAX: Final = 8
-"""New keys and models that are checked at a time: each takes a new connection."""
+"""New keys that are checked at a time: each takes a new connection."""
 
 _RECHECKING_MAX: Final = 32
 """Valid keys that are checked at a time, so that an outage causes few attempts to connect."""
@@ -70,12 +71,14 @@ class _ValidKey:
 
     Attributes:
         may_read: By the key of a model's record.
+        asking: Held while a new model is checked, so that no other key has to wait.
         rechecking: The task that checks it until it is revoked.
     """
 
     def __init__(self, db: AsyncClient) -> None:
         self.db = db
         self.may_read: dict[str, bool] = {}
+        self.asking = asyncio.Lock()
         self.rechecking: asyncio.Task[None]
         self._lock = asyncio.Lock()
         self._confirmed_at = time.monotonic()
@@ -135,19 +138,39 @@ class Callers:
                 "would be accepted: give the gateway a folder with ca.crt alone, and a token"
             )
 
-    async def admit(self, authorization: str, model: str) -> str:
+    async def admit(self, key: str, model: str, name: str = "") -> str:
         """Return the name under which a caller's use is counted: the public part of its key.
 
         Args:
-            authorization: The header of this name.
+            key: What the caller has sent.
             model: The model that is to answer; empty if it does not matter.
+            name: What the caller calls the model, for the error.
 
         Raises:
             Problem: the key is not valid, or may not use this model.
         """
         if self.is_open:
             return ANYBODY
-        key, record = authorization.removeprefix("Bearer ").strip(), _record_of(model)
+        if not await self._key_may_read(key, _record_of(model)) and model:
+            raise unknown_model(name or model)
+        return key.partition(".")[0]
+
+    async def admit_to_usage(self, key: str) -> None:
+        """Check that a key may see what all keys have used.
+
+        Raises:
+            Problem: it may not.
+        """
+        if not await self._key_may_read(key, USAGE):
+            message = f"this key may not see the metrics: make one with --read {USAGE}"
+            raise Problem(HTTPStatus.FORBIDDEN, message, "permission_denied")
+
+    async def _key_may_read(self, key: str, record: str | None) -> bool:
+        """Return whether a key may read a record.
+
+        Raises:
+            Problem: the key is not valid, or cannot be checked.
+        """
         if "." not in key or not key.isascii() or len(key) > _KEY_CHARACTERS_MAX:
             raise _invalid_key()
         try:
@@ -160,9 +183,7 @@ class Callers:
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5) from error
         if (valid := self._valid.get(key)) is None:
             raise _invalid_key()
-        if model and not (record and valid.may_read.get(record)):
-            raise unknown_model(model)
-        return key.partition(".")[0]
+        return record is not None and valid.may_read.get(record, False)
 
     async def _check(self, key: str, record: str | None) -> None:
         """Ask the store for what is not known of a key and a model's record, or is too old."""
@@ -171,7 +192,7 @@ class Callers:
             await valid.check(if_overdue=True)
         if self._knows(key, record):
             return
-        async with self._asking:
+        async with self._asking if valid is None else valid.asking:
             if self._knows(key, record):
                 return
             record = record or _ANY_RECORD
@@ -233,6 +254,8 @@ async def _may_read(db: AsyncClient, record: str) -> bool:
 
 def _record_of(model: str) -> str | None:
     """Return the key of a model's record; None if no model can have this name."""
+    if not model:
+        return None
     try:
         record = index_key(model)
         check_key(_probe_of(record))

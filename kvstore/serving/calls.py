@@ -1,66 +1,190 @@
-"""Requests of clients, as far as a gateway must understand them. The engine checks the rest."""
+"""Requests of clients, as far as a gateway must understand them. The engine checks the rest.
+
+Only the top level of a body is decoded. Its values stay bytes, and reach the engine as they came.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
+from msgspec import Raw
 
 from kvstore.serving.problems import Problem
 
-PROMPT_CHARACTERS: Final = 1_000
-"""So much of the beginning of a prompt says where it goes."""
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Endpoint(NamedTuple):
+    """A path below ``/v1/``.
+
+    Attributes:
+        needs: A field that every request has.
+        generates: Whether the engine writes an answer, token by token.
+        has_chunks: Whether streams consist of ``choices`` and end with ``[DONE]``. Other streams
+            have named events.
+        is_free: Whether it uses no tokens.
+    """
+
+    path: str
+    needs: str = "model"
+    generates: bool = False
+    has_chunks: bool = False
+    is_free: bool = False
+
+
+CHAT: Final = Endpoint("chat/completions", "messages", generates=True, has_chunks=True)
+COMPLETIONS: Final = Endpoint("completions", "prompt", generates=True, has_chunks=True)
+RESPONSES: Final = Endpoint("responses", generates=True)
+MESSAGES: Final = Endpoint("messages", "messages", generates=True)
+COUNT_TOKENS: Final = Endpoint("messages/count_tokens", "messages", is_free=True)
+EMBEDDINGS: Final = Endpoint("embeddings")
+RERANK: Final = Endpoint("rerank", "query")
+
+MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
+
+BYTES_PER_TOKEN: Final = 4
+"""For estimates."""
+
+_ANSWER_TOKENS: Final = 500
+"""What an answer under way counts if its request sets no maximum."""
+
+_PROMPT_FIELDS: Final = frozenset(
+    ("messages", "prompt", "input", "system", "instructions", "tools", "query", "documents")
+)
+
+_MEDIA: Final = re.compile(rb'"(?:url|data|file_data|(?:image|audio|video)_url)"\s*:\s*"[^"]*+')
+"""The fields in which pictures, sound and files are sent."""
+
+_AT: Final = "-at-"
+"""In the id of a response, between the engine's id and the name of the replica."""
+
+decode_fields: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class Call(NamedTuple):
-    """A request that was checked."""
+    """A request that was checked.
 
-    path: str
-    model: str
-    body: dict[str, Any]
-    conversation: str
+    Attributes:
+        name: The model, as the client calls it.
+        fields: The body for the replica.
+        wants_usage: Whether a stream is to end with the number of its tokens.
+        replica: The name of the only replica that can answer; empty if any can.
+    """
+
+    endpoint: Endpoint
+    name: str
+    fields: Mapping[str, Raw]
+    is_stream: bool
     wants_usage: bool
-    """Whether a stream is to end with the number of its tokens."""
+    replica: str
+
+    def get(self, field: str) -> Any:
+        """Decode a field; None if it is missing, or if only an engine can read it."""
+        return _value(self.fields, field)
+
+    def prompt_tokens(self) -> int:
+        """Estimate the tokens of the prompt, from its text alone."""
+        size = 0
+        for field in _PROMPT_FIELDS & self.fields.keys():
+            text = _MEDIA.sub(b"", bytes(self.fields[field]))
+            size += len(text) - 3 * text.count(b"\\u")  # as long as in UTF-8
+        return size // BYTES_PER_TOKEN
+
+    def expected_tokens(self) -> int:
+        """Estimate the tokens of prompt and answer together."""
+        if not self.endpoint.generates:
+            return 0 if self.endpoint.is_free else self.prompt_tokens()
+        most = next(filter(None, map(self._count, MAX_TOKENS)), _ANSWER_TOKENS)
+        return self.prompt_tokens() + most * (self._count("n") or 1)
+
+    def _count(self, field: str) -> int:
+        value = self.get(field)
+        return int(value) if isinstance(value, int | float) and value > 0 else 0
 
 
-def check(path: str, body: object) -> Call:
+def check(endpoint: Endpoint, body: bytes) -> Call:
     """Check a request, as far as the gateway must understand it.
 
     Raises:
         Problem: it can never be answered.
     """
-    if not isinstance(body, Mapping):
-        raise Problem(HTTPStatus.BAD_REQUEST, "send a JSON object")
-    body = dict(body)
-    model = body.get("model")
-    if not isinstance(model, str) or not model:
-        raise Problem(HTTPStatus.BAD_REQUEST, "say which model is to answer", param="model")
-    field = "messages" if path == "chat/completions" else "prompt"
-    if body.get(field) is None:
-        raise Problem(HTTPStatus.BAD_REQUEST, f"the request has no {field!r}", param=field)
-    wants_usage = False
-    if body.get("stream"):
-        options = body.get("stream_options") or {}
-        if not isinstance(options, Mapping):
-            raise Problem(HTTPStatus.BAD_REQUEST, "it is an object", param="stream_options")
+    fields = _decode(body)
+    name = _value(fields, "model")
+    if not isinstance(name, str) or not name:
+        raise _bad("say which model is to answer", "model")
+    if fields.get(endpoint.needs, _NULL) == _NULL:
+        raise _bad(f"the request has no {endpoint.needs!r}", endpoint.needs)
+    is_stream, wants_usage = bool(_value(fields, "stream")), True
+    if is_stream and endpoint.has_chunks:
+        options = _value(fields, "stream_options") or {}
+        if not isinstance(options, dict):
+            raise _bad("stream_options must be an object", "stream_options")
         wants_usage = bool(options.get("include_usage"))
-        body["stream_options"] = {**options, "include_usage": True}
-    return Call(path, model, body, conversation_of(body), wants_usage)
+        fields["stream_options"] = raw({**options, "include_usage": True})
+    replica = _take_replica(fields) if endpoint is RESPONSES else ""
+    return Call(endpoint, name, fields, is_stream, wants_usage, replica)
 
 
-def conversation_of(body: Mapping[str, Any]) -> str:
-    """Return what all requests of a conversation have in common.
+def raw(value: object) -> Raw:
+    """Encode the value of a field."""
+    return Raw(msgspec.json.encode(value))
 
-    That is ``prompt_cache_key``, or all messages up to the first one of the user, or the beginning
-    of the prompt.
-    """
-    if key := body.get("prompt_cache_key"):
-        return str(key)
-    messages = body.get("messages")
-    if not isinstance(messages, list):
-        return str(body.get("prompt"))[:PROMPT_CHARACTERS]
-    roles = [each.get("role") if isinstance(each, Mapping) else None for each in messages]
-    first = roles.index("user") if "user" in roles else 0
-    return msgspec.json.encode(messages[: first + 1]).decode()
+
+_NULL: Final = raw(None)
+
+
+def response_id(engine_id: str, replica: str) -> str:
+    """Return the id of a response for clients. With it, every gateway finds the replica."""
+    return f"{engine_id}{_AT}{replica.encode().hex()}"
+
+
+def unknown_response() -> Problem:
+    """Return the error for a ``previous_response_id`` that no replica has."""
+    message = "no replica that runs has the previous response: send the whole conversation as input"
+    code = "previous_response_not_found"
+    return Problem(HTTPStatus.BAD_REQUEST, message, code, param="previous_response_id")
+
+
+def _take_replica(fields: dict[str, Raw]) -> str:
+    """Return the replica that has the previous response, and give that the engine's id again."""
+    for field in ("background", "conversation"):
+        if _value(fields, field):
+            raise _bad(f"a gateway stores no responses, so {field!r} cannot be used", field)
+    if not (previous := _value(fields, "previous_response_id")):
+        return ""
+    engine_id, _, replica = str(previous).rpartition(_AT)
+    if not engine_id or not replica:
+        raise unknown_response()
+    fields["previous_response_id"] = raw(engine_id)
+    try:
+        return bytes.fromhex(replica).decode()
+    except ValueError:
+        raise unknown_response() from None
+
+
+def _decode(body: bytes) -> dict[str, Raw]:
+    try:
+        if not body.isascii():
+            body.decode()  # msgspec does not check what it skips
+        return decode_fields(body)
+    except msgspec.ValidationError:
+        raise _bad("send a JSON object") from None
+    except ValueError as error:
+        raise _bad(f"this is no JSON: {error}") from None
+    except RecursionError:
+        raise _bad("this JSON is nested too deeply") from None
+
+
+def _value(fields: Mapping[str, Raw], field: str) -> Any:
+    try:
+        return msgspec.json.decode(fields[field]) if field in fields else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def _bad(message: str, field: str | None = None) -> Problem:
+    return Problem(HTTPStatus.BAD_REQUEST, message, param=field)

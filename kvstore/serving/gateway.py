@@ -1,118 +1,49 @@
-"""A gateway: finds a replica for each request, and another one if that fails.
+"""A gateway: the path of a request, from its key to its booking.
 
-`http_api` and `grpc_api` are its two ports. Both give it requests with the fields of OpenAI's
-interface, and pass on answers with the same fields.
+`http_api` and `grpc_api` are its two ports. Each lets `Gateway.identify` check the key before it
+reads a body, and then calls `Gateway.answer`::
+
+    calls         checks the request
+    usage         checks the limits of the key
+    exchange      chooses a replica, and another one if that fails
+      replies     asks one replica, and decides whose fault an error is
+      transcript  reads the answer while its bytes pass
+    usage         books what was used, however the request has ended
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Mapping
-from contextlib import asynccontextmanager, suppress
+from collections import Counter
+from contextlib import contextmanager, suppress
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
-
-import msgspec
+from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import KVError, Unavailable
-from kvstore.log import get_logger
 from kvstore.models import AsyncRegistry
 from kvstore.serving.callers import Callers, unknown_model
-from kvstore.serving.calls import Call, check
+from kvstore.serving.calls import Endpoint, check
+from kvstore.serving.exchange import Exchange, Upstream
 from kvstore.serving.metrics import GatewayMetrics
 from kvstore.serving.problems import Problem
-from kvstore.serving.replies import Interrupted, Reply, TimeLimits, TryAnother, ask, has_text
-from kvstore.serving.usage import Usage, Use
+from kvstore.serving.replies import ClientLeft, Reply
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    import aiohttp
+    from collections.abc import Iterator, Mapping
 
     from kvstore import AsyncClient
-    from kvstore.serving.replicas import KnownReplica, Replicas
-
-log = get_logger(__name__)
-
-VICTIMS_MAX: Final = 2
-"""After so many engines have failed with a request, no other one gets it: it may kill them all."""
+    from kvstore.serving.replies import Send
+    from kvstore.serving.usage import Usage
 
 OPEN_MAX: Final = 2_000
-"""A gateway answers so many requests at a time."""
+"""So many requests at a time are answered, whoever sends them. As many more are a reserve."""
 
-_PAUSE_S, _PAUSE_S_MAX = 0.1, 2.0
-"""Before the replicas are asked again that could not answer: longer each time."""
+_RESERVE_SHARES: Final = 10
+"""A key gets a place of the reserve while it has, for this model, less than a tenth of the rest."""
 
-CHARACTERS_PER_TOKEN: Final = 4
-"""For the prompts of answers that end before the engine has told its count."""
-
-
-class Answer:
-    """What the client gets.
-
-    Args:
-        call: The request.
-        reply: What a replica answers.
-        silence_s: How long the replica may be silent.
-        admit: Raises `Problem` once the key of the client is revoked.
-
-    Attributes:
-        status: The HTTP status.
-        headers: Which replica and which revision answered.
-        document: The whole answer; None if it is streamed. Then `events` has it.
-    """
-
-    def __init__(
-        self, call: Call, reply: Reply, silence_s: float, admit: Callable[[], Awaitable[object]]
-    ) -> None:
-        self.status = reply.status
-        self.headers = {"X-Replica": reply.replica.name, "X-Revision": reply.revision}
-        self.document = reply.document
-        self._use: Use | None = None
-        self._events_with_text = 0
-        self._admit = admit
-        self._call = call
-        self._reply = reply
-        self._silence_s = silence_s
-        if isinstance(self.document, dict):
-            self._note_use(self.document)
-            if "model" in self.document:
-                self.document["model"] = call.model
-
-    async def events(self) -> AsyncIterator[dict[str, Any]]:
-        """Iterate over the events of a streamed answer. An error can be the last one."""
-        try:
-            async for event in self._reply.events(self._silence_s):
-                self._note_use(event)
-                await self._admit()
-                if event.get("usage") and not event.get("choices") and not self._call.wants_usage:
-                    continue
-                event["model"] = self._call.model
-                yield event
-        except Problem as problem:
-            yield problem.body
-        except Interrupted as error:
-            why = str(error.__cause__ or error)
-            log.warning("answer interrupted", replica=self._reply.replica.name, why=why)
-            self._reply.replica.note_failure()
-            yield Problem(HTTPStatus.BAD_GATEWAY, f"{error}: ask again", "interrupted").body
-
-    @property
-    def use(self) -> Use:
-        """The tokens, as the engine counts them in the end; until then an estimate."""
-        if self._use is not None:
-            return self._use
-        prompt = len(msgspec.json.encode(self._call.body)) // CHARACTERS_PER_TOKEN
-        return Use(prompt, self._events_with_text)
-
-    def _note_use(self, part: Mapping[str, Any]) -> None:
-        if isinstance(usage := part.get("usage"), Mapping):
-            counts = (usage.get(name) or 0 for name in ("prompt_tokens", "completion_tokens"))
-            self._use = Use(*(int(count) for count in counts))
-        elif self.document is None:
-            self._events_with_text += has_text(part)
+CLIENT_LEFT: Final = 499
+"""The status in the metrics, as in nginx."""
 
 
 class Gateway:
@@ -120,138 +51,126 @@ class Gateway:
 
     Args:
         db: A client of the cluster.
-        http: For the replicas.
-        replicas: Those that the store knows now.
+        upstream: The replicas.
         callers: Know which keys may use which models.
         usage: What they have used.
-        limits: How long a replica may take.
-        wait_s: How long a request waits while no replica can take it.
+        private_metrics: Whether only keys that may read the usage get the metrics.
     """
 
     def __init__(
         self,
         db: AsyncClient,
-        http: aiohttp.ClientSession,
-        replicas: Replicas,
+        upstream: Upstream,
         callers: Callers,
         usage: Usage,
-        limits: TimeLimits,
         *,
-        wait_s: float,
+        private_metrics: bool = False,
     ) -> None:
-        self._replicas = replicas
-        self.metrics: Final = GatewayMetrics()
-        self._http = http
+        self.limits: Final = upstream.limits
+        self._upstream = upstream
+        self._replicas = upstream.replicas
         self._callers = callers
         self._usage = usage
-        self._limits = limits
-        self._wait_s = wait_s
+        self._private_metrics = private_metrics
+        self._metrics = GatewayMetrics()
         self._registry = AsyncRegistry(db)
         self._open = 0
+        self._open_by_caller: Counter[tuple[str, str]] = Counter()
 
-    @asynccontextmanager
-    async def ask(self, path: str, body: object, authorization: str) -> AsyncIterator[Answer]:
-        """Answer a request.
-
-        Args:
-            path: "chat/completions" or "completions".
-            body: The request as it was decoded.
-            authorization: "Bearer KEY"; see `Callers`.
+    async def identify(self, headers: Mapping[str, str]) -> str:
+        """Return the key in the headers of a request.
 
         Raises:
-            Problem: there is no answer.
+            Problem: it is not valid.
         """
-        call, begun = check(path, body), time.monotonic()
-        admit = partial(self._callers.admit, authorization, call.model)
+        key = headers.get("authorization", "").removeprefix("Bearer ").strip()
+        key = key or headers.get("x-api-key", "")
+        await self._callers.admit(key, "")
+        return key
+
+    async def answer(
+        self, key: str, endpoint: Endpoint, body: bytes, headers: Mapping[str, str], send: Send
+    ) -> Reply:
+        """Answer a request. The events of a stream go to ``send``, but for the last ones.
+
+        Raises:
+            Problem: there is no answer, or it broke.
+            ClientLeft: the client takes no more.
+        """
+        call = check(endpoint, body)
+        model = self._replicas.model_of(call.name)
+        admit = partial(self._callers.admit, key, model, call.name)
         caller = await admit()
-        if self._open >= OPEN_MAX:
-            message = f"this gateway has {OPEN_MAX:,} open requests: use more gateways"
-            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
-        self._open += 1
+        exchange = Exchange(self._upstream, self._metrics, call, model, headers, admit)
+        status: int = HTTPStatus.INTERNAL_SERVER_ERROR
         try:
-            reply = await self._begin(call, caller)
-            answer = Answer(call, reply, self._limits.silence, admit)
-            waited_s = time.monotonic() - begun if reply.is_stream else None
-            try:
-                await admit()  # the replica may have taken minutes
-                yield answer
-            finally:
-                reply.close()
-                use = answer.use._replace(first_text_s=waited_s)
-                self.metrics.note_request(call.model, caller, answer.status)
-                self.metrics.note_use(call.model, caller, use)
-                self._usage.note(caller, call.model, use)
-        finally:
-            self._open -= 1
-
-    async def _begin(self, call: Call, caller: str) -> Reply:
-        """Check the limits of a caller, and find a replica that begins to answer."""
-        try:
-            await self._usage.check_limits(caller)
-            return await self._find_reply(call)
+            with self._place(caller, model):
+                async with self._usage.within_limits(caller, call):
+                    await self._check_model(model)
+                    reply = await exchange.run(send)
+            await admit()  # the replica may have taken minutes
         except Problem as problem:
-            model = call.model if call.model in self._replicas.models() else "unknown"
-            self.metrics.note_request(model, caller, problem.status)
+            status = problem.status
             raise
+        except (ClientLeft, asyncio.CancelledError):
+            status = HTTPStatus.OK if exchange.is_finished else CLIENT_LEFT
+            raise
+        else:
+            status = reply.status
+            return reply
+        finally:
+            self._book(caller, model, status, exchange)
 
-    async def models(self, authorization: str) -> list[str]:
-        """List the models that a caller may use.
-
-        Raises:
-            Problem: its key is not valid.
-        """
+    async def models(self, key: str) -> list[str]:
+        """List the names of the models that a key may use."""
         found = []
-        await self._callers.admit(authorization, "")
         for model in self._replicas.models():
             with suppress(Problem):
-                await self._callers.admit(authorization, model)
-                found.append(model)
+                await self._callers.admit(key, model)
+                found += [model, *self._replicas.names(model)]
         return found
 
-    async def exposition(self, authorization: str) -> bytes:
-        """Return the metrics, for which any key will do.
+    async def exposition(self, key: str) -> bytes:
+        """Return the metrics.
 
         Raises:
-            Problem: its key is not valid.
+            Problem: the key may not see them.
         """
-        await self._callers.admit(authorization, "")
-        return self.metrics.exposition()
+        if self._private_metrics:
+            await self._callers.admit_to_usage(key)
+        return self._metrics.exposition()
 
-    async def _find_reply(self, call: Call) -> Reply:
-        """Ask replicas until one begins to answer."""
-        end = time.monotonic() + self._wait_s
-        asked: set[KnownReplica] = set()
-        victims, why, pause_s = 0, "no replica serves it", _PAUSE_S
-        while True:
-            replica = self._replicas.choose(call.model, call.conversation, asked)
-            if replica is None:
-                if not asked:
-                    await self._check_model(call.model)
-                if time.monotonic() > end:
-                    message = f"{call.model!r} cannot answer now: {why}"
-                    raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
-                asked.clear()
-                await asyncio.sleep(pause_s)
-                pause_s = min(1.5 * pause_s, _PAUSE_S_MAX)
-                continue
-            asked.add(replica)
-            try:
-                reply = await ask(self._http, replica, call.path, call.body, self._limits)
-            except TryAnother as error:
-                why = str(error)
-                log.warning("replica failed", replica=replica.name, why=why)
-                replica.note_failure()
-                self.metrics.note_failure(call.model, replica.name)
-                victims += error.had_request
-                if victims >= VICTIMS_MAX:
-                    message = f"{victims} replicas failed with this request: {why}"
-                    raise Problem(HTTPStatus.BAD_GATEWAY, message, "engine_failed") from error
-            else:
-                replica.note_success()
-                return reply
+    def _book(self, caller: str, model: str, status: int, exchange: Exchange) -> None:
+        if (use := exchange.use()) is not None:
+            self._metrics.note_use(model, caller, use)
+            self._usage.note(caller, model, use)
+        elif model not in self._replicas.models():
+            model = "unknown"  # callers must not make up labels
+        self._metrics.note_request(model, caller, status)
+
+    @contextmanager
+    def _place(self, caller: str, model: str) -> Iterator[None]:
+        """Count an open request.
+
+        Raises:
+            Problem: there are too many.
+        """
+        owner, left = (caller, model), 2 * OPEN_MAX - self._open
+        if self._open >= OPEN_MAX and _RESERVE_SHARES * self._open_by_caller[owner] >= left:
+            message = f"this gateway has {self._open:,} open requests: use more gateways"
+            raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
+        self._open += 1
+        self._open_by_caller[owner] += 1
+        try:
+            yield
+        finally:
+            self._open -= 1
+            self._open_by_caller[owner] -= 1
+            if not self._open_by_caller[owner]:
+                del self._open_by_caller[owner]
 
     async def _check_model(self, model: str) -> None:
-        """Check that a model without replicas exists: then one may come soon.
+        """Check that a model exists. If it has no replica, one may come soon.
 
         Raises:
             Problem: it does not.

@@ -2,55 +2,79 @@
 
 The messages are JSON objects of protobuf's own type, so there is no generated code, and each field
 that an engine understands can be used.
+
+All methods are registered as if the client sent a stream. On the wire that is the same, and gRPC
+then reads no message before the key was checked.
 """
 
 from __future__ import annotations
 
+import asyncio
+import json
 from contextlib import asynccontextmanager
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 from google.protobuf.json_format import MessageToDict, ParseDict
+from google.protobuf.message import DecodeError
 from google.protobuf.struct_pb2 import Struct
 
 from kvstore.errors import SetupError
-from kvstore.serving.ports import BODY_BYTES_MAX, Port
+from kvstore.serving.calls import CHAT, COMPLETIONS, Endpoint
+from kvstore.serving.ports import BODY_BYTES_MAX, FIRST_REQUEST_S, Port
 from kvstore.serving.problems import Problem
+from kvstore.serving.replies import ClientLeft
+from kvstore.serving.transcript import data_of
 from kvstore.setting_values import join_address
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Mapping
     from pathlib import Path
 
-    from kvstore.serving.gateway import Answer, Gateway
+    from kvstore.serving.gateway import Gateway
 
 SERVICE: Final = "ringkv.models.v1.Models"
 
-_PATHS: Final = {"Chat": "chat/completions", "Complete": "completions"}
+_ENDPOINTS: Final = {"Chat": CHAT, "Complete": COMPLETIONS}
 
-_CODES: Final = {
-    HTTPStatus.BAD_REQUEST: grpc.StatusCode.INVALID_ARGUMENT,
+_CODES: Final[dict[int, grpc.StatusCode]] = {
     HTTPStatus.UNAUTHORIZED: grpc.StatusCode.UNAUTHENTICATED,
+    HTTPStatus.FORBIDDEN: grpc.StatusCode.PERMISSION_DENIED,
     HTTPStatus.NOT_FOUND: grpc.StatusCode.NOT_FOUND,
+    HTTPStatus.REQUEST_TIMEOUT: grpc.StatusCode.DEADLINE_EXCEEDED,
     HTTPStatus.TOO_MANY_REQUESTS: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    HTTPStatus.NOT_IMPLEMENTED: grpc.StatusCode.UNIMPLEMENTED,
     HTTPStatus.BAD_GATEWAY: grpc.StatusCode.UNAVAILABLE,
     HTTPStatus.SERVICE_UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
 }
+"""Any other 4xx is INVALID_ARGUMENT, and any other 5xx INTERNAL."""
+
+_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", BODY_BYTES_MAX),
+    ("grpc.so_reuseport", 0),  # or two gateways would share a port without a word
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_ping_strikes", 0),  # clients may ping as often as they like
+    ("grpc.server_handshake_timeout_ms", int(1_000 * FIRST_REQUEST_S)),
+    ("grpc.max_connection_idle_ms", 60_000),  # a client connects again when it needs to
+)
+
+_INLINE_BYTES_MAX: Final = 16_384
+"""A larger request is converted in a thread, so that other streams go on meanwhile."""
 
 
 @asynccontextmanager
 async def listening_for_grpc(gateway: Gateway, port: Port) -> AsyncIterator[str]:
     """Listen, and give the address, such as ``127.0.0.1:8001``."""
-    server = grpc.aio.server(options=[("grpc.max_receive_message_length", BODY_BYTES_MAX)])
-    methods = {}
-    for name, path in _PATHS.items():
-        methods[name] = grpc.unary_unary_rpc_method_handler(
-            _whole(gateway, path), Struct.FromString, Struct.SerializeToString
+    server = grpc.aio.server(options=_OPTIONS)
+    methods = {
+        name + suffix: grpc.stream_stream_rpc_method_handler(
+            partial(_answer, gateway, endpoint, bool(suffix))
         )
-        methods[f"{name}Stream"] = grpc.unary_stream_rpc_method_handler(
-            _stream(gateway, path), Struct.FromString, Struct.SerializeToString
-        )
+        for name, endpoint in _ENDPOINTS.items()
+        for suffix in ("", "Stream")
+    }
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, methods)])
     address = join_address(port.host, port.number)
     try:
@@ -67,44 +91,76 @@ async def listening_for_grpc(gateway: Gateway, port: Port) -> AsyncIterator[str]
         await server.stop(port.grace_s)
 
 
-def _whole(gateway: Gateway, path: str) -> Any:
-    async def answer(request: Struct, context: grpc.aio.ServicerContext) -> Struct:
-        async with _asked(gateway, path, {**_plain(request), "stream": False}, context) as found:
-            return _message(found.document)
-
-    return answer
-
-
-def _stream(gateway: Gateway, path: str) -> Any:
-    async def answer(request: Struct, context: grpc.aio.ServicerContext) -> AsyncIterator[Struct]:
-        async with _asked(gateway, path, {**_plain(request), "stream": True}, context) as found:
-            async for event in found.events():
-                if "error" in event:
-                    raise Problem(HTTPStatus.BAD_GATEWAY, event["error"]["message"])
-                yield _message(event)
-
-    return answer
-
-
-@asynccontextmanager
-async def _asked(
-    gateway: Gateway, path: str, body: dict[str, Any], context: grpc.aio.ServicerContext
-) -> AsyncIterator[Answer]:
+async def _answer(
+    gateway: Gateway,
+    endpoint: Endpoint,
+    is_stream: bool,
+    _: object,
+    context: grpc.aio.ServicerContext,
+) -> None:
     """Ask the gateway; all problems become the status of the call."""
-    authorization = dict(context.invocation_metadata()).get("authorization", "")
+    metadata = {name: text for name, text in context.invocation_metadata() if isinstance(text, str)}
+    has_begun = False
+
+    async def write(headers: Mapping[str, str], documents: list[bytes]) -> None:
+        nonlocal has_begun
+        if not has_begun:
+            has_begun = True
+            ours = [(name.lower(), text) for name, text in headers.items() if name[:2] == "X-"]
+            await context.send_initial_metadata(ours)
+        for document in filter(None, map(_message, documents)):
+            await context.write(document)
+
+    async def send(headers: Mapping[str, str], events: bytes) -> None:
+        try:
+            await write(headers, [data_of(event) for event in events.split(b"\n\n")])
+        except grpc.aio.BaseError as error:
+            raise ClientLeft from error
+
     try:
-        async with gateway.ask(path, body, authorization) as answer:
-            if answer.status != HTTPStatus.OK:
-                error = answer.document.get("error") or answer.document
-                raise Problem(HTTPStatus(answer.status), str(error))
-            await context.send_initial_metadata(
-                [(name.lower(), value) for name, value in answer.headers.items()]
-            )
-            yield answer
+        key = await gateway.identify(metadata)
+        body = await _read(context, is_stream, gateway.limits.whole)
+        reply = await gateway.answer(key, endpoint, body, metadata, send)
+        if reply.status != HTTPStatus.OK:
+            text = data_of(reply.body) if reply.is_stream else reply.body
+            await context.abort(_code(reply.status), text[:2_000].decode(errors="replace"))
+        async with asyncio.timeout(gateway.limits.whole):
+            if reply.is_stream:
+                await send(reply.headers, reply.body)
+            else:
+                await write(reply.headers, [reply.body])
     except Problem as problem:
         trailing = tuple((name.lower(), value) for name, value in problem.headers.items())
-        code = _CODES.get(problem.status, grpc.StatusCode.INTERNAL)
-        await context.abort(code, str(problem), trailing)
+        await context.abort(_code(problem.status), str(problem), trailing)
+    except (ClientLeft, TimeoutError):
+        context.set_code(grpc.StatusCode.DEADLINE_EXCEEDED)
+        context.set_details("the client sent or read nothing for too long")
+
+
+def _code(status: int) -> grpc.StatusCode:
+    is_ours = status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    other = grpc.StatusCode.INTERNAL if is_ours else grpc.StatusCode.INVALID_ARGUMENT
+    return _CODES.get(status, other)
+
+
+async def _read(context: grpc.aio.ServicerContext, is_stream: bool, seconds: float) -> bytes:
+    """Read the request, and return it as JSON.
+
+    Raises:
+        Problem: it is none.
+    """
+    async with asyncio.timeout(seconds):
+        message = await context.read()
+    if not isinstance(message, bytes):
+        raise Problem(HTTPStatus.BAD_REQUEST, "the call has no message")
+
+    def convert() -> bytes:
+        return json.dumps({**_plain(Struct.FromString(message)), "stream": is_stream}).encode()
+
+    try:
+        return convert() if len(message) <= _INLINE_BYTES_MAX else await asyncio.to_thread(convert)
+    except (DecodeError, ValueError, RecursionError) as error:
+        raise Problem(HTTPStatus.BAD_REQUEST, f"this is no JSON object: {error}") from None
 
 
 def _credentials(certs: Path) -> grpc.ServerCredentials:
@@ -117,8 +173,13 @@ def _credentials(certs: Path) -> grpc.ServerCredentials:
     return grpc.dynamic_ssl_server_credentials(read(), read)
 
 
-def _message(document: dict[str, Any]) -> Struct:
-    return ParseDict(document, Struct())
+def _message(document: bytes) -> bytes | None:
+    """Return a JSON object as a message; None for anything else, such as a comment."""
+    try:
+        fields = json.loads(document.decode(errors="replace"))
+    except ValueError:
+        return None
+    return ParseDict(fields, Struct()).SerializeToString() if isinstance(fields, dict) else None
 
 
 def _plain(message: Struct) -> dict[str, Any]:

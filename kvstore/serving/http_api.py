@@ -1,23 +1,28 @@
-"""The HTTP port of a gateway: OpenAI's interface, metrics, and a page to chat."""
+"""The HTTP port of a gateway: OpenAI's and Anthropic's interfaces, metrics, and a page to chat."""
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from aiohttp import web
+from aiohttp import StreamReader, web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from kvstore.serving import calls
 from kvstore.serving.callers import unknown_model
 from kvstore.serving.ports import BODY_BYTES_MAX
 from kvstore.serving.problems import Problem
+from kvstore.serving.replies import ClientLeft
+from kvstore.serving.transcript import DONE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from kvstore.serving.gateway import Answer, Gateway
+    from kvstore.serving.gateway import Gateway
     from kvstore.serving.sites import Sites
 
 _PAGE_FILES: Final = {file.name: file for file in Path(__file__).with_name("page").iterdir()}
@@ -30,6 +35,9 @@ _PAGE_HEADERS: Final = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+
+_KEY: Final = web.RequestKey("key", str)
+"""The caller's key, once it is known to be valid."""
 
 
 class HttpApi:
@@ -47,8 +55,14 @@ class HttpApi:
     def app(self) -> web.Application:
         """Return the application for the port."""
         app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._answer])
-        app.router.add_post("/v1/chat/completions", self._complete)
-        app.router.add_post("/v1/completions", self._complete)
+        ask = partial(partial, self._ask)
+        app.router.add_post("/v1/chat/completions", ask(calls.CHAT))
+        app.router.add_post("/v1/completions", ask(calls.COMPLETIONS))
+        app.router.add_post("/v1/responses", ask(calls.RESPONSES))
+        app.router.add_post("/v1/messages", ask(calls.MESSAGES))
+        app.router.add_post("/v1/messages/count_tokens", ask(calls.COUNT_TOKENS))
+        app.router.add_post("/v1/embeddings", ask(calls.EMBEDDINGS))
+        app.router.add_post("/v1/rerank", ask(calls.RERANK))
         app.router.add_get("/v1/models", self._models)
         app.router.add_get("/v1/models/{name:.+}", self._model)
         app.router.add_get("/metrics", self._metrics)
@@ -59,47 +73,83 @@ class HttpApi:
 
     @web.middleware
     async def _answer(self, request: web.Request, handler: Any) -> web.StreamResponse:
-        """Answer errors in the form that clients of OpenAI's interface expect."""
-        if request.method == "OPTIONS":
-            return self._sites.preflight(request.headers)
+        """Answer errors in the form that clients expect. Only a key keeps a connection open."""
         try:
-            if handler is not _page:
-                self._sites.check(request)
-            response: web.StreamResponse = await handler(request)
+            if request.method == "OPTIONS":
+                response: web.StreamResponse = self._sites.preflight(request.headers)
+            else:
+                if handler is not _page:
+                    self._sites.check(request)
+                response = await handler(request)
         except Problem as problem:
-            response = _json(problem.body, problem.status, problem.headers)
+            response = _refusal(request, problem)
         except web.HTTPError as error:
             message = f"{request.method} {request.path:.200}: {error.reason}"
             if error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED):
-                message += "; there are /v1/chat/completions, /v1/completions and /v1/models"
-            response = _json(Problem(HTTPStatus(error.status), message).body, error.status)
-        if not response.prepared:
+                message += f"; there are {', '.join(_paths(request.app))}"
+            response = _refusal(request, Problem(HTTPStatus(error.status), message))
+        if not response.prepared and request.method != "OPTIONS":
             response.headers.update(self._sites.headers(request.headers))
+        if _KEY not in request:
+            response.force_close()
+        if "Content-Encoding" in request.headers and not request.content.at_eof():
+            response.force_close()
+            await response.prepare(request)
+            await response.write_eof()
+            request.protocol.force_close()  # or aiohttp would unpack the rest, to skip it
         return response
 
-    async def _complete(self, request: web.Request) -> web.StreamResponse:
+    async def _identify(self, request: web.Request) -> str:
+        key = request[_KEY] = await self._gateway.identify(request.headers)
+        return key
+
+    async def _ask(self, endpoint: calls.Endpoint, request: web.Request) -> web.StreamResponse:
+        key, limits = await self._identify(request), self._gateway.limits
+        body = await _read(request, limits.silence)
+        response = web.StreamResponse(headers=self._sites.headers(request.headers))
+        is_streaming = False
+
+        async def send(headers: Mapping[str, str], events: bytes) -> None:
+            nonlocal is_streaming
+            if not is_streaming:
+                is_streaming = True
+                response.headers.update(headers)
+                await response.prepare(request)
+            await response.write(events)
+
         try:
-            body = msgspec.json.decode(await request.read())
-        except msgspec.DecodeError as error:
-            raise Problem(HTTPStatus.BAD_REQUEST, f"this is no JSON: {error}") from error
-        path = request.path.removeprefix("/v1/")
-        async with self._gateway.ask(path, body, _authorization(request)) as answer:
-            if answer.document is not None:
-                return _json(answer.document, answer.status, answer.headers)
-            return await _stream(request, answer, self._sites.headers(request.headers))
+            try:
+                reply = await self._gateway.answer(key, endpoint, body, request.headers, send)
+            except Problem as problem:
+                if not is_streaming:
+                    raise
+                last = _error_event(endpoint, problem)
+            else:
+                last = reply.body
+                if not is_streaming:
+                    headers = {**reply.headers, **response.headers}
+                    response = web.Response(body=last, status=reply.status, headers=headers)
+                    last = b""
+            async with asyncio.timeout(limits.silence if is_streaming else limits.whole):
+                await response.prepare(request)
+                await response.write_eof(last)
+        except (ClientLeft, TimeoutError, ConnectionError):
+            if request.transport is not None:
+                request.transport.abort()  # closing would wait until the client reads
+        return response
 
     async def _models(self, request: web.Request) -> web.Response:
-        names = await self._gateway.models(_authorization(request))
+        names = await self._gateway.models(await self._identify(request))
         return _json({"object": "list", "data": [_about(name) for name in names]})
 
     async def _model(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        if name not in await self._gateway.models(_authorization(request)):
+        if name not in await self._gateway.models(await self._identify(request)):
             raise unknown_model(name)
         return _json(_about(name))
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        text = await self._gateway.exposition(_authorization(request))
+        text = await self._gateway.exposition(await self._identify(request))
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
@@ -114,25 +164,53 @@ async def _page(request: web.Request) -> web.StreamResponse:
     return web.FileResponse(file, headers=_PAGE_HEADERS)
 
 
-async def _stream(
-    request: web.Request, answer: Answer, headers: Mapping[str, str]
-) -> web.StreamResponse:
-    about = {"Content-Type": "text/event-stream; charset=utf-8", "Cache-Control": "no-cache"}
-    response = web.StreamResponse(headers={**about, **answer.headers, **headers})
-    await response.prepare(request)
-    async for event in answer.events():
-        await response.write(b"data: %b\n\n" % msgspec.json.encode(event))
-    await response.write(b"data: [DONE]\n\n")
-    await response.write_eof()
-    return response
+async def _read(request: web.Request, silence_s: float) -> bytes:
+    """Read the body of a request.
+
+    Raises:
+        Problem: it stalls, is too large, or cannot be unpacked.
+    """
+    content, pieces, size = request.content, [], 0
+    try:
+        while piece := content.read_nowait() or await _next_piece(content, silence_s):
+            pieces.append(piece)
+            if (size := size + len(piece)) > BODY_BYTES_MAX:
+                message = f"a request may have {BODY_BYTES_MAX >> 20} MiB"
+                raise Problem(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, message)
+    except TimeoutError:
+        message = f"nothing of the request arrived for {silence_s:g} s"
+        raise Problem(HTTPStatus.REQUEST_TIMEOUT, message) from None
+    except web.RequestPayloadError as error:
+        message = f"the body cannot be read: {' '.join(str(error).split())}"
+        raise Problem(HTTPStatus.BAD_REQUEST, message) from None
+    return b"".join(pieces)
+
+
+async def _next_piece(content: StreamReader, silence_s: float) -> bytes:
+    if content.at_eof():
+        return b""
+    async with asyncio.timeout(silence_s):
+        return await content.readany()
+
+
+def _refusal(request: web.Request, problem: Problem) -> web.Response:
+    body = problem.named_body if request.path.startswith("/v1/messages") else problem.body
+    return _json(body, problem.status, problem.headers)
+
+
+def _error_event(endpoint: calls.Endpoint, problem: Problem) -> bytes:
+    if endpoint.has_chunks:
+        return b"data: %b\n\n%b" % (msgspec.json.encode(problem.body), DONE)
+    return b"event: error\ndata: %b\n\n" % msgspec.json.encode(problem.named_body)
+
+
+def _paths(app: web.Application) -> list[str]:
+    paths = (resource.canonical for resource in app.router.resources())
+    return [path for path in paths if path.startswith("/v1/")]
 
 
 def _about(model: str) -> dict[str, Any]:
     return {"id": model, "object": "model", "created": 0, "owned_by": "ringkv"}
-
-
-def _authorization(request: web.Request) -> str:
-    return request.headers.get("Authorization", "")
 
 
 def _json(

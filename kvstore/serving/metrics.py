@@ -19,7 +19,7 @@ class GatewayMetrics:
         self._registry = registry = CollectorRegistry()
         self._requests = Counter(
             "kvstore_models_requests",
-            "Requests, by their HTTP status.",
+            "Requests, by their HTTP status: 502 if a stream broke, 499 if the client left.",
             ["model", "key", "status"],
             registry=registry,
         )
@@ -38,14 +38,14 @@ class GatewayMetrics:
         )
         self._failures = Counter(
             "kvstore_models_replica_failures",
-            "Attempts that failed at a replica. Before the first token, another replica was asked.",
+            "Attempts that failed at a replica, before the first token or after it.",
             ["model", "replica"],
             registry=registry,
         )
 
     def note_request(self, model: str, caller: str, status: int) -> None:
         """Count a request that was answered, or refused."""
-        self._requests.labels(model, caller, status).inc()
+        self._requests.labels(model, caller, int(status)).inc()
 
     def note_use(self, model: str, caller: str, use: Use) -> None:
         """Count the tokens of a request, and note how long its client waited."""

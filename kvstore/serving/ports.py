@@ -10,18 +10,26 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from aiohttp import web
 
 from kvstore.errors import SetupError
+from kvstore.listening import open_sockets
 from kvstore.log import get_logger
 from kvstore.security.tls import Credentials
 from kvstore.setting_values import is_everywhere, is_loopback, join_address
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Coroutine
     from pathlib import Path
+
+    from aiohttp.typedefs import Handler
 
 log = get_logger(__name__)
 
 BODY_BYTES_MAX: Final = 64 * 1_048_576
 """The largest request. Pictures are sent as text."""
+
+FIRST_REQUEST_S: Final = 10.0
+"""A new connection has so long to send the head of a request, and at most twice as long."""
+
+_BACKLOG: Final = 1_024
 
 _REFRESH_S: Final = 5.0
 """How often to look for a new certificate."""
@@ -51,6 +59,14 @@ async def listening(app: web.Application, port: Port) -> AsyncIterator[str]:
         SetupError: the port or the certificate cannot be used.
     """
     credentials = None if port.certs is None else Credentials(port.certs)
+    used: set[web.RequestHandler] = set()
+
+    @web.middleware
+    def note_use(request: web.Request, handler: Handler) -> Awaitable[web.StreamResponse]:
+        used.add(request.protocol)
+        return handler(request)
+
+    app.middlewares.insert(0, note_use)
     runner = web.AppRunner(
         app,
         access_log=None,
@@ -61,12 +77,14 @@ async def listening(app: web.Application, port: Port) -> AsyncIterator[str]:
     try:
         context = None if credentials is None else credentials.http
         try:
-            await web.TCPSite(runner, port.host, port.number, ssl_context=context).start()
+            for sock in open_sockets(port.host, port.number):
+                sock.listen(_BACKLOG)  # uvloop would only log that the port is taken
+                await web.SockSite(runner, sock, ssl_context=context, backlog=_BACKLOG).start()
         except OSError as error:
             address = join_address(port.host, port.number)
             raise SetupError(f"cannot listen on {address}: {error.strerror}") from error
         scheme = "http" if credentials is None else "https"
-        async with background(_keep_fresh(credentials)):
+        async with background(_keep_fresh(credentials)), background(_close_silent(runner, used)):
             name = socket.gethostname() if is_everywhere(port.host) else port.host
             yield f"{scheme}://{join_address(name, runner.addresses[0][1])}"
     finally:
@@ -96,6 +114,20 @@ def check_open(port: Port, *, insecure: bool) -> None:
             f"on {port.host} others could read along: give --certs DIR for TLS, or --insecure "
             "where only trusted machines can connect"
         )
+
+
+async def _close_silent(runner: web.AppRunner, used: set[web.RequestHandler]) -> None:
+    """Close the connections that send no request."""
+    assert runner.server is not None
+    silent: set[web.RequestHandler] = set()
+    while True:
+        await asyncio.sleep(FIRST_REQUEST_S)
+        for connection in silent - used:
+            if connection.transport is not None:
+                connection.transport.abort()
+        connections = set(runner.server.connections)
+        used &= connections
+        silent = connections - used
 
 
 async def _keep_fresh(credentials: Credentials | None) -> None:

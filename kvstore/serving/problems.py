@@ -7,9 +7,8 @@ from http import HTTPStatus
 from typing import Any, Final
 
 _TYPES: Final = {
-    HTTPStatus.BAD_REQUEST: "invalid_request_error",
     HTTPStatus.UNAUTHORIZED: "authentication_error",
-    HTTPStatus.NOT_FOUND: "invalid_request_error",
+    HTTPStatus.FORBIDDEN: "permission_error",
     HTTPStatus.TOO_MANY_REQUESTS: "rate_limit_error",
 }
 
@@ -43,9 +42,16 @@ class Problem(Exception):
     @property
     def body(self) -> dict[str, Any]:
         """The error as JSON."""
-        kind = _TYPES.get(self.status, "server_error")
+        is_ours = self.status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        kind = _TYPES.get(self.status, "server_error" if is_ours else "invalid_request_error")
         error = {"message": str(self), "type": kind, "param": self.param, "code": self.code}
         return {"error": error}
+
+    @property
+    def named_body(self) -> dict[str, Any]:
+        """The error for endpoints with named events: Anthropic's messages, and responses."""
+        about = {"message": str(self), "param": self.param, "code": self.code}
+        return {"type": "error", **about, **self.body}
 
     @property
     def headers(self) -> dict[str, str]:

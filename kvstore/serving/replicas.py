@@ -32,13 +32,14 @@ class KnownReplica:
     Attributes:
         calls: The requests of this gateway that it is answering.
         seen_at: When it last gave a sign of life, on the monotonic clock.
+        answered_at: When its engine last sent a part of any answer.
     """
 
     def __init__(self, name: str, record: ReplicaRecord) -> None:
         self.name = name
         self.record = record
         self.calls = 0
-        self.seen_at = 0.0
+        self.seen_at = self.answered_at = 0.0
         self._failures = 0
         self._rests_until = 0.0
 

@@ -1,228 +1,267 @@
-"""One attempt of a gateway: ask a replica, and read its answer.
+"""One attempt of a gateway: ask a replica, pass its answer on, and decide whose fault an error is.
 
-Until the first token of an answer has arrived, the client has seen nothing, and another replica can
-be asked. So an attempt succeeds with the first token. There are three time limits: for connecting,
-for the first token, which includes reading a long prompt, and for the silence between two pieces.
+==================================================  ==============================================
+an answer, or a 4xx, also as an event of a stream   a `Reply`: the client gets it
+a 5xx, a broken connection, or no sign of life      `ReplicaFailed`: another replica is asked
+the client leaves, or reads nothing                 `ClientLeft`, or the task is cancelled
+==================================================  ==============================================
 
-The first token may take minutes, and a machine that has died closes no connection. So while an
-attempt waits, the gateway asks the replica every few seconds whether it is still there.
+Nothing is sent before the first token, so until then the client notices no failure.
+
+An engine may be silent for long: it reads a prompt, holds back a tool call, or has a queue. So its
+comments count as signs of life, and so do its other answers. A machine that has died closes no
+connection, so the gateway also asks a silent replica whether it is still there.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from contextlib import suppress
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
 from kvstore.serving.replica_port import REVISION
+from kvstore.serving.transcript import DONE, Transcript
+from kvstore.serving.watchdog import Watchdog
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
+    from kvstore.serving.calls import Call
     from kvstore.serving.replicas import KnownReplica
 
-_NOT_NOW: Final = (429, 502, 503, 504)
-"""The replica has no engine now, or too much to do. A 500 may be the fault of the request."""
+    Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
+    """Sends events to the client, and the headers before the first ones."""
+
+_NOT_ASKED: Final = (401, 403, 429, 503, 504)
+"""The replica has no engine now, too much to do, or another secret than the gateway knows."""
+
+_END_S: Final = 0.2
+"""Time for a response to end after its last event. Only then can its connection be used again."""
+
+_STREAM_HEADERS: Final = {
+    "Content-Type": "text/event-stream; charset=utf-8",
+    "Cache-Control": "no-cache",
+}
 
 
 class TimeLimits(NamedTuple):
-    """Seconds."""
+    """Seconds; `kvstore models gateway --help` describes them."""
 
     connect: float = 2.0
     first_text: float = 120.0
     silence: float = 60.0
     whole: float = 600.0
-    """For an answer that is not streamed: it arrives at once."""
-    sign_of_life: float = 5.0
-    """Between two questions whether a replica is still there, and for its answer."""
+    health_check: float = 5.0
 
 
-class TryAnother(Exception):
-    """The replica failed before its first token.
+class Reply(NamedTuple):
+    """A whole answer, or the end of a stream whose other events were sent."""
 
-    Attributes:
-        had_request: Whether the engine may have failed because of the request.
-    """
-
-    def __init__(self, why: str, *, had_request: bool = False) -> None:
-        super().__init__(why)
-        self.had_request = had_request
-
-
-class Interrupted(Exception):
-    """The replica failed in the middle of its answer."""
-
-
-class Reply:
-    """The answer of a replica; `close` it in the end.
-
-    Attributes:
-        status: The HTTP status.
-        document: The whole answer; None if it is streamed. Then `events` has it.
-    """
-
-    def __init__(self, replica: KnownReplica, response: aiohttp.ClientResponse) -> None:
-        self.replica = replica
-        self.status = response.status
-        self.revision = response.headers.get(REVISION, "")
-        self.document: Any = None
-        self._response = response
-        self._first: list[dict[str, Any]] = []
-        self._rest: AsyncIterator[dict[str, Any]]
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
 
     @property
     def is_stream(self) -> bool:
-        """Whether the answer comes in events."""
-        return self.document is None
+        """Whether the body consists of events."""
+        return self.headers["Content-Type"] == _STREAM_HEADERS["Content-Type"]
 
-    async def begin(self) -> None:
-        """Read the whole answer, or the events up to the first token."""
-        if self._response.content_type != "text/event-stream":
-            text = await self._response.read()
-            try:
-                self.document = msgspec.json.decode(text)
-            except msgspec.DecodeError:
-                self.document = {"error": {"message": text.decode("utf-8", "replace")}}
-            return
-        self._rest = _events(self._response.content)
-        async for event in self._rest:
-            self._first.append(event)
-            if has_text(event):
-                return
-        raise TryAnother("its answer was empty", had_request=True)
 
-    async def events(self, silence_s: float) -> AsyncIterator[dict[str, Any]]:
-        """Iterate over the events of a streamed answer.
+class ReplicaFailed(Exception):
+    """The replica gives no answer, or not all of it.
+
+    Attributes:
+        had_request: Whether the engine may have failed because of the request.
+        reply: The engine's own error. Engines also answer some bad requests with 500.
+    """
+
+    def __init__(self, why: str, *, had_request: bool, reply: Reply | None = None) -> None:
+        super().__init__(why)
+        self.had_request = had_request
+        self.reply = reply
+
+
+class ClientLeft(Exception):
+    """The client has closed its connection, or reads nothing."""
+
+
+class Attempt:
+    """Asks one replica.
+
+    Args:
+        http: For the replicas.
+        replica: The one to ask.
+        call: The request.
+        limits: How long the replica and the client may take.
+        edit: See `Transcript`.
+
+    Attributes:
+        transcript: What the replica has answered.
+        revision: Which revision has answered. If it is set before, no other one may.
+        first_sent_at: When the client got the first token, on the monotonic clock; None before.
+    """
+
+    def __init__(
+        self,
+        http: aiohttp.ClientSession,
+        replica: KnownReplica,
+        call: Call,
+        limits: TimeLimits,
+        edit: Callable[[bytes], bytes] | None = None,
+    ) -> None:
+        self.replica = replica
+        self.transcript = Transcript(call, replica.name, edit)
+        self.revision = ""
+        self.first_sent_at: float | None = None
+        self._http = http
+        self._call = call
+        self._limits = limits
+        self._begun_at = self._moved_at = time.monotonic()
+        self._is_sending = False
+
+    async def run(
+        self, headers: Mapping[str, str], send: Send, check: Callable[[], Awaitable[object]]
+    ) -> Reply:
+        """Pass the answer on, and return its end.
+
+        Args:
+            headers: Those of the client that are for the engine.
+            send: For a stream.
+            check: Is called again and again; its error ends the attempt.
 
         Raises:
-            Interrupted: the replica failed, or was silent for too long.
+            ReplicaFailed: see the table above.
+            ClientLeft: likewise.
         """
-        for event in self._first:
-            yield event
-        while True:
-            try:
-                async with asyncio.timeout(silence_s):
-                    event = await anext(self._rest)
-            except StopAsyncIteration:
-                return
-            except TimeoutError:
-                raise Interrupted(f"the model was silent for {silence_s:g} s") from None
-            except (aiohttp.ClientError, msgspec.DecodeError) as error:
-                raise Interrupted("the replica failed in the middle of its answer") from error
-            yield event
+        record, response = self.replica.record, None
+        url = f"{record.url}/v1/{self._call.endpoint.path}"
+        body = msgspec.json.encode(self._call.fields)
+        ours = {"Authorization": f"Bearer {record.secret}", "Content-Type": "application/json"}
+        self.replica.calls += 1
+        try:
+            async with Watchdog(check):
+                response = await self._http.post(
+                    url, data=body, headers={**headers, **ours}, allow_redirects=False
+                )
+                revision = response.headers.get(REVISION, "")
+                if self.revision not in ("", revision):
+                    raise ReplicaFailed("it no longer serves this revision", had_request=False)
+                self.revision = revision
+                kind = response.headers.get("Content-Type", "")
+                if response.status == HTTPStatus.OK and kind.startswith("text/event-stream"):
+                    return await self._pass_stream(response.content, send)
+                return self._whole(response.status, await response.read())
+        except aiohttp.ClientError as error:
+            why = str(error) or type(error).__name__
+            raise ReplicaFailed(why, had_request=response is not None) from error
+        finally:
+            self.replica.calls -= 1
+            if response is not None:
+                response.release()  # if the answer is not complete, this stops the engine
 
-    def close(self) -> None:
-        """End the request. If the answer is not complete, the engine stops computing it."""
-        self.replica.calls -= 1
-        self._response.release()
+    def check_time(self) -> None:
+        """Check the time limits.
 
+        Raises:
+            ReplicaFailed: the engine is silent.
+            ClientLeft: the client reads nothing.
+        """
+        now, limits = time.monotonic(), self._limits
+        if self._is_sending:
+            if now - self._moved_at > limits.silence:
+                raise ClientLeft
+            return
+        has_text = self.transcript.has_text
+        usual = limits.silence if has_text else limits.first_text
+        longest = max(usual, limits.whole) if self._call.is_stream else limits.whole
+        if self._call.is_stream and now - max(self._moved_at, self.replica.answered_at) > usual:
+            raise ReplicaFailed(f"the model was silent for {usual:g} s", had_request=True)
+        if now - (self._moved_at if has_text else self._begun_at) > longest:
+            raise ReplicaFailed(f"no text within {longest:g} s", had_request=True)
 
-async def ask(
-    http: aiohttp.ClientSession,
-    replica: KnownReplica,
-    path: str,
-    body: Mapping[str, Any],
-    limits: TimeLimits,
-) -> Reply:
-    """Ask a replica; returns with the first token of its answer.
+    def is_quiet(self) -> bool:
+        """Whether it is time to ask the replica whether it is still there."""
+        heard_at = max(self._moved_at, self.replica.answered_at, self.replica.seen_at)
+        return not self._is_sending and time.monotonic() - heard_at >= self._limits.health_check
 
-    Raises:
-        TryAnother: it failed before that.
-    """
-    replica.calls += 1
-    record, response = replica.record, None
-    headers = {"Authorization": f"Bearer {record.secret}", "Content-Type": "application/json"}
-    seconds = limits.first_text if body.get("stream") else limits.whole
-    limit = asyncio.timeout(seconds)
-    watching = asyncio.create_task(_end_when_gone(http, replica, limit, limits.sign_of_life))
-    try:
-        async with limit:
-            response = await http.post(
-                f"{record.url}/v1/{path}", data=msgspec.json.encode(body), headers=headers
-            )
-            if response.status in _NOT_NOW:
-                had_request = response.status == 502
-                raise TryAnother(await response.text(), had_request=had_request)
-            reply = Reply(replica, response)
-            await reply.begin()
-            return reply
-    except BaseException as error:
-        replica.calls -= 1
-        if response is not None:
-            response.close()
-        if isinstance(error, TimeoutError) and watching.done():
-            raise TryAnother("it gives no sign of life") from error
-        if isinstance(error, TimeoutError):
-            raise TryAnother(f"no text within {seconds:g} s", had_request=True) from error
-        if isinstance(error, aiohttp.ClientError | msgspec.DecodeError):
-            raise TryAnother(str(error), had_request=response is not None) from error
-        raise
-    finally:
-        watching.cancel()
+    async def check_health(self) -> None:
+        """Check that the replica answers at all. One that stops refuses, but ends its work.
 
+        Raises:
+            ReplicaFailed: it does not.
+        """
+        limit = aiohttp.ClientTimeout(total=self._limits.health_check)
+        try:
+            async with self._http.head(self.replica.record.url, timeout=limit):
+                is_there = True
+        except aiohttp.ClientConnectorError as error:
+            is_there = isinstance(error.os_error, ConnectionError)
+        except (TimeoutError, aiohttp.ClientError) as error:
+            is_there = not isinstance(error, TimeoutError)
+        if is_there:
+            self.replica.seen_at = time.monotonic()
+        elif self.is_quiet():
+            raise ReplicaFailed("it gives no sign of life", had_request=False)
 
-async def _end_when_gone(
-    http: aiohttp.ClientSession, replica: KnownReplica, limit: asyncio.Timeout, seconds: float
-) -> None:
-    """End an attempt at once if its replica gives no sign of life."""
-    while True:
-        await asyncio.sleep(seconds)
-        if time.monotonic() - replica.seen_at >= seconds:  # else another attempt has just asked
-            if not await _is_there(http, replica, seconds):
-                break
-            replica.seen_at = time.monotonic()
-    if not limit.expired():
-        limit.reschedule(asyncio.get_running_loop().time())
+    async def _pass_stream(self, content: aiohttp.StreamReader, send: Send) -> Reply:
+        """Send events as they come. The last ones are returned, to be sent after the booking."""
+        transcript, replica, headers = self.transcript, self.replica, self._headers(_STREAM_HEADERS)
+        unsent = b""
+        while not (transcript.is_done or transcript.error) and (piece := await content.readany()):
+            self._moved_at = time.monotonic()
+            unsent += transcript.read(piece)
+            if transcript.has_text and not transcript.is_done and unsent:
+                replica.answered_at = self._moved_at
+                self.first_sent_at = self.first_sent_at or self._moved_at
+                self._is_sending = True
+                try:
+                    await send(headers, unsent)
+                except ConnectionError as error:
+                    raise ClientLeft from error
+                self._is_sending, self._moved_at, unsent = False, time.monotonic(), b""
+        if transcript.is_done and not content.at_eof():
+            with suppress(TimeoutError, aiohttp.ClientError):
+                async with asyncio.timeout(_END_S):
+                    unsent += transcript.read(await content.read())
+        last = transcript.read_end()
+        if (failure := transcript.error) is not None:
+            refusal = self._refusal(failure.status, failure.data)
+            if not transcript.has_text:
+                return refusal
+            end = DONE if self._call.endpoint.has_chunks else b""
+            return Reply(failure.status, headers, failure.event + end)
+        if not (transcript.has_text and (transcript.is_finished or transcript.is_done)):
+            raise ReplicaFailed("its answer has no end", had_request=True)
+        return Reply(HTTPStatus.OK, headers, unsent + last)
 
+    def _whole(self, status: int, body: bytes) -> Reply:
+        if status >= HTTPStatus.MULTIPLE_CHOICES:
+            return self._refusal(status, body)
+        self.replica.answered_at = time.monotonic()
+        return Reply(status, self._headers(), self.transcript.read_whole(body))
 
-async def _is_there(http: aiohttp.ClientSession, replica: KnownReplica, seconds: float) -> bool:
-    """Whether a replica answers at all. One that stops refuses connections, but ends its work."""
-    try:
-        async with http.head(replica.record.url, timeout=aiohttp.ClientTimeout(total=seconds)):
-            return True
-    except aiohttp.ClientConnectorError as error:
-        return isinstance(error.os_error, ConnectionError)
-    except (TimeoutError, aiohttp.ClientError) as error:
-        return not isinstance(error, TimeoutError)
+    def _refusal(self, status: int, body: bytes) -> Reply:
+        """Return an error for the client, if it is the fault of the request.
 
+        Raises:
+            ReplicaFailed: it is not.
+        """
+        text = body[:2_000].decode(errors="replace")
+        if status in _NOT_ASKED or status == HTTPStatus.BAD_GATEWAY:
+            raise ReplicaFailed(text, had_request=status == HTTPStatus.BAD_GATEWAY)
+        if not body.lstrip().startswith(b"{"):
+            body = msgspec.json.encode({"error": {"message": text}})
+        reply = Reply(status, self._headers(), body)
+        # With 501, llama.cpp says that a model lacks an endpoint.
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.NOT_IMPLEMENTED:
+            raise ReplicaFailed(text, had_request=True, reply=reply)
+        return reply
 
-def has_text(event: Mapping[str, Any]) -> bool:
-    """Whether an event of a stream is more than its greeting.
-
-    >>> has_text({"choices": [{"delta": {"role": "assistant", "content": ""}}]})
-    False
-    >>> has_text({"choices": [{"delta": {"content": "Hello"}}]})
-    True
-    """
-    for choice in event.get("choices") or ():
-        delta = choice.get("delta") or {"text": choice.get("text")}
-        if choice.get("finish_reason") or any(v for name, v in delta.items() if name != "role"):
-            return True
-    return False
-
-
-async def _events(content: aiohttp.StreamReader) -> AsyncIterator[dict[str, Any]]:
-    """Decode a stream of server-sent events. The ones of OpenAI's interface have one line each.
-
-    Raises:
-        ClientError: the engine died, or says that it failed. It may do so with status 200.
-    """
-    rest, is_complete = b"", False
-    async for piece in content.iter_any():
-        *lines, rest = (rest + piece).split(b"\n")
-        for line in lines:
-            data = line.removeprefix(b"data:").strip()
-            if data == b"[DONE]":
-                is_complete = True
-            elif line.startswith(b"data:"):
-                event = msgspec.json.decode(data, type=dict[str, Any])
-                if error := event.get("error"):
-                    raise aiohttp.ClientPayloadError(f"{error}")
-                choices = event.get("choices") or ()
-                is_complete |= any(choice.get("finish_reason") for choice in choices)
-                yield event
-    if not is_complete:  # a server of HTTP/1.0 that dies just closes the connection
-        raise aiohttp.ClientPayloadError("the answer has no end")
+    def _headers(self, about: Mapping[str, str] | None = None) -> dict[str, str]:
+        about = about or {"Content-Type": "application/json"}
+        return {**about, "X-Replica": self.replica.name, REVISION: self.revision}

@@ -16,6 +16,7 @@ from kvstore.client.lowlevel import parse_url
 from kvstore.errors import SetupError, Unavailable
 from kvstore.log import get_logger
 from kvstore.serving.callers import Callers
+from kvstore.serving.exchange import Upstream
 from kvstore.serving.gateway import Gateway
 from kvstore.serving.http_api import HttpApi
 from kvstore.serving.ports import Port, background, listening
@@ -79,15 +80,21 @@ async def run_gateway(
     grpc_port: int | None,
     origins: Sequence[str],
     wait_s: float,
+    require_tls: bool,
+    private_metrics: bool,
 ) -> None:
     """Run a gateway until SIGTERM or Ctrl-C."""
     callers = Callers(cluster)
+    if private_metrics and callers.is_open:
+        raise SetupError("--private-metrics needs keys, and this cluster has none: see security.md")
     timeouts = aiohttp.ClientTimeout(total=None, sock_connect=times.connect)
     trust = parse_url(cluster).credentials.context or True  # replicas have the same authority
     async with (
         kvstore.connect_async(cluster, timeout=timeout) as db,
         aiohttp.ClientSession(
-            timeout=timeouts, connector=aiohttp.TCPConnector(limit=0, ssl=trust)
+            timeout=timeouts,
+            connector=aiohttp.TCPConnector(limit=0, ssl=trust),
+            cookie_jar=aiohttp.DummyCookieJar(),
         ) as http,
     ):
         replicas = Replicas()
@@ -95,7 +102,8 @@ async def run_gateway(
             db, PREFIX, on_change=lambda key: replicas.update(str(key), known.get(key))
         )
         usage = Usage(db, known, limits)
-        gateway = Gateway(db, http, replicas, callers, usage, times, wait_s=wait_s)
+        upstream = Upstream(http, replicas, times, wait_s, require_tls)
+        gateway = Gateway(db, upstream, callers, usage, private_metrics=private_metrics)
         app = HttpApi(gateway, Sites(origins, has_keys=not callers.is_open)).app()
         await _reach(db)
         async with (

@@ -1,7 +1,8 @@
 """What each key has used, and how much it may use.
 
 Counting must not slow answers down, so a gateway adds up in memory and writes to the store once a
-second. The limits of tokens see that a second later.
+second. Its own limits of tokens also count what it has not written yet, and an estimate for each
+answer under way. Other gateways see an answer a second after its end.
 """
 
 from __future__ import annotations
@@ -9,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from msgspec.structs import asdict
 
 from kvstore import recipes
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown
@@ -21,9 +24,10 @@ from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, limits_key, read, usage_key
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import AsyncIterator, Mapping
 
     from kvstore import AsyncClient
+    from kvstore.serving.calls import Call
 
 log = get_logger(__name__)
 
@@ -62,7 +66,7 @@ class Usage:
     Args:
         db: A client of the cluster.
         records: A live copy of the records below `records.PREFIX`.
-        default: The limits of keys that have none of their own.
+        default: The limits that hold unless the record of a key names them.
     """
 
     def __init__(self, db: AsyncClient, records: Mapping[Any, Any], default: Limits) -> None:
@@ -75,26 +79,43 @@ class Usage:
         """Additions that may be in the store or not, by their operation ids."""
         self._tokens: Counter[str] = Counter()
         """Tokens that the limits do not know yet, by caller."""
+        self._under_way: Counter[str] = Counter()
+        """Tokens that the answers under way are expected to use, by caller."""
         self._no_limits_until = 0.0
 
-    async def check_limits(self, caller: str) -> None:
-        """Count a request of a caller, if it is within its limits.
+    @asynccontextmanager
+    async def within_limits(self, caller: str, call: Call) -> AsyncIterator[None]:
+        """Count a request, and its expected tokens while the block runs.
 
         Raises:
-            Problem: it is not.
+            Problem: the caller has reached a limit.
         """
-        limits = self._limits(caller)
-        if time.monotonic() < self._no_limits_until:
-            return
+        limits, expected = self._limits(caller), 0
         try:
-            if limits.tokens is not None:
-                answer = await self._token_limit(caller, limits.tokens).ask(0)
-                _refuse(answer, f"{limits.tokens:,} tokens")
-            if limits.requests is not None:
-                limit = self._limit(f"model-requests:{caller}", limits.requests)
-                _refuse(await limit.ask(), f"{limits.requests:,} requests")
-        except KVError:  # answers matter more than limits
-            self._no_limits_until = time.monotonic() + _WITHOUT_LIMITS_S
+            if time.monotonic() >= self._no_limits_until:
+                try:
+                    if limits.tokens is not None:
+                        await self._check_tokens(caller, limits.tokens)
+                        expected = call.expected_tokens()
+                        self._under_way[caller] += expected
+                    if limits.requests is not None:
+                        limit = self._limit(f"model-requests:{caller}", limits.requests)
+                        if not (answer := await limit.ask()).allowed:
+                            raise _over_limit(f"{limits.requests:,} requests a minute", answer.wait)
+                except KVError:  # answers matter more than limits
+                    self._no_limits_until = time.monotonic() + _WITHOUT_LIMITS_S
+            yield
+        finally:
+            self._under_way[caller] -= expected
+
+    async def _check_tokens(self, caller: str, tokens: int) -> None:
+        unwritten = self._tokens[caller]  # they may be written while the store is asked
+        answer = await self._token_limit(caller, tokens).ask(0)
+        what = f"{tokens:,} tokens a minute"
+        if not answer.allowed:
+            raise _over_limit(what, answer.wait)
+        if max(unwritten, self._tokens[caller]) + self._under_way[caller] >= answer.left:
+            raise _over_limit(f"{what}, and its latest requests need the rest", _FLUSH_S)
 
     def note(self, caller: str, model: str, use: Use) -> None:
         """Note what a request has used."""
@@ -136,18 +157,21 @@ class Usage:
             except BaseException:
                 self._counts[key] += count
                 raise
-        while self._tokens:
-            caller, tokens = self._tokens.popitem()
-            limit = self._limits(caller).tokens
-            if limit is not None and tokens:
-                await self._token_limit(caller, limit).count(tokens)
+        for caller, tokens in list(self._tokens.items()):
+            try:
+                if tokens and (limit := self._limits(caller).tokens) is not None:
+                    await self._token_limit(caller, limit).count(tokens)
+            finally:
+                self._tokens[caller] -= tokens
         for operation_id, (key, count) in list(self._unsettled.items()):
             with suppress(BadRequest, OutcomeUnknown):  # nobody knows any more: leave it
                 await self._db.incr(key, count, ttl=KEPT_S, operation_id=operation_id)
             del self._unsettled[operation_id]
 
     def _limits(self, caller: str) -> Limits:
-        return read(Limits, self._records.get(limits_key(caller))) or self._default
+        if not isinstance(own := self._records.get(limits_key(caller)), dict):
+            return self._default
+        return read(Limits, asdict(self._default) | own) or self._default
 
     def _token_limit(self, caller: str, tokens: int) -> recipes.aio.AsyncRateLimit:
         return self._limit(f"model-tokens:{caller}", tokens)
@@ -156,9 +180,7 @@ class Usage:
         return recipes.rate_limit(self._db, name, limit, WINDOW_S, timeout=_TIMEOUT_S)
 
 
-def _refuse(answer: recipes.Allowance, what: str) -> None:
-    if not answer.allowed:
-        message = f"this key may use {what} a minute: try again in {answer.wait:.0f} s"
-        raise Problem(
-            HTTPStatus.TOO_MANY_REQUESTS, message, "rate_limit_exceeded", retry_after_s=answer.wait
-        )
+def _over_limit(what: str, wait_s: float) -> Problem:
+    message = f"this key may use {what}: try again in {wait_s:.0f} s"
+    code = "rate_limit_exceeded"
+    return Problem(HTTPStatus.TOO_MANY_REQUESTS, message, code, retry_after_s=wait_s)

@@ -15,6 +15,8 @@ from kvstore.security.node_security import NodeSecurity
 from kvstore.security.tokens import revoke_token
 from kvstore.serving import callers as module
 from kvstore.serving.callers import Callers
+from kvstore.serving.calls import COMPLETIONS
+from kvstore.serving.exchange import Upstream
 from kvstore.serving.gateway import Gateway
 from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, replica_key
@@ -34,7 +36,8 @@ async def store_with_keys(certs, tmp_path):
         administration(cluster.sites[0], certs) as record,
     ):
         (site,) = cluster.sites
-        keys = {n: await make_token(record, n, read=[b"model:{chat}"]) for n in ("ada", "bob")}
+        rights = {"prometheus": b"model-usage:", "ada": b"model:{chat}", "bob": b"model:{chat}"}
+        keys = {name: await make_token(record, name, read=[may]) for name, may in rights.items()}
 
         def is_valid(name):
             return not isinstance(site.node.security.guard.admit(keys[name], "", "test"), Refusal)
@@ -61,7 +64,7 @@ def _patient(monkeypatch):
 
 async def status(store, key, model="chat"):
     try:
-        await store.callers.admit(f"Bearer {key}", model)
+        await store.callers.admit(key, model)
     except Problem as problem:
         return problem.status
     return 200
@@ -129,10 +132,31 @@ async def test_a_stream_ends_when_its_key_is_revoked(certs, tmp_path):
         record = {"model": "chat", "url": f"http://127.0.0.1:{replica.port}", "secret": "s"}
         replicas.update(replica_key("chat", "one"), record | {"revision": 1})
         times = TimeLimits(first_text=WAIT_S, silence=WAIT_S)
-        gateway = Gateway(db, http, replicas, store.callers, usage, times, wait_s=WAIT_S)
-        question = {"model": "chat", "prompt": "Go on", "stream": True}
-        async with gateway.ask("completions", question, f"Bearer {store.bob}") as answer:
-            await store.revoke("bob")
-            *words, last = [event async for event in answer.events()]
-        assert all("choices" in event for event in words)
-        assert last["error"]["code"] == "invalid_api_key"
+        gateway = Gateway(db, Upstream(http, replicas, times, WAIT_S), store.callers, usage)
+        question = b'{"model": "chat", "prompt": "Go on", "stream": true}'
+        sent = []
+
+        async def send(_, events):
+            if not sent:
+                await store.revoke("bob")
+            sent.append(events)
+
+        with pytest.raises(Problem, match="this key is not valid"):
+            await gateway.answer(store.bob, COMPLETIONS, question, {}, send)
+        assert b"word" in sent[0]
+
+
+async def test_a_valid_key_does_not_wait_behind_unknown_ones(certs, tmp_path):
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.ada, "") == 200
+        store.callers._asking = asyncio.Semaphore(0)  # unknown keys have taken every turn
+        assert await status(store, store.ada) == 200
+        assert await status(store, store.ada, "other") == 404
+
+
+async def test_only_keys_made_for_it_may_see_the_usage(certs, tmp_path):
+    async with store_with_keys(certs, tmp_path) as store:
+        await store.callers.admit_to_usage(store.prometheus)
+        assert await status(store, store.prometheus) == 404
+        with pytest.raises(Problem, match="--read model-usage:"):
+            await store.callers.admit_to_usage(store.ada)

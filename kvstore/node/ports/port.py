@@ -13,10 +13,10 @@ from errno import EADDRINUSE
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.errors import SetupError, system_reason
+from kvstore.listening import open_sockets
 from kvstore.log import get_logger
 from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.idle_connections import IdleConnections
-from kvstore.node.ports.listening import open_sockets
 from kvstore.security.guard import WRONG_TOKEN, Refusal
 from kvstore.security.identity import NODE_NAME
 from kvstore.security.listener import TlsListener

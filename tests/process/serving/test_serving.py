@@ -19,6 +19,7 @@ from playwright.sync_api import expect
 
 import kvstore
 from kvstore.models import Registry
+from kvstore.serving.records import limits_key
 from scripts.common.browser import CHROMIUM, running_browser
 from tests.support.cluster_processes import command_here
 from tests.support.doc_blocks import BLOCK
@@ -130,12 +131,46 @@ def test_grpc_says_what_is_wrong(gateway):
         grpc_call(gateway, "ChatStream", "unary_stream", model="chat")
     assert found.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert "no 'messages'" in found.value.details()
+    for method, kind in (("Complete", "unary_unary"), ("CompleteStream", "unary_stream")):
+        with pytest.raises(grpc.RpcError) as found:
+            grpc_call(gateway, method, kind, model="chat", prompt="wrong")
+        assert found.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+        assert "this schema is not supported" in found.value.details()
+    with pytest.raises(grpc.RpcError) as found:
+        grpc_call(gateway, "CompleteStream", "unary_stream", model="chat", prompt="break")
+    assert found.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def test_a_port_that_is_taken_is_refused(cluster, gateway):
+    grpc_port = re.search('"grpc": "[^"]*:([0-9]+)"', gateway.log.read_text())[1]
+    for ports in (
+        ("--port", gateway.url.rpartition(":")[2]),
+        ("--port", "0", "--grpc-port", grpc_port),
+    ):
+        done = command_here("models", "gateway", *ports, url=cluster.url)
+        assert "cannot listen on" in done.stderr
+
+
+def test_responses_whole_streamed_and_after_a_previous_one(client):
+    first = client.responses.create(model="chat", input="Tokyo")
+    assert (first.output_text, first.model) == ("It is in Japan. ", "chat")
+    *events, last = client.responses.create(
+        model="chat", input="Tokyo", previous_response_id=first.id, stream=True
+    )
+    assert "".join(event.delta for event in events[1:]) == "It is in Japan. "
+    assert (last.response.model, last.response.id) == ("chat", events[0].response.id)
+    client.responses.create(model="chat", input="Tokyo", previous_response_id=last.response.id)
+    for unknown in ("resp_1", "resp_1-at-00", "resp_1-at-x"):
+        with pytest.raises(openai.BadRequestError, match="send the whole conversation"):
+            client.responses.create(model="chat", input="Tokyo", previous_response_id=unknown)
 
 
 @pytest.mark.parametrize(
     ("body", "problem"),
     [
         ("{", "this is no JSON"),
+        pytest.param('{"x": ' + "[" * 100_000, "nested too deeply", id="deep"),
+        ('{"model": "chat", "messages": ["\udcff"]}', "this is no JSON"),
         ("[]", "send a JSON object"),
         ("{}", "say which model"),
         ('{"model": "chat"}', "no 'messages'"),
@@ -143,7 +178,8 @@ def test_grpc_says_what_is_wrong(gateway):
     ],
 )
 def test_a_request_that_makes_no_sense_is_refused(gateway, body, problem):
-    request = urllib.request.Request(f"{gateway.url}/v1/chat/completions", body.encode())
+    data = body.encode(errors="surrogateescape")
+    request = urllib.request.Request(f"{gateway.url}/v1/chat/completions", data)
     with pytest.raises(HTTPError) as found:
         urllib.request.urlopen(request)
     assert found.value.code == 400
@@ -177,6 +213,8 @@ def test_limits_and_use(cluster, db, client):
     assert "2 requests a minute" in str(error)
     assert 0 < int(error.response.headers["Retry-After"]) <= 120
     limit("--tokens", "20")
+    assert db.get(limits_key("anybody")) == {"requests": 2, "tokens": 20}
+    limit("--unlimited", "requests")
     wait_for(lambda: "20 tokens" in str(is_refused()), "the tokens are used")
     limit()
     wait_for(lambda: not is_refused(), "there are no limits any more")

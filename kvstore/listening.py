@@ -1,4 +1,4 @@
-"""The sockets that a node listens on."""
+"""The sockets that nodes, replicas and gateways listen on."""
 
 from __future__ import annotations
 

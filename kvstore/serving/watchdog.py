@@ -1,0 +1,51 @@
+"""Ends a block from outside, at no cost for each step inside it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from types import TracebackType
+
+_INTERVAL_S: Final = 0.5
+
+
+class Watchdog:
+    """Calls a check twice a second while its block runs. An error of the check ends the block."""
+
+    def __init__(self, check: Callable[[], Awaitable[object]]) -> None:
+        self._check = check
+        self._limit = asyncio.timeout(None)
+        self._error: Exception | None = None
+        self._pending: asyncio.TimerHandle | asyncio.Task[None]
+
+    async def __aenter__(self) -> None:
+        await self._limit.__aenter__()
+        self._pending = asyncio.get_running_loop().call_later(_INTERVAL_S, self._start)
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._pending.cancel()
+        try:
+            await self._limit.__aexit__(kind, error, traceback)
+        except TimeoutError:
+            assert self._error is not None
+            raise self._error from None
+
+    def _start(self) -> None:
+        self._pending = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                await self._check()
+                await asyncio.sleep(_INTERVAL_S)
+        except Exception as error:
+            self._error = error
+            self._limit.reschedule(0)
