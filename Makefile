@@ -208,6 +208,7 @@ bench.compare := scripts.compare
 bench.failover := scripts.faults.failover
 bench.fairness := scripts.faults.fairness
 bench.faults := scripts.compare.faults
+bench.gateway := scripts.speed.gateway 2328b7a
 bench.gossip := scripts.models.gossip
 bench.large := scripts.compare.large
 bench.membership := scripts.faults.membership $(if $(KEYS),--keys $(KEYS)) $(if $(PAGE),--page $(PAGE))

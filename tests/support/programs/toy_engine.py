@@ -21,7 +21,7 @@ These prompts are faults:
 ``hang``        the request gets no answer
 ``wrong``       the request is refused with 400; in a stream, by an event after status 200
 ``break``       a stream ends with an error event of code 500 after its first word
-``tool``        a stream has only comments for a second, as while a parser holds back a tool call
+``tool``        a stream has only comments for 3 s, as while a parser holds back a tool call
 """
 
 import json
@@ -188,7 +188,7 @@ class Handler(BaseHTTPRequestHandler):
             time.sleep(DELAY_S)
             yield word
             if self.prompt == "tool" and self.body.get("stream") and word is self.words[0]:
-                for _ in range(10):
+                for _ in range(30):
                     time.sleep(0.1)
                     self.wfile.write(b":\n\n")
 

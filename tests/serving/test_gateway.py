@@ -1,0 +1,260 @@
+"""Whose fault an outcome is, and what is booked. The tests' engines stand in for replicas."""
+
+import asyncio
+import gzip
+import json
+import socket
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from urllib.parse import urlsplit
+
+import aiohttp
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+import kvstore
+from kvstore.serving import gateway as gateway_module
+from kvstore.serving import ports
+from kvstore.serving.callers import Callers
+from kvstore.serving.exchange import Upstream
+from kvstore.serving.gateway import Gateway
+from kvstore.serving.http_api import HttpApi
+from kvstore.serving.problems import Problem
+from kvstore.serving.records import Limits, limits_key, replica_key
+from kvstore.serving.replicas import Replicas
+from kvstore.serving.replies import TimeLimits
+from kvstore.serving.sites import Sites
+from kvstore.serving.usage import Usage
+from scripts.common.cluster import free_ports
+from tests.support.cluster_harness import running_cluster
+from tests.support.paths import PROGRAMS
+from tests.support.waiting import WAIT_S, until
+
+FACTS = {"Tokyo": "It is in Japan.", "slow": "word " * 100_000}
+
+
+class Service:
+    """A gateway in this process."""
+
+    def __init__(self, stack, folder):
+        self.replicas, self.records = Replicas(), {}
+        self._stack, self._folder = stack, folder
+
+    async def start(self, limits, wait_s=WAIT_S, require_tls=False, **times):
+        enter = self._stack.enter_async_context
+        (site,) = (await enter(running_cluster(self._folder, ""))).sites
+        url = f"kv://{site.address}"
+        db = await enter(kvstore.connect_async(url))
+        self.http = await enter(aiohttp.ClientSession())
+        upstream = Upstream(self.http, self.replicas, TimeLimits(**times), wait_s, require_tls)
+        self.callers = Callers(url)
+        self.gateway = Gateway(db, upstream, self.callers, Usage(db, self.records, limits))
+        app = HttpApi(self.gateway, Sites((), has_keys=False)).app()
+        self.url = await enter(ports.listening(app, ports.Port("127.0.0.1", 0, None, 1)))
+
+    async def engine(self, name="one", model="chat", **facts):
+        folder, port = self._folder / name, free_ports(1)
+        folder.mkdir()
+        (folder / "facts.json").write_text(json.dumps(FACTS | facts))
+        command = [sys.executable, PROGRAMS / "toy_engine.py", folder, str(port)]
+        process = await asyncio.create_subprocess_exec(*command)
+        self._stack.push_async_callback(process.wait)
+        self._stack.callback(process.kill)
+
+        def listens():
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        await until(listens, "the engine listens")
+        record = {"model": model, "url": f"http://127.0.0.1:{port}", "secret": "s", "revision": 1}
+        self.replicas.update(replica_key(model, name), record)
+        return self.replicas.named(model, name)
+
+    def post(self, prompt, path="chat/completions", **fields):
+        body = {"model": "chat", "messages": [{"role": "user", "content": prompt}], **fields}
+        return self.http.post(f"{self.url}/v1/{path}", json=body)
+
+    async def ask(self, *arguments, **fields):
+        async with self.post(*arguments, **fields) as response:
+            return response.status, await response.text()
+
+    def counted(self, metric, label):
+        """Return a counter of the gateway, by one of its labels."""
+        families = text_string_to_metric_families(self.gateway._metrics.exposition().decode())
+        name = f"kvstore_models_{metric}_total"
+        samples = (each for family in families for each in family.samples if each.name == name)
+        return {sample.labels[label]: sample.value for sample in samples}
+
+    @asynccontextmanager
+    async def connection(self, text):
+        reader, writer = await asyncio.open_connection("127.0.0.1", urlsplit(self.url).port)
+        writer.write(text)
+        try:
+            yield reader
+        finally:
+            writer.transport.abort()
+
+
+@pytest.fixture
+async def service(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.serving.usage._TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr("kvstore.serving.watchdog._INTERVAL_S", 0.05)
+    async with AsyncExitStack() as stack:
+        yield Service(stack, tmp_path)
+
+
+async def test_each_endpoint_is_passed_on_and_booked(service):
+    await service.start(Limits())
+    await service.engine()
+    await service.engine("vectors", "search", embeds=True)
+    for path in ("chat/completions", "messages", "responses"):
+        for stream in (False, True):
+            status, text = await service.ask("Where is Tokyo?", path, stream=stream)
+            assert (status, "Japan" in text) == (200, True)
+    assert service.counted("tokens", "kind") == {"prompt": 6 * 3, "answer": 6 * 4}
+    assert await service.ask("one two", "messages/count_tokens") == (200, '{"input_tokens": 2}')
+    assert service.counted("tokens", "kind") == {"prompt": 6 * 3, "answer": 6 * 4}
+    assert (await service.ask("one two", "embeddings", model="search"))[0] == 200
+    assert (await service.ask("", "rerank", model="search", query="a", documents=["a"]))[0] == 200
+    assert service.counted("tokens", "kind") == {"prompt": 2 + 1, "answer": 0}
+    assert (await service.ask("one", "embeddings"))[0] == 404
+
+
+async def test_a_bad_request_gets_the_engines_error_and_costs_nothing(service):
+    await service.start(Limits())
+    replica = await service.engine()
+    for stream in (False, True):
+        status, text = await service.ask("wrong", stream=stream)
+        assert (status, json.loads(text)["error"]["message"]) == (
+            400,
+            "this schema is not supported",
+        )
+    assert not replica.rests
+    assert service.counted("tokens", "kind") == service.counted("replica_failures", "replica") == {}
+
+
+async def test_another_replica_answers_for_an_engine_that_only_fails(service):
+    await service.start(Limits())
+    failing = await service.engine()
+    status, text = await service.ask("fail")
+    assert (status, "EngineCore" in text) == (500, True)
+    assert not failing.rests  # the request may be the cause
+    await service.engine("two")
+    answers = [await service.ask(f"Tokyo {number}") for number in range(30)]
+    assert {status for status, _ in answers} == {200}
+    assert failing._failures
+    assert service.counted("replica_failures", "replica").keys() == {"one"}
+
+
+async def test_a_whole_answer_has_a_time_limit(service):
+    await service.start(Limits(), whole=0.2)
+    await service.engine()
+    status, text = await service.ask("hang")
+    assert (status, "no text within 0.2 s" in text) == (502, True)
+
+
+async def test_a_stream_that_breaks_is_counted_as_broken(service):
+    await service.start(Limits())
+    await service.engine()
+    *_, error, done, _ = (await service.ask("break", stream=True))[1].split("\n\n")
+    assert json.loads(error.removeprefix("data:"))["error"]["code"] == "interrupted"
+    assert done == "data: [DONE]"
+    assert service.counted("requests", "status") == {"502": 1}
+    assert service.counted("replica_failures", "replica") == {"one": 1}
+
+
+async def test_comments_are_passed_on_and_keep_a_stream_alive(service):
+    await service.start(Limits(), silence=2.5)
+    await service.engine()
+    _, text = await service.ask("tool", stream=True)
+    assert text.count("\n:\n") == 30
+    assert "know." in text
+
+
+async def test_a_request_waits_while_other_answers_of_its_engine_flow(service):
+    await service.start(Limits(), first_text=2)
+    await service.engine(delay_s=0.02)
+    async with service.post("slow", stream=True) as flowing:
+        waiting = asyncio.create_task(service.ask("hang", stream=True))
+        for _ in range(150):
+            await flowing.content.readuntil(b"\n\n")
+        assert service.counted("replica_failures", "replica") == {}
+    assert "silent for 2 s" in (await waiting)[1]
+
+
+async def test_a_client_that_leaves_pays_for_text_alone(service):
+    await service.start(Limits())
+    await service.engine(delay_s=0.02)
+    picture = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "A" * 500_000}}
+    async with service.post([picture, {"type": "text", "text": "slow"}], stream=True):
+        pass
+    await until(lambda: service.counted("requests", "status") == {"499": 1}, "it is counted")
+    assert 0 < service.counted("tokens", "kind")["prompt"] < 50
+    assert service.counted("tokens", "kind")["answer"] > 0
+
+
+async def test_a_stream_that_nobody_reads_ends(service):
+    await service.start(Limits(), silence=2)
+    replica = await service.engine(large=f"{'x' * 100_000} " * 300)
+    async with service.post("large", stream=True):
+        await until(lambda: service.counted("requests", "status") == {"499": 1}, "it ends")
+    assert (replica.calls, replica.rests) == (0, False)
+
+
+async def test_a_limit_of_tokens_counts_the_answers_under_way(service):
+    await service.start(Limits(tokens=250))
+    service.records[limits_key("anybody")] = {"requests": 1_000}  # the other limit stays
+    await service.engine(delay_s=0.005)
+    answers = await asyncio.gather(*(service.ask("slow", max_tokens=90) for _ in range(30)))
+    assert sorted(status for status, _ in answers) == [200] * 3 + [429] * 27
+    assert (await service.ask("Tokyo"))[0] == 429
+    service.records[limits_key("anybody")] = {"requests": 1_000, "tokens": None}
+    assert (await service.ask("Tokyo"))[0] == 200
+
+
+async def test_one_model_cannot_take_all_places(service, monkeypatch):
+    monkeypatch.setattr(gateway_module, "OPEN_MAX", 5)
+    await service.start(Limits())
+    stuck = await service.engine("stuck", "other")
+    await service.engine()
+    hanging = [asyncio.create_task(service.ask("hang", model="other")) for _ in range(5)]
+    await until(lambda: stuck.calls == 5, "they wait")
+    assert (await service.ask("Tokyo", model="other"))[0] == 503
+    assert (await service.ask("Tokyo"))[0] == 200
+    for task in hanging:
+        task.cancel()
+
+
+async def test_a_replica_without_tls_can_be_left_out(service):
+    await service.start(Limits(), wait_s=0, require_tls=True)
+    await service.engine()
+    status, text = await service.ask("Tokyo")
+    assert (status, "no replica with TLS serves it" in text) == (503, True)
+
+
+async def test_a_compressed_body_is_unpacked_or_refused(service):
+    await service.start(Limits())
+    await service.engine()
+    good = gzip.compress(b'{"model": "chat", "prompt": "Tokyo"}')
+    large = gzip.compress(bytes(ports.BODY_BYTES_MAX + 1), 1)
+    for body, status in ((good, 200), (b"this is no gzip", 400), (large, 413)):
+        url, headers = f"{service.url}/v1/completions", {"Content-Encoding": "gzip"}
+        async with service.http.post(url, data=body, headers=headers) as response:
+            assert response.status == status
+
+
+async def test_nothing_is_waited_for_without_a_key(service, monkeypatch):
+    monkeypatch.setattr(ports, "FIRST_REQUEST_S", 1)
+    await service.start(Limits())
+    service.callers.is_open = False
+    head = b"POST /v1/messages HTTP/1.1\r\nHost: gateway\r\n"
+    async with asyncio.timeout(WAIT_S):
+        async with service.connection(head + b"Content-Length: 1000\r\n\r\n") as reader:
+            answer = await reader.readuntil(b"\r\n\r\n")
+        assert b" 401 " in answer
+        assert b"Connection: close" in answer
+        async with service.connection(head) as reader:
+            with suppress(ConnectionResetError):
+                assert await reader.read() == b""
+    with pytest.raises(Problem, match="not valid"):
+        await service.gateway.identify({"x-api-key": "none"})

@@ -1,0 +1,118 @@
+"""What a gateway reads of an answer, what it changes, and which answers it continues."""
+
+import json
+
+import msgspec
+import pytest
+
+from kvstore.serving.calls import CHAT, MESSAGES, RESPONSES, check
+from kvstore.serving.continuation import continuation_of
+from kvstore.serving.transcript import Transcript
+
+QUESTION = {"role": "user", "content": "Hello"}
+
+
+def call_of(endpoint=CHAT, **fields):
+    body = {"model": "chat", "messages": [QUESTION], "stream": True, **fields}
+    return check(endpoint, json.dumps(body).encode())
+
+
+def chunk(finish_reason=None, **delta):
+    choice = {"delta": delta, "finish_reason": finish_reason}
+    return b"data: %b\n\n" % json.dumps({"id": "a", "choices": [choice], "model": "/m"}).encode()
+
+
+@pytest.mark.parametrize("size", [1, 7, 10_000])
+@pytest.mark.parametrize("newline", [b"\n", b"\r\n"])
+def test_a_stream_passes_as_it_is_but_for_the_name(size, newline):
+    events = [
+        chunk(content='"model": "/m"'),
+        b": still here\n\n",
+        b'data:{"model":"/m","choices":[{"delta":{"content":"\xff"},"logprob":-Infinity}]}\n\n',
+        b"data: no JSON\n\n",
+        b'data: {"choices": 7}\n\n',
+        chunk("stop"),
+    ]
+    usage = b'data: {"choices": [], "usage": {"prompt_tokens": 5, "completion_tokens": 9}}\n\n'
+    stream = b"".join([*events, usage, b"data: [DONE]"]).replace(b"\n", newline)
+    transcript = Transcript(call_of(), "one")
+    passed = b"".join(transcript.read(stream[at : at + size]) for at in range(0, len(stream), size))
+    expected = b"".join(events).replace(b'"model": "/m"', b'"model":"/m"') + b"data: [DONE]\n\n"
+    assert passed + transcript.read_end() == expected.replace(b'"model":"/m"', b'"model":"chat"')
+    assert transcript.tokens() == (5, 9)
+
+
+def test_the_arguments_of_a_tool_keep_their_model():
+    whole = {"content": [{"type": "tool_use", "input": {"model": "/m"}}], "model": "/m"}
+    passed = Transcript(call_of(MESSAGES), "one").read_whole(json.dumps(whole).encode())
+    assert json.loads(passed) == whole | {"model": "chat"}
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "event", "status"),
+    [
+        (CHAT, {"error": {"code": 400}}, 400),
+        (CHAT, {"error": "out of memory"}, 500),
+        (MESSAGES, {"type": "error", "error": {"type": "invalid_request_error"}}, 400),
+        (RESPONSES, {"type": "error", "message": "it broke"}, 500),
+        (RESPONSES, {"type": "response.failed", "response": {"error": {"code": "x"}}}, 500),
+    ],
+)
+def test_an_error_event_has_a_status(endpoint, event, status):
+    transcript = Transcript(call_of(endpoint), "one")
+    assert transcript.read(b"event: error\ndata: %b\n\n" % json.dumps(event).encode()) == b""
+    assert transcript.error.status == status
+
+
+def continuation(*events, **fields):
+    call = call_of(**fields)
+    transcript = Transcript(call, "one")
+    transcript.read(b"".join([chunk(role="assistant"), chunk(content="Good"), *events]))
+    return continuation_of(call, transcript)
+
+
+def test_plain_text_is_continued_as_one_answer():
+    rest = continuation(chunk(content=" day"), max_tokens=10, n=1, stop=None, temperature=0.5)
+    body = json.loads(msgspec.json.encode(rest.call.fields))
+    assert body["messages"] == [QUESTION, {"role": "assistant", "content": "Good day"}]
+    assert (body["continue_final_message"], body["add_generation_prompt"]) == (True, False)
+    assert body["max_tokens"] == 8
+    usage = {"prompt_tokens": 7, "completion_tokens": 1}
+    event = {"id": "b", "choices": [{"delta": {"role": "assistant"}}], "usage": usage}
+    assert json.loads(rest.edit(json.dumps(event).encode())) == {
+        "id": "a",
+        "choices": [{"delta": {}}],
+        "usage": {"prompt_tokens": 5, "completion_tokens": 3},
+    }
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"seed": 0},
+        {"stop": ["x"]},
+        {"n": 2},
+        {"tools": [{"type": "function"}]},
+        {"response_format": {"type": "json_object"}},
+        {"a_field_of_some_engine": True},
+        {"max_tokens": 1},
+        {"messages": [QUESTION, {"role": "assistant", "content": "Well,"}]},
+    ],
+    ids=str,
+)
+def test_a_request_that_depends_on_more_than_text_is_not_continued(fields):
+    assert continuation(**fields) is None
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        chunk(tool_calls=[{"index": 0}]),
+        chunk(reasoning_content="Hm"),
+        chunk(content="<think>"),
+        chunk(content="\ufffd"),
+        chunk("stop"),
+    ],
+)
+def test_an_answer_with_more_than_plain_text_is_not_continued(event):
+    assert continuation(event) is None
