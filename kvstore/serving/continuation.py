@@ -41,19 +41,23 @@ class Continuation(NamedTuple):
     Attributes:
         said: The tokens that the client has, taken to be one for each event.
         identity: The fields that all events of the answer share.
+        revision: The one that has begun the answer.
     """
 
     call: Call
     said: int
     identity: dict[str, Any]
+    revision: str
 
     def edit(self, data: bytes) -> bytes:
-        """Make an event of the rest look as if the first replica had sent it."""
+        """Make an event of the rest look as if the first replica had sent it; drop the greeting."""
         try:
             event = json.loads(data)
             event.update((name, value) for name, value in self.identity.items() if name in event)
             for choice in event.get("choices") or ():
-                choice.get("delta", {}).pop("role", None)
+                has_role = choice["delta"].pop("role", None)
+                if has_role and not (any(choice["delta"].values()) or choice.get("finish_reason")):
+                    return b""
             if usage := event.get("usage"):  # the engine counts what was said as prompt
                 usage["prompt_tokens"] -= self.said
                 usage["completion_tokens"] += self.said
@@ -62,7 +66,7 @@ class Continuation(NamedTuple):
         return json.dumps(event, separators=(",", ":")).encode()
 
 
-def continuation_of(call: Call, transcript: Transcript) -> Continuation | None:
+def continuation_of(call: Call, transcript: Transcript, revision: str) -> Continuation | None:
     """Return the request for the rest of an answer; None if it cannot be continued rightly."""
     if call.endpoint is not CHAT or not transcript.texts or transcript.is_finished:
         return None
@@ -84,4 +88,4 @@ def continuation_of(call: Call, transcript: Transcript) -> Continuation | None:
             if most <= said:
                 return None
             fields[name] = raw(int(most) - said)
-    return Continuation(call._replace(fields=fields), said, transcript.identity)
+    return Continuation(call._replace(fields=fields), said, transcript.identity, revision)

@@ -119,7 +119,7 @@ class Exchange:
         failures: dict[KnownReplica, ReplicaFailed] = {}
         victims, last = 0, None
         while victims < VICTIMS_MAX and (replica := await self._next_replica(last)):
-            attempt = self._attempt = self._new_attempt(replica, self._call)
+            attempt = self._attempt = self._new_attempt(replica)
             try:
                 reply = await attempt.run(self._headers, send, self._check)
             except ReplicaFailed as failure:
@@ -182,11 +182,10 @@ class Exchange:
             self._model, self._conversation, self._asked, name=call.name, where=fits
         )
 
-    def _new_attempt(
-        self, replica: KnownReplica, call: Call, edit: Callable[[bytes], bytes] | None = None
-    ) -> Attempt:
+    def _new_attempt(self, replica: KnownReplica, rest: Continuation | None = None) -> Attempt:
         self._asked.add(replica)
-        return Attempt(self._upstream.http, replica, call, self._upstream.limits, edit)
+        call = self._call if rest is None else rest.call
+        return Attempt(self._upstream.http, replica, call, self._upstream.limits, rest)
 
     async def _check(self) -> None:
         """End the attempt under way if its key is revoked, or its replica is silent or gone."""
@@ -202,7 +201,7 @@ class Exchange:
         """Return who can continue an answer, and how. An answer is continued once."""
         if self._rest is not None or (replica := self._choose(attempt.revision)) is None:
             return None
-        continuation = continuation_of(self._call, attempt.transcript)
+        continuation = continuation_of(self._call, attempt.transcript, attempt.revision)
         return None if continuation is None else (replica, continuation)
 
     async def _continue(self, broken: Attempt, failure: ReplicaFailed, send: Send) -> Reply:
@@ -213,8 +212,7 @@ class Exchange:
         """
         if (successor := self._successor(broken)) is not None:
             replica, continuation = successor
-            rest = self._rest = self._new_attempt(replica, continuation.call, continuation.edit)
-            rest.revision = broken.revision
+            rest = self._rest = self._new_attempt(replica, continuation)
             try:
                 reply = await rest.run(self._headers, send, self._check)
             except ReplicaFailed as second:

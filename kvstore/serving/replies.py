@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from kvstore.serving.calls import Call
+    from kvstore.serving.continuation import Continuation
     from kvstore.serving.replicas import KnownReplica
 
     Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
@@ -98,11 +99,11 @@ class Attempt:
         replica: The one to ask.
         call: The request.
         limits: How long the replica and the client may take.
-        edit: See `Transcript`.
+        continuation: What the call continues, if it asks for the rest of an answer.
 
     Attributes:
         transcript: What the replica has answered.
-        revision: Which revision has answered. If it is set before, no other one may.
+        revision: Which revision has answered.
         first_sent_at: When the client got the first token, on the monotonic clock; None before.
     """
 
@@ -112,11 +113,14 @@ class Attempt:
         replica: KnownReplica,
         call: Call,
         limits: TimeLimits,
-        edit: Callable[[bytes], bytes] | None = None,
+        continuation: Continuation | None = None,
     ) -> None:
         self.replica = replica
-        self.transcript = Transcript(call, replica.name, edit)
+        self.transcript = Transcript(
+            call, replica.name, continuation.edit if continuation else None
+        )
         self.revision = ""
+        self._continuation = continuation
         self.first_sent_at: float | None = None
         self._http = http
         self._call = call
@@ -148,10 +152,9 @@ class Attempt:
                 response = await self._http.post(
                     url, data=body, headers={**headers, **ours}, allow_redirects=False
                 )
-                revision = response.headers.get(REVISION, "")
-                if self.revision not in ("", revision):
+                self.revision = response.headers.get(REVISION, "")
+                if self._continuation and self._continuation.revision != self.revision:
                     raise ReplicaFailed("it no longer serves this revision", had_request=False)
-                self.revision = revision
                 kind = response.headers.get("Content-Type", "")
                 if response.status == HTTPStatus.OK and kind.startswith("text/event-stream"):
                     return await self._pass_stream(response.content, send)

@@ -81,7 +81,7 @@ class Transcript:
     Args:
         call: The request.
         replica: The name of the replica.
-        edit: Changes the data of each event, for an answer that continues another one.
+        edit: Changes or drops the data of each event, for an answer that continues another one.
 
     Attributes:
         has_text: Whether the first token has arrived.
@@ -160,7 +160,8 @@ class Transcript:
     def _read_event(self, event: bytes) -> bytes:
         data = data_of(event)
         if self._edit is not None and data.lstrip().startswith(b"{"):
-            data = self._edit(data)
+            if not (data := self._edit(data)):
+                return b""
             event = b"data: " + data
         if (part := _part_of(data)) is None:
             if data.strip() == b"[DONE]":

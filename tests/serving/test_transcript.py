@@ -68,7 +68,7 @@ def continuation(*events, **fields):
     call = call_of(**fields)
     transcript = Transcript(call, "one")
     transcript.read(b"".join([chunk(role="assistant"), chunk(content="Good"), *events]))
-    return continuation_of(call, transcript)
+    return continuation_of(call, transcript, "1")
 
 
 def test_plain_text_is_continued_as_one_answer():
@@ -78,10 +78,11 @@ def test_plain_text_is_continued_as_one_answer():
     assert (body["continue_final_message"], body["add_generation_prompt"]) == (True, False)
     assert body["max_tokens"] == 8
     usage = {"prompt_tokens": 7, "completion_tokens": 1}
-    event = {"id": "b", "choices": [{"delta": {"role": "assistant"}}], "usage": usage}
+    event = {"id": "b", "choices": [{"delta": {"role": "assistant", "content": "!"}}]}
+    event |= {"usage": usage}
     assert json.loads(rest.edit(json.dumps(event).encode())) == {
         "id": "a",
-        "choices": [{"delta": {}}],
+        "choices": [{"delta": {"content": "!"}}],
         "usage": {"prompt_tokens": 5, "completion_tokens": 3},
     }
 

@@ -71,10 +71,11 @@ def client(guide, monkeypatch):
         yield found
 
 
-def begin(client, prompt):
+def begin(client, prompt, **fields):
     """Begin a streamed answer; returns the name of the replica, and the stream."""
+    fields = fields or {"seed": 1}  # so that no other replica continues it
     raw = client.chat.completions.with_raw_response.create(
-        model=MODEL, messages=[{"role": "user", "content": prompt}], stream=True
+        model=MODEL, messages=[{"role": "user", "content": prompt}], stream=True, **fields
     )
     return raw.headers["X-Replica"], raw.parse()
 
@@ -168,6 +169,19 @@ def test_an_engine_stops_when_its_client_leaves(guide, client):
     next(stream)
     stream.close()
     wait_for(guide.log.exists, "the engine hears of it")
+
+
+def test_another_replica_continues_an_answer(guide, client):
+    words = [f"{number} " for number in range(1_000)]
+    good = guide.publish(count="".join(words))
+    place, stream = begin(client, "count", max_tokens=200, stream_options={"include_usage": True})
+    guide.at(place).engine().kill()
+    *events, last = stream
+    assert [event.choices[0].delta.content for event in events] == ["", *words[:200], ""]
+    assert {(event.id, event.model) for event in events} == {(last.id, MODEL)}
+    assert (last.usage.prompt_tokens, last.usage.completion_tokens) == (1, 200)
+    assert guide.gateway.has_logged("answer continued")
+    guide.wait_until_all_serve(good)
 
 
 def test_engines_that_died_start_again_but_a_request_kills_only_two(guide, client):
