@@ -8,6 +8,7 @@ the other, and commits them in groups:
 `session_commands`  the commands that a session carries out itself, such as MULTI and SCAN
 `commands`          all others: one function for each
 `transaction`       what a command reads and writes
+`attempts`          reads what a command has missed
 `units`, `groups`   which commands run together
 `partition`         commits groups on condition, and hears the other gateways
 `containers`        lists, hashes, sets and sorted sets, on the trees of `tree`

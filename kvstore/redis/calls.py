@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.redis.commands.table import Command
 from kvstore.redis.errors import Later, RedisError
+from kvstore.redis.missing import Missing
 from kvstore.redis.replies import NULL_ARRAY
 from kvstore.redis.units import Wait
 
@@ -18,13 +19,20 @@ Call = tuple[Command, list[bytes]]
 
 
 def run_calls(tx: Transaction, calls: Sequence[Call]) -> list[Any]:
-    """Carry out commands one after the other. One that fails has changed nothing."""
+    """Carry out commands one after the other. One that fails has changed nothing.
+
+    After one has missed a record, the others run all the same, to find out what they need.
+    `Transaction.carry_out` raises all of it in the end.
+    """
     answers: list[Any] = []
-    for command, arguments in calls:
-        inner = tx.inner()
+    for number, (command, arguments) in enumerate(calls):
+        inner = tx.inner(number)
         try:
             answer = command.run(inner, *arguments)
             tx.merge(inner)
+        except Missing as missing:
+            tx.missed.append(missing)
+            continue
         except Later:  # all of them run again
             raise
         except RedisError as error:

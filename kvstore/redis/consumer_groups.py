@@ -155,9 +155,11 @@ def _below(
     """Yield the entries of a tree whose keys have a prefix, without it."""
     root = stream.roots[which]
     at = tree.find(stream, root, prefix + first)[0]
-    while part := tree.entries(stream, root, at, min(at + _PAGE, tree.count(root))):
+    number = _PAGE
+    while part := tree.entries(stream, root, at, min(at + number, tree.count(root))):
         for key, value in part:
             if not key.startswith(prefix) or (last is not None and key >= prefix + last):
                 return
             yield key[len(prefix) :], value
         at += len(part)
+        number *= 2  # each part may need a request

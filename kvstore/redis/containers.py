@@ -9,11 +9,13 @@ from __future__ import annotations
 import math
 import secrets
 import struct
+from random import Random
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.redis import tree
 from kvstore.redis.errors import RedisError, WrongKind
+from kvstore.redis.missing import each
 from kvstore.redis.records import Collection, Head, encode
 
 if TYPE_CHECKING:
@@ -22,6 +24,9 @@ if TYPE_CHECKING:
     from kvstore.redis.records import Node, Ref
     from kvstore.redis.transaction import Transaction
     from kvstore.redis.tree import Entry
+
+REPEATED_MAX: Final = 1_000_000
+"""The most entries that a command returns by chance if they may repeat."""
 
 _SCORE: Final = struct.Struct(">Q")
 _DOUBLE: Final = struct.Struct(">d")
@@ -93,6 +98,24 @@ class Container:
         """Return the entries at these positions, in order."""
         stop = tree.count(self.roots[which]) if stop is None else stop
         return tree.entries(self, self.roots[which], max(0, start), stop)
+
+    def sample(self, number: int) -> list[Entry]:
+        """Return so many entries by chance; a negative number may repeat them.
+
+        Raises:
+            RedisError: this would take too much memory.
+        """
+        if number < -REPEATED_MAX:
+            raise RedisError("ERR value is out of range")
+        chance, places = Random(self.tx.seed), range(len(self))
+        if number >= 0 or not places:
+            chosen = chance.sample(places, max(0, min(number, len(places))))
+        else:
+            chosen = chance.choices(places, k=-number)
+        if len(chosen) > len(places) // 16:  # nearly all pages are needed anyway
+            entries = self.entries()
+            return [entries[at] for at in chosen]
+        return each(lambda at: self.entries(at, at + 1)[0], chosen)
 
     def splice(self, at: int, gone: int, new: Sequence[Entry] = (), which: int = 0) -> None:
         """Replace `gone` entries from position `at` on by new ones."""
@@ -228,7 +251,6 @@ class SortedSet(Container):
             if packed is not None:
                 ranked[packed + member] = b""
         if members:
-            tree.values_of(self, self.roots[1], ranked)  # reads all pages together
             self.roots[1] = tree.update(self, self.roots[1], ranked)
             self.roots[0] = tree.update(self, self.roots[0], members)
             self.save()

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX
 from kvstore.log import get_logger
 from kvstore.redis.errors import RedisError, gateway_fault
-from kvstore.redis.transaction import Known, Missing, Transaction
+from kvstore.redis.missing import Missing
+from kvstore.redis.transaction import Known, Transaction
 from kvstore.redis.units import Unit, Wait
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ class Group:
                 continue
             if lacks := self._run_one(unit):
                 missing.add(lacks)
-        return self._serve_blocked(set()) if missing.is_empty else missing
+        return missing if missing.size else self._serve_blocked(set())
 
     def _gathered(self) -> Iterator[Unit]:
         """Take commands from the queue while their changes fit; in a later attempt only the same.
@@ -109,7 +110,7 @@ class Group:
         self._units = []
 
     def _run_one(self, unit: Unit) -> Missing | None:
-        inner, before = self.tx.inner(), len(self.tx.read)
+        inner, before = self.tx.inner(unit.seed), len(self.tx.read)
         self._seen[unit] = None
         unit.rests = False
         try:

@@ -6,11 +6,13 @@ for every key that its commands have read.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put, PutManifest
+from kvstore.redis import absences
 from kvstore.redis.records import (
     HEAD,
     NEWS,
@@ -25,9 +27,10 @@ from kvstore.redis.records import (
 )
 
 if TYPE_CHECKING:
+    from kvstore.redis.missing import Missing
     from kvstore.redis.records import Node, PageId
     from kvstore.redis.store import Store
-    from kvstore.redis.transaction import Known, Missing, Transaction
+    from kvstore.redis.transaction import Known, Transaction
 
 KNOWN_MAX: Final = 8_192
 """Heads, and pages, that a partition remembers; each has about 4 KiB at most."""
@@ -52,6 +55,10 @@ class Memory:
 
     async def read(self, known: Known, missing: Missing) -> None:
         """Read what is missing: all keys and pages in one request."""
+        await self._read_records(known, missing)
+        known.absences.update(await absences.read(self._store, self._tag, missing.absences))
+
+    async def _read_records(self, known: Known, missing: Missing) -> None:
         for prefix in missing.prefixes:
             keys = await self._store.keys(self._tag + HEAD + prefix)
             known.listings[prefix] = [key[len(self._tag + HEAD) :] for key in keys]
@@ -69,10 +76,16 @@ class Memory:
             )
         known.fresh.update(names)
         for page, record in zip(pages, records[len(names) :], strict=True):
-            if record is None:
-                known.pages.pop(page, None)
-            else:
-                known.pages[page] = decode_node(record.value)
+            stored = None if record is None else decode_node(record.value)
+            self._keep(page, stored)
+            if stored is not None:
+                known.held[page, stored[0]] = stored[1]
+        _forget_oldest(self.pages)
+
+    def _keep(self, page: PageId, stored: tuple[int, Node] | None) -> None:
+        self.pages.pop(page, None)
+        if stored is not None and stored[1].long_bytes <= KNOWN_BYTES_MAX:
+            self.pages[page] = stored
 
     def learn(self, tx: Transaction, version: bytes) -> list[bytes]:
         """Remember what was written; returns the ids of collections that have left pages."""
@@ -86,26 +99,25 @@ class Memory:
         for name, head in tx.heads.items():
             self.heads[name] = None if head is None else head._replace(version=version)
         for page, node in tx.pages.items():
-            if node is None:
-                self.pages.pop(page, None)
-            else:
-                self.pages[page] = node
+            self._keep(page, node)
         return garbage
 
     def trim(self, tx: Transaction) -> None:
         """Forget what takes too much memory."""
-        heads, pages = self.heads, self.pages
+        heads = self.heads
         for name in (*tx.read, *tx.heads):
             head = heads.get(name)
             if head and type(head.value) is bytes and len(head.value) > KNOWN_BYTES_MAX:
                 del heads[name]
-        for page in (*tx.read_pages, *tx.pages):
-            if page in pages and pages[page][1].long_bytes > KNOWN_BYTES_MAX:
-                del pages[page]
-        while len(heads) > KNOWN_MAX:
-            del heads[next(iter(heads))]
-        while len(pages) > KNOWN_MAX:
-            del pages[next(iter(pages))]
+        _forget_oldest(heads)
+        _forget_oldest(self.pages)
+
+
+def _forget_oldest(records: dict[Any, Any]) -> None:
+    """Forget a sixteenth more than is needed: a dict finds its first key slowly after deletions."""
+    if len(records) > KNOWN_MAX:
+        for key in [*islice(records, len(records) - KNOWN_MAX + KNOWN_MAX // 16)]:
+            del records[key]
 
 
 def batch_of(

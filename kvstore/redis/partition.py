@@ -18,6 +18,7 @@ Commands that only read do not join groups. They read what they need from the st
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections import deque
 from contextlib import suppress
@@ -28,13 +29,15 @@ from kvstore.cluster.operations import Delete
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.log import get_logger
 from kvstore.redis import absences
+from kvstore.redis.attempts import ATTEMPTS_MAX, Attempts, too_busy
 from kvstore.redis.drafts import draft_of, store_pages
 from kvstore.redis.errors import RedisError, gateway_fault
 from kvstore.redis.garbage import remove_draft, remove_pages
 from kvstore.redis.groups import GROUP_BYTES_MAX, Group
 from kvstore.redis.memory import Memory, batch_of, version_of
+from kvstore.redis.missing import Missing
 from kvstore.redis.records import NEWS, TURN
-from kvstore.redis.transaction import Known, Missing, Transaction
+from kvstore.redis.transaction import Known, Transaction
 from kvstore.redis.units import TIMED_OUT, Unit
 
 if TYPE_CHECKING:
@@ -58,9 +61,6 @@ RIVALS_SECONDS: Final = 1.0
 
 PAUSE_SECONDS: Final = 1.0
 """How long blocked commands rest after a group has failed."""
-
-ATTEMPTS_MAX: Final = 100
-"""How often a command begins again because others change what it needs."""
 
 
 class Partition:
@@ -136,26 +136,21 @@ class Partition:
             run: The command.
             names: The keys that it needs.
         """
-        known = Known({}, self._memory.pages)
+        known = Known({}, self._memory.pages, read=self._memory.read)
+        attempts, seed = Attempts(self._memory, known), random.getrandbits(60)
         await self._store.clock.follow(self.tag)
-        await self._read(known, Missing(names))
-        for _ in range(ATTEMPTS_MAX):
-            tx = Transaction(known, self._store.clock.now_ms())
+        await attempts.read(Missing(names), Transaction(known, 0))
+        while True:
+            tx = Transaction(known, self._store.clock.now_ms(), seed=seed)
             try:
                 answer = tx.carry_out(run)
-                if tx.writes:
-                    raise RedisError("ERR Write commands are not allowed from read-only scripts.")
-                self._memory.trim(tx)
-                return answer
             except Missing as missing:
-                missing.names |= tx.read
-                known.heads.clear()
-                await self._read(known, missing)
-        raise _too_busy()
-
-    async def _read(self, known: Known, missing: Missing) -> None:
-        await self._memory.read(known, missing)
-        known.absences.update(await absences.read(self._store, self.tag, missing.absences))
+                missing.names |= known.heads.keys()
+                await attempts.read(missing, tx)
+                continue
+            if tx.writes:
+                raise RedisError("ERR Write commands are not allowed from read-only scripts.")
+            return answer
 
     async def watch(self, names: Sequence[bytes]) -> list[Watched]:
         """Return what `Transaction.is_unchanged` compares these keys with."""
@@ -163,7 +158,7 @@ class Partition:
             watched = await absences.watch(self._store, self.tag, names)
             if watched is not None:
                 return watched
-        raise _too_busy()
+        raise too_busy()
 
     async def write(self, run: Callable[[Transaction], Any], names: Iterable[bytes]) -> Any:
         """Carry out a command in a group; returns when its changes are on disk.
@@ -273,7 +268,8 @@ class Partition:
 
     async def _carry_out_group(self) -> None:
         filled, self._filled = self._filled, set()
-        known = Known(self._memory.heads, self._memory.pages, self._subscriptions.count)
+        memory = self._memory
+        known = Known(memory.heads, memory.pages, self._subscriptions.count, memory.read)
         group = Group(known, self._queue, self._blocked, filled)
         self._expected = 0
         try:
@@ -293,10 +289,11 @@ class Partition:
     async def _carry_out(self, group: Group, known: Known) -> None:
         turn, has_turn = self.tag + TURN, False
         await self._store.clock.follow(self.tag)
-        for _ in range(ATTEMPTS_MAX):
+        attempts = Attempts(self._memory, known)
+        while True:
             missing = group.run(self._store.clock.now_ms())
             if missing is not None:
-                await self._read(known, missing)
+                await attempts.read(missing, group.tx)
                 group.fetched(missing.names)
                 continue
             tx = group.tx
@@ -315,15 +312,15 @@ class Partition:
                     self._garbage += self._memory.learn(tx, version)
                     break
                 self._rivals_until = time.monotonic() + RIVALS_SECONDS
+            if tx.writes:
+                attempts.expect_rival()
             if begins_turn := tx.writes and not has_turn:
                 await self._store.take_turn(turn)
                 has_turn = True
-            await self._read(known, Missing(tx.read, tx.read_pages, absences=tx.absences))
+            await attempts.read(Missing(tx.read, absences=tx.absences), tx)
             group.fetched(tx.read)
             if begins_turn:
                 group.reopen()
-        else:
-            raise _too_busy()
         if has_turn and not tx.writes:
             await self._store.commit([Delete(turn)])
         if tx.messages:
@@ -363,7 +360,3 @@ def answer_to(error: Exception) -> RedisError:
     if isinstance(error, KVError):
         return RedisError(f"ERR {error}")
     return gateway_fault()
-
-
-def _too_busy() -> RedisError:
-    return RedisError("ERR others change these keys too fast; nothing was written, try again")

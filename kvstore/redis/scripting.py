@@ -1,8 +1,12 @@
 """EVAL: how a script takes part in a group.
 
 Scripts run in other processes (`kvstore.redis.lua`), so none can stop or harm the gateway. A script
-gets all that it may read and returns its changes, which then belong to the transaction as those of
-any command. If it asks for more, it runs again with that.
+gets the keys that it names, and asks for other keys and for pages while it runs. It returns its
+changes, which then belong to the transaction as those of any command.
+
+If the gateway does not know a record, the script goes on as if there was none. Its group then reads
+all that was missing, and the script runs again. Where each record leads to the next, that would
+take a run for each. So after a few runs the script waits while the gateway reads what it asks for.
 
 The gateway waits for a script that is short. One that takes longer leaves its group, and others go
 on. When it ends, it joins a later group, and its changes count if what it has read is still the
@@ -16,17 +20,18 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import Later, RedisError
-from kvstore.redis.lua.jobs import Job, Needs, Outcome, State
-from kvstore.redis.transaction import Missing
+from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, Job, Needs, Outcome, State
+from kvstore.redis.missing import Missing
+from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from kvstore.redis.lua.process import Process, Processes
     from kvstore.redis.records import Node, PageId
-    from kvstore.redis.transaction import Transaction
 
 SECONDS_MAX: Final = 5.0
 """How long a script may run."""
@@ -36,6 +41,9 @@ NAMES_MAX: Final = 10_000
 
 TRIES_SECONDS_MAX: Final = 30.0
 """How long a script that takes longer may begin again because its keys have changed."""
+
+GUESSES_MAX: Final = 3
+"""After so many runs that have lacked records, the next one waits for them."""
 
 
 class Script:
@@ -49,13 +57,17 @@ class Script:
     def __init__(self, processes: Processes, protocol: int) -> None:
         self._processes = processes
         self._protocol = protocol
-        self._needs = Needs(set(), set(), set(), set())
+        self._needs = _nothing()
+        """What it has asked for in all runs."""
         self._state = State({}, {}, {}, {})
-        """What the last run could read."""
-        self._lacks = Needs(set(), set(), set(), set())
-        """What it has asked for besides."""
-        self._is_stale = False
-        """Whether it had all that it has asked for: the gateway knows other revisions of pages."""
+        """What the last run has got."""
+        self._lacks = _nothing()
+        """What the last run has asked for in vain."""
+        self._held: dict[tuple[PageId, int], Node] = {}
+        """The stored pages that it has got. It keeps them when it leaves a group."""
+        self._guesses = 0
+        self._is_sure = True
+        """Whether the last run has got all that it has asked for, as it was at one moment."""
         self._outcome: Outcome | None = None
         self._fault: RedisError | None = None
         """Why its process has ended."""
@@ -76,114 +88,148 @@ class Script:
         # whether its token is still valid, and whether it may read anything here.
         depends = names[:1] or (b"",)
         self._needs.names.update(names, depends)
+        tx.known.held.update(self._held)
+        has_run = False
         while True:
             if self._fault is not None:
                 raise self._fault
             if self._running is not None and not self._running.done():
                 raise Later(self._running)
             state = self._state_in(tx)
-            if self._outcome is not None and state == self._state:
+            if self._outcome is not None and self._is_same(state):
                 return self._take(tx, self._outcome, depends)
-            self._state, self._outcome = state, None
-            self._lacks = Needs(set(), set(), set(), set())
-            fresh = tx.known.fresh & state.heads.keys()
+            if tx.missed and (self._outcome is not None or has_run):
+                raise Missing  # the commands before it lack records, so this state is a guess
+            has_run = True
+            self._state, self._outcome, self._is_sure = state, None, not tx.missed
+            self._needs.pages.intersection_update(state.pages)
+            self._lacks = _nothing()
             now = tx.now_ms, self._processes.next_us(tx.now_ms)
+            seconds = SECONDS_MAX if self._is_sure else GUESSING_SECONDS_MAX
             script = source, names, arguments, self._protocol
-            self._run(Job(*script, state, fresh, *now, SECONDS_MAX))
+            self._run(tx, Job(*script, state, tx.seed, *now, seconds))
 
     def _state_in(self, tx: Transaction) -> State:
-        """Return what the script may read, as a transaction sees it."""
-        needs, read = self._needs, set(tx.read)
-        if len(needs.names) > NAMES_MAX:
+        """Return all that the script has asked for, as a transaction sees it.
+
+        Raises:
+            Missing: some of it must be read first.
+        """
+        if len(self._needs.names) > NAMES_MAX:
             raise RedisError(f"ERR a script can read {NAMES_MAX:,} keys at most; it wrote nothing")
-        heads, unknown = {}, []
-        for name in needs.names:
-            try:
-                heads[name] = tx.find(name)
-            except Missing:  # it is read before anything is written
-                heads[name] = None
-                if self._outcome is None or name not in self._lacks.names:
-                    unknown.append(name)
-        if unknown:
-            raise Missing(unknown)
-        tx.read.intersection_update(read)  # the script may read less this time
-        pages: dict[PageId, tuple[int, Node] | None] = {}
-        for page in needs.pages:
-            written = [layer.pages[page] for layer in tx.layers() if page in layer.pages]
-            found = written[0] if written else tx.known.pages.get(page)
-            if found is not None:
-                pages[page] = found
-        if self._is_stale or len(pages) < len(needs.pages):
-            missing = Missing(needs.names, needs.pages)  # as they are at one moment
-            needs.pages.clear()  # the script asks again for those that still exist
-            self._is_stale = False
-            raise missing
-        return State(
-            heads,
-            pages,
-            {prefix: tx.names(prefix) for prefix in needs.prefixes},
-            {channel: tx.known.listeners(channel) for channel in needs.channels},
+        state = self._look_up(tx, self._needs)
+        lacks = self._needs.without(state)
+        if self._outcome is not None:  # they are read before anything is written
+            guessed = lacks.names & self._lacks.names
+            state.heads.update(dict.fromkeys(guessed))
+            lacks.names.difference_update(guessed)
+        pages = dict(lacks.pages & self._lacks.pages)
+        if lacks.names or pages or lacks.prefixes:
+            self._lacks.pages.clear()  # the script asks again for those that still exist
+            tx.read_pages.update(self._needs.pages)
+            raise Missing(self._needs.names if pages else lacks.names, pages, lacks.prefixes)
+        return state
+
+    def _is_same(self, state: State) -> bool:
+        """Whether the last run would do the same in this state."""
+        old = self._state
+        return state._replace(heads={}) == old._replace(heads={}) and all(
+            head == old.heads.get(name) for name, head in state.heads.items()
         )
 
-    def _run(self, job: Job) -> None:
+    def _look_up(self, tx: Transaction, needs: Needs) -> State:
+        """Return as much of what the script needs as the gateway knows."""
+        known = tx.known
+        state = State(
+            {name: head for name in needs.names if (head := tx.peek(name)) is not UNKNOWN},
+            {page: node for page in needs.pages if (node := tx.peek_page(*page)) is not None},
+            {prefix: tx.names(prefix) for prefix in needs.prefixes if prefix in known.listings},
+            {channel: known.listeners(channel) for channel in needs.channels},
+        )
+        self._held |= {page: known.held[page] for page in state.pages if page in known.held}
+        return state
+
+    def _run(self, tx: Transaction, job: Job) -> None:
         process = self._processes.take()
         if process is None:
             raise Later(asyncio.create_task(self._processes.wait_for_one()))
+        waits = self._guesses >= GUESSES_MAX and self._is_sure
         try:
             process.send(job)
-            outcome = process.receive(self._processes.seconds_left, self._note)
+            while not waits and (seconds := self._processes.seconds_left) > 0:
+                message = process.receive(seconds)
+                if isinstance(message, Outcome):
+                    self._end(process, message)
+                    return
+                if message is not None:
+                    self._answer(process, message, self._look_up(tx, message))
         except (OSError, EOFError):
             self._lose(process)
-        else:
-            if outcome is None:
-                if time.monotonic() > self._tries_until:
-                    self._processes.end(process)
-                    raise RedisError(
-                        "ERR others change what this script reads before it ends; it wrote nothing"
-                    )
-                self._running = asyncio.create_task(self._wait_for(process))
-                raise Later(self._running)
-            self._end(process, outcome)
+            return
+        if time.monotonic() > self._tries_until:
+            self._processes.end(process)
+            raise RedisError(
+                "ERR others change what this script reads before it ends; it wrote nothing"
+            )
+        if waits:
+            self._guesses = 0
+        self._running = asyncio.create_task(self._wait_for(process, tx, reads=waits))
+        raise Later(self._running)
 
-    async def _wait_for(self, process: Process) -> None:
-        """Wait for the end of a long run. If the client goes, the run ends."""
+    async def _wait_for(self, process: Process, tx: Transaction, *, reads: bool) -> None:
+        """Serve a long run until it ends. If the client goes, the run ends.
+
+        Args:
+            process: Where it runs.
+            tx: The transaction that it has left.
+            reads: Whether it waits for records that must be read from the store.
+        """
         try:
-            outcome = None
-            while outcome is None:
-                await process.readable()
-                outcome = process.receive(0, self._note)
-            self._end(process, outcome)
+            while not isinstance(message := process.receive(0), Outcome):
+                if message is None:
+                    await process.readable()
+                    continue
+                state = self._look_up(tx, message)
+                if reads and not any(self._lacks) and len(self._needs.names) <= NAMES_MAX:
+                    state.add(await self._read(tx, message.without(state)))
+                self._is_sure = self._is_sure and not message.names
+                self._answer(process, message, state)
+                await asyncio.sleep(0)
+            self._end(process, message)
         except (OSError, EOFError):
             self._lose(process)
-        except asyncio.CancelledError:
+        except BaseException:
             self._processes.end(process)
             raise
 
-    def _note(self, needs: Needs) -> None:
-        """Note what the script has asked for."""
-        is_first = not any(self._lacks)
-        had_all = (
-            needs.names <= self._state.heads.keys()
-            and needs.pages <= self._state.pages.keys()
-            and needs.prefixes <= self._state.listings.keys()
-            and needs.channels <= self._state.listeners.keys()
-        )
-        self._is_stale = had_all and (self._is_stale or is_first)
-        self._lacks.add(needs)
+    async def _read(self, tx: Transaction, needs: Needs) -> State:
+        """Read records for a script that waits. No group relies on the heads that it gets."""
+        known = Known({}, tx.known.pages)
+        assert tx.known.read is not None
+        with suppress(KVError):  # the script lacks them, and its group gets the error
+            await tx.known.read(known, Missing(needs.names, dict(needs.pages), needs.prefixes))
+        return self._look_up(Transaction(known, tx.now_ms), needs)
+
+    def _answer(self, process: Process, needs: Needs, state: State) -> None:
+        """Give the script what there is of what it has asked for."""
         self._needs.add(needs)
+        self._state.add(state)
+        if any(lacks := needs.without(state)):
+            self._guesses += not any(self._lacks)
+            self._lacks.add(lacks)
+            self._is_sure = False
+        process.send(state)
 
     def _end(self, process: Process, outcome: Outcome) -> None:
         """Note the end of a run. It counts if keys that it has lacked do not exist."""
         self._processes.give_back(process)
-        names, *others = self._lacks
-        if not any(others):
+        if not self._lacks.pages and not self._lacks.prefixes:
             self._outcome = outcome
-            self._state.heads.update(dict.fromkeys(names))
 
     def _lose(self, process: Process) -> None:
         """Note that a process has ended. The script runs again, unless it was the reason."""
         fault = self._processes.end(process)
-        if not any(self._lacks):
+        if self._is_sure:
             self._fault = fault
 
     def _take(self, tx: Transaction, outcome: Outcome, depends: Sequence[bytes]) -> Any:
@@ -197,6 +243,10 @@ class Script:
         vars(inner).update(outcome.changes)
         tx.merge(inner)
         return outcome.answer
+
+
+def _nothing() -> Needs:
+    return Needs(set(), set(), set(), set())
 
 
 def _find_keys(arguments: Sequence[bytes]) -> list[bytes]:

@@ -18,10 +18,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvstore.redis.absences import ALL
 from kvstore.redis.errors import RedisError
+from kvstore.redis.missing import Missing, each
 from kvstore.redis.records import NAME_BYTES_MAX, Collection, Head, Node, PageId
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
     from kvstore.redis.absences import Watched
     from kvstore.redis.records import Ref
@@ -36,42 +37,8 @@ RECORD_BYTES: Final = 400
 """What a record takes in a batch besides its key and value, at most."""
 
 
-class Missing(Exception):
-    """The command needs records that the gateway does not know.
-
-    Args:
-        names: Keys.
-        pages: Pages of collections.
-        prefixes: What all names begin with that the command wants to list.
-        absences: Keys that were absent when a client began to watch them.
-    """
-
-    def __init__(
-        self,
-        names: Iterable[bytes] = (),
-        pages: Iterable[PageId] = (),
-        prefixes: Iterable[bytes] = (),
-        absences: Iterable[bytes] = (),
-    ) -> None:
-        self.names = set(names)
-        self.pages = set(pages)
-        self.prefixes = set(prefixes)
-        self.absences = set(absences)
-
-    def add(self, other: Missing) -> None:
-        """Add what another command needs."""
-        self.names |= other.names
-        self.pages |= other.pages
-        self.prefixes |= other.prefixes
-        self.absences |= other.absences
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether nothing is missing."""
-        return not (self.names or self.pages or self.prefixes or self.absences)
-
-
-_UNKNOWN: Final = Head(b"")
+UNKNOWN: Final = Head(b"")
+"""Stands for a key that must be read from the store."""
 
 
 class Known:
@@ -81,6 +48,7 @@ class Known:
         heads: The keys. None: there is no such key.
         pages: A page is valid for every reference with its revision, so all may share them.
         listeners: Returns how many subscribers of this gateway a message on a channel reaches.
+        read: Reads records from the store into a `Known`; None in the process of a script.
     """
 
     def __init__(
@@ -88,16 +56,27 @@ class Known:
         heads: dict[bytes, Head | None],
         pages: dict[PageId, tuple[int, Node]],
         listeners: Callable[[bytes], int] = lambda _: 0,
+        read: Callable[[Known, Missing], Awaitable[None]] | None = None,
     ) -> None:
+        self.read: Final = read
         self.heads: Final = heads
         self.pages: Final = pages
         self.listeners: Final = listeners
+        self.held: Final[dict[tuple[PageId, int], Node]] = {}
+        """The pages that were read or used, by revision. `pages` may forget them at any time."""
         self.fresh: Final[set[bytes]] = set()
         """Keys that were just read, so that the store's clock has decided whether they exist."""
         self.listings: Final[dict[bytes, list[bytes]]] = {}
         """All names with a prefix."""
         self.absences: Final[dict[bytes, bytes]] = {}
         """The versions of absences (`kvstore.redis.absences`)."""
+
+    def page(self, page: PageId, revision: int) -> Node | None:
+        """Return a stored page, and hold it; None if this revision is not known."""
+        shared = self.pages.get(page)
+        if shared is not None and shared[0] == revision:
+            self.held[page, revision] = shared[1]
+        return self.held.get((page, revision))
 
 
 class Transaction:
@@ -107,9 +86,14 @@ class Transaction:
         known: What the gateway knows.
         now_ms: The time of all its commands.
         outer: The transaction that this one is a part of.
+        seed: For random choices. It is the same in each run of a command, which so needs the same
+            pages again.
     """
 
-    def __init__(self, known: Known, now_ms: int, outer: Transaction | None = None) -> None:
+    def __init__(
+        self, known: Known, now_ms: int, outer: Transaction | None = None, seed: int = 0
+    ) -> None:
+        self.seed: Final = seed
         self.known: Final = known
         self.now_ms: Final = now_ms
         self.outer: Final = outer
@@ -123,16 +107,16 @@ class Transaction:
         self.filled: dict[bytes, None] = {}
         """Keys that blocked clients may now take something from."""
         self.read: set[bytes] = set() if outer is None else outer.read
-        self.read_pages: dict[PageId, bytes] = {} if outer is None else outer.read_pages
-        """The pages that were read from the store, and the names of their keys."""
+        self.read_pages: dict[PageId, int] = {} if outer is None else outer.read_pages
+        """The pages that were read from the store, with their revisions."""
         self.absences: set[bytes] = set() if outer is None else outer.absences
         """The absences on which the changes depend."""
         self.missed: list[Missing] = [] if outer is None else outer.missed
         """What was missing. A script may catch the exception, but not this."""
 
-    def inner(self) -> Transaction:
-        """Begin a part that can be given up alone."""
-        return Transaction(self.known, self.now_ms, self)
+    def inner(self, number: int = 0) -> Transaction:
+        """Begin a part that can be given up alone. Parts with other numbers have other seeds."""
+        return Transaction(self.known, self.now_ms, self, hash((self.seed, number)))
 
     def merge(self, inner: Transaction) -> None:
         """Take over the changes of a part."""
@@ -152,6 +136,9 @@ class Transaction:
         self.missed.clear()
         try:
             result = run(self)
+        except Missing as missing:
+            self.missed.append(missing)
+            self._raise_missed()
         except RedisError:
             self._raise_missed()
             raise
@@ -202,24 +189,27 @@ class Transaction:
                 return layer.heads[name]
             layer = layer.outer
         self.read.add(name)
-        head = self.known.heads.get(name, _UNKNOWN)
-        if head is not None and 0 < head.expires_at_ms <= self.now_ms:
-            head = head if name in self.known.fresh else _UNKNOWN
-        if head is _UNKNOWN:
+        head = self._stored(name)
+        if head is UNKNOWN:
             raise self._miss(Missing([name]))
+        return head
+
+    def peek(self, name: bytes) -> Head | None:
+        """Return what `find` would, or `UNKNOWN`, without depending on the key."""
+        for layer in self.layers():
+            if name in layer.heads:
+                return layer.heads[name]
+        return self._stored(name)
+
+    def _stored(self, name: bytes) -> Head | None:
+        head = self.known.heads.get(name, UNKNOWN)
+        if head is not None and 0 < head.expires_at_ms <= self.now_ms:
+            return head if name in self.known.fresh else UNKNOWN
         return head
 
     def find_all(self, names: Iterable[bytes]) -> list[Head | None]:
         """Return the heads of several keys, which are read together."""
-        heads, missing = [], []
-        for name in names:
-            try:
-                heads.append(self.find(name))
-            except Missing:
-                missing.append(name)
-        if missing:
-            raise Missing(missing)
-        return heads
+        return each(self.find, names)
 
     def names(self, prefix: bytes) -> list[bytes]:
         """Return all keys with a prefix. No condition protects them from other gateways."""
@@ -287,29 +277,27 @@ class Transaction:
     def find_pages(self, name: bytes, collection: bytes, refs: Iterable[Ref]) -> list[Node]:
         """Return pages of a collection as its head refers to them."""
         found: list[Node] = []
-        missing: list[PageId] = []
+        missing: dict[PageId, int] = {}
         for number, revision, _ in refs:
             page = collection, number
-            node = self._page(name, page, revision)
+            node = self.peek_page(page, revision)
+            if node is None or (page, revision) in self.known.held:
+                self.read_pages[page] = revision
             if node is None:
-                missing.append(page)
+                missing[page] = revision
             else:
                 found.append(node)
-        if missing:
-            # The head is read again together with all pages that this command has used of the key:
-            # so they are of one moment, however fast others change them.
-            used = [page for page, owner in self.read_pages.items() if owner == name]
-            raise self._miss(Missing([name], [*missing, *used]))
+        if missing:  # the head is read with them: it may refer to other pages by now
+            raise self._miss(Missing([name], missing))
         return found
 
-    def _page(self, name: bytes, page: PageId, revision: int) -> Node | None:
+    def peek_page(self, page: PageId, revision: int) -> Node | None:
+        """Return a page as this transaction sees it; None if this revision is not known."""
         for layer in self.layers():
-            if page in layer.pages:
-                written = layer.pages[page]
-                return None if written is None else written[1]
-        self.read_pages[page] = name
-        known = self.known.pages.get(page)
-        return known[1] if known is not None and known[0] == revision else None
+            written = layer.pages.get(page)
+            if written is not None and written[0] == revision:
+                return written[1]
+        return self.known.page(page, revision)
 
     def _miss(self, missing: Missing) -> Missing:
         self.missed.append(missing)

@@ -22,11 +22,12 @@ however long their separators are, so the depth grows with the logarithm of the 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.redis.errors import RedisError
+from kvstore.redis.missing import each
 from kvstore.redis.records import Node
 
 if TYPE_CHECKING:
@@ -97,8 +98,10 @@ def values_of(pages: Pages, root: Node, keys: Iterable[bytes]) -> dict[bytes, by
         nodes = [(child, part) for child, (_, part) in zip(children, parts, strict=True)]
     found: dict[bytes, bytes] = {}
     for leaf, part in nodes:
-        there = dict(zip(leaf.keys, leaf.values, strict=True))
-        found |= {key: there[key] for key in part if key in there}
+        for key in part:
+            at = bisect_left(leaf.keys, key)
+            if at < len(leaf.keys) and leaf.keys[at] == key:
+                found[key] = leaf.values[at]
     return found
 
 
@@ -110,12 +113,11 @@ def entries(pages: Pages, node: Node, start: int, stop: int) -> list[Entry]:
         return list(zip(node.keys[start:stop], node.values[start:stop], strict=True))
     ends = _ends(node)
     first, last = bisect_right(ends, start), bisect_left(ends, stop)
-    begin = ends[first - 1] if first else 0
-    found: list[Entry] = []
-    for child in pages.read(node.values[first : last + 1]):
-        found += entries(pages, child, max(0, start - begin), stop - begin)
-        begin += count(child)
-    return found
+    children = zip(pages.read(node.values[first : last + 1]), [0, *ends][first:], strict=False)
+    parts = each(
+        lambda one: entries(pages, one[0], max(0, start - one[1]), stop - one[1]), children
+    )
+    return [*chain.from_iterable(parts)]
 
 
 def numbers(pages: Pages, root: Node) -> list[int]:
@@ -211,8 +213,9 @@ def _update(
         return _fitting(Node(0, firsts, values), len(firsts) if grows_at_end else 1, 0)
     parts = _by_child(node, keys)
     children = pages.read([node.values[index] for index, _ in parts])
-    for (index, part), child in reversed([*zip(parts, children, strict=True)]):
-        new = _update(pages, child, part, changes)
+    below = zip(children, parts, strict=True)
+    updated = each(lambda one: _update(pages, one[0], one[1][1], changes), below)
+    for (index, _), new in reversed([*zip(parts, updated, strict=True)]):
         stored = _store(pages, new, node.keys[index], node.values[index][0])
         firsts[index : index + 1], values[index : index + 1] = stored
     grows_at_end = parts[0][0] == len(node.keys) - 1
@@ -242,18 +245,21 @@ def _splice(pages: Pages, node: Node, at: int, gone: int, new: Sequence[Entry]) 
     most = len(ends) - 1
     first = min(most, bisect_right(ends, at) if gone else bisect_left(ends, at))
     last = min(most, max(first, bisect_left(ends, at + gone)))
-    keys, refs = [], []
-    for index in range(first, last + 1):
+
+    def replace(index: int) -> tuple[list[bytes], list[Ref]]:
         ref, end = node.values[index], ends[index]
         begin = end - ref[2]
         cut = max(0, min(at + gone, end) - max(at, begin))
         added = new if index == first else ()
         if cut == ref[2] and not added:
             _drop(pages, ref, node.level)
-            continue
+            return [], []
         (child,) = pages.read([ref])
         parts = _splice(pages, child, max(0, at - begin), cut, added)
-        separators, stored = _store(pages, parts, node.keys[index], ref[0])
+        return _store(pages, parts, node.keys[index], ref[0])
+
+    keys, refs = [], []
+    for separators, stored in each(replace, range(first, last + 1)):
         keys += separators
         refs += stored
     keys = [*node.keys[:first], *keys, *node.keys[last + 1 :]]
@@ -265,8 +271,7 @@ def _drop(pages: Pages, ref: Ref, level: int) -> None:
     """Drop a page, and all pages below it."""
     if level > 1:
         (node,) = pages.read([ref])
-        for child in node.values:
-            _drop(pages, child, level - 1)
+        each(lambda child: _drop(pages, child, level - 1), node.values)
     pages.drop(ref[0])
 
 

@@ -11,6 +11,7 @@ from kvstore.redis.commands.strings import kind_of
 from kvstore.redis.commands.table import Options, command, integer
 from kvstore.redis.consumer_groups import Delivery, Group, Progress, groups_of
 from kvstore.redis.errors import RedisError, syntax_error
+from kvstore.redis.missing import each
 from kvstore.redis.replies import NULL_ARRAY, OK, Keyed
 from kvstore.redis.streams import (
     FIRST_ID,
@@ -192,7 +193,9 @@ def xreadgroup(tx: Transaction, *arguments: bytes) -> Any:
             )
         after.append(None if text == b">" else read_id(text))
     answer = Keyed()
-    for key, id_ in zip(reading.names, after, strict=True):
+
+    def read(stream: tuple[bytes, bytes | None]) -> None:
+        key, id_ = stream
         group = Group(Stream(tx, key), name)
         if id_ is not None:
             group.see(consumer)
@@ -202,6 +205,8 @@ def xreadgroup(tx: Transaction, *arguments: bytes) -> Any:
             if not reading.acknowledges:
                 group.change({one: Delivery(consumer, tx.now_ms, 1) for one, _ in entries})
             answer[key] = [shown_entry(*entry) for entry in entries]
+
+    each(read, zip(reading.names, after, strict=True))
     if answer:
         return answer
     if reading.seconds is None:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-import random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from kvstore.redis.commands.strings import sum_of
 from kvstore.redis.commands.table import INTEGER_MAX, INTEGER_MIN, command, integer, real
@@ -132,27 +131,10 @@ def hincrbyfloat(tx: Transaction, name: bytes, field: bytes, step: bytes) -> byt
 @command("hrandfield", -2, reads=True)
 def hrandfield(tx: Transaction, name: bytes, number: bytes = b"", *rest: bytes) -> Any:
     """HRANDFIELD key [count [WITHVALUES]]."""
-    entries = Hash(tx, name).entries()
-    if not number:
-        return random.choice(entries)[0] if entries else None
+    count = integer(number) if number else 1
     if rest and [one.upper() for one in rest] != [b"WITHVALUES"]:
         raise syntax_error()
-    chosen = some_of(entries, integer(number))
+    chosen = Hash(tx, name).sample(count)
+    if not number:
+        return chosen[0][0] if chosen else None
     return Pairs(chosen) if rest else [field for field, _ in chosen]
-
-
-REPEATED_MAX: Final = 1_000_000
-"""The most entries that a command returns by chance if they may repeat."""
-
-
-def some_of(entries: list[Any], number: int) -> list[Any]:
-    """Return so many entries by chance; a negative number may repeat them.
-
-    Raises:
-        RedisError: this would take too much memory.
-    """
-    if number < -REPEATED_MAX:
-        raise RedisError("ERR value is out of range")
-    if number >= 0:
-        return random.sample(entries, min(number, len(entries)))
-    return random.choices(entries, k=-number) if entries else []

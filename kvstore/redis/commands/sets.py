@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from typing import TYPE_CHECKING, Any
 
-from kvstore.redis.commands.hashes import some_of
 from kvstore.redis.commands.table import ALL_KEYS, command, count_up_to_limit, counted_keys, integer
 from kvstore.redis.containers import Set
 from kvstore.redis.errors import RedisError
+from kvstore.redis.missing import each
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -60,8 +59,7 @@ def spop(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
     if number and integer(number) < 0:
         raise RedisError("ERR value is out of range, must be positive")
     most = integer(number) if number else 1
-    places = random.sample(range(len(found)), min(most, len(found)))
-    members = {member for at in places for member, _ in found.entries(at, at + 1)}
+    members = {member for member, _ in found.sample(most)}
     found.remove(*members)
     return members if number else next(iter(members), None)
 
@@ -69,10 +67,9 @@ def spop(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
 @command("srandmember", -2, reads=True)
 def srandmember(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
     """SRANDMEMBER key [count]."""
-    members = Set(tx, name).members()
-    if number:
-        return some_of(members, integer(number))
-    return random.choice(members) if members else None
+    count = integer(number) if number else 1
+    members = [member for member, _ in Set(tx, name).sample(count)]
+    return members if number else next(iter(members), None)
 
 
 @command("smove", 4, keys=(1, 2, 1))
@@ -89,7 +86,7 @@ def smove(tx: Transaction, source: bytes, target: bytes, member: bytes) -> bool:
 
 def _combined(tx: Transaction, names: Sequence[bytes], combine: Callable[..., Any]) -> set[bytes]:
     tx.find_all(names)
-    return set(combine(*[set(Set(tx, name).members()) for name in names]))
+    return set(combine(*each(lambda name: set(Set(tx, name).members()), names)))
 
 
 def _register(name: str, combine: Callable[..., Any]) -> None:

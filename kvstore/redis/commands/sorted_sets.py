@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import random
 from typing import TYPE_CHECKING, Any
 
-from kvstore.redis.commands.hashes import some_of
 from kvstore.redis.commands.table import (
     Options,
     bounds,
@@ -19,8 +17,9 @@ from kvstore.redis.commands.table import (
     seconds_at,
 )
 from kvstore.redis.commands.waiting import wait_for, wait_to_pop
-from kvstore.redis.containers import Set, SortedSet, pack_score
+from kvstore.redis.containers import Set, SortedSet, pack_score, unpack_score
 from kvstore.redis.errors import RedisError, WrongKind, syntax_error
+from kvstore.redis.missing import each
 from kvstore.redis.replies import NULL_ARRAY, Pairs
 
 if TYPE_CHECKING:
@@ -353,13 +352,15 @@ def bzmpop(tx: Transaction, timeout: bytes, keys: bytes, *rest: bytes) -> Any:
 @command("zrandmember", -2, reads=True)
 def zrandmember(tx: Transaction, name: bytes, number: bytes = b"", *rest: bytes) -> Any:
     """ZRANDMEMBER key [count [WITHSCORES]]."""
-    ranked = SortedSet(tx, name).ranked()
-    if not number:
-        return random.choice(ranked)[0] if ranked else None
-    options = Options(rest)
+    count, options = integer(number) if number else 1, Options(rest)
     with_scores = options.flag("WITHSCORES")
     options.end()
-    return _shown(some_of(ranked, integer(number)), with_scores=with_scores)
+    chosen = [
+        (member, unpack_score(packed)) for member, packed in SortedSet(tx, name).sample(count)
+    ]
+    if not number:
+        return chosen[0][0] if chosen else None
+    return _shown(chosen, with_scores=with_scores)
 
 
 # -- several sorted sets -----------------------------------------------------------------
@@ -384,7 +385,7 @@ def _combined(
     tx: Transaction, how: str, names: Sequence[bytes], options: Options
 ) -> dict[bytes, float]:
     tx.find_all(names)
-    parts = [_scores_of(tx, name) for name in names]
+    parts = each(lambda name: _scores_of(tx, name), names)
     weights = [1.0] * len(names)
     join: Callable[[float, float], float] = lambda a, b: a + b  # noqa: E731
     if how != "diff":

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvstore.redis.commands.table import Options, command, integer
 from kvstore.redis.commands.waiting import wait_for
 from kvstore.redis.errors import RedisError, syntax_error
+from kvstore.redis.missing import each
 from kvstore.redis.replies import NULL_ARRAY, OK, Keyed
 from kvstore.redis.streams import (
     FIRST_ID,
@@ -294,11 +295,11 @@ def xread(tx: Transaction, *arguments: bytes) -> Any:
     reading = read_arguments("XREAD", arguments)
     tx.find_all(reading.names)
     found = [Stream(tx, name) for name in reading.names]
-    after = {
-        stream.name: stream.state.last if text == b"$" else _read_after(text)
-        for stream, text in zip(found, reading.ids, strict=True)
-    }
-    return _read_behind(tx, after, reading)
+    ids = each(
+        lambda one: one[0].state.last if one[1] == b"$" else _read_after(one[1]),
+        zip(found, reading.ids, strict=True),
+    )
+    return _read_behind(tx, dict(zip(reading.names, ids, strict=True)), reading)
 
 
 def _read_after(text: bytes) -> bytes:
@@ -312,12 +313,13 @@ def _read_after(text: bytes) -> bytes:
 
 def _read_behind(tx: Transaction, after: dict[bytes, bytes], reading: Reading) -> Any:
     """Return the entries behind these ids, or wait for some."""
-    answer = Keyed()
-    for name, id_ in after.items():
+
+    def read(name: bytes) -> list[list[object]]:
         found = Stream(tx, name)
-        start, stop = found.places(id_ + b"\0", LAST_ID)
-        if start < stop:
-            answer[name] = found.logged(start, min(stop, start + (reading.most or stop)))
+        start, stop = found.places(after[name] + b"\0", LAST_ID)
+        return found.logged(start, min(stop, start + (reading.most or stop)))
+
+    answer = Keyed(one for one in zip(after, each(read, after), strict=True) if one[1])
     if answer:
         return answer
     if reading.seconds is None:

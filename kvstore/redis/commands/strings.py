@@ -16,6 +16,7 @@ from kvstore.redis.commands.table import (
 )
 from kvstore.redis.containers import LongString
 from kvstore.redis.errors import RedisError, not_an_integer, syntax_error
+from kvstore.redis.missing import each
 from kvstore.redis.records import Head
 from kvstore.redis.replies import OK, format_float
 
@@ -197,7 +198,7 @@ def getex(tx: Transaction, name: bytes, *rest: bytes) -> bytes | None:
 def mget(tx: Transaction, *names: bytes) -> list[bytes | None]:
     """MGET key [key ...]."""
     heads = zip(names, tx.find_all(names), strict=True)
-    return [text_at(tx, name) if kind_of(head) == "string" else None for name, head in heads]
+    return each(lambda one: text_at(tx, one[0]) if kind_of(one[1]) == "string" else None, heads)
 
 
 @command("mset", -3, keys=(1, -1, 2), joined=lambda _: OK)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -11,16 +11,27 @@ if TYPE_CHECKING:
     from kvstore.redis.records import Head, Node, PageId
     from kvstore.redis.replies import Encoded
 
+GUESSING_SECONDS_MAX: Final = 0.5
+"""How long a script may go on with a state that may be wrong, because it may then never end."""
+
 
 class State(NamedTuple):
     """What a script may read. With the same state it does the same."""
 
     heads: dict[bytes, Head | None]
-    pages: dict[PageId, tuple[int, Node] | None]
+    pages: dict[tuple[PageId, int], Node]
+    """By id and revision."""
     listings: dict[bytes, list[bytes]]
     """All keys with a prefix."""
     listeners: dict[bytes, int]
     """How many subscribers a channel has."""
+
+    def add(self, other: State) -> None:
+        """Take over what the script has got later."""
+        self.heads.update(other.heads)
+        self.pages.update(other.pages)
+        self.listings.update(other.listings)
+        self.listeners.update(other.listeners)
 
 
 class Job(NamedTuple):
@@ -31,8 +42,7 @@ class Job(NamedTuple):
     arguments: Sequence[bytes]
     protocol: int
     state: State
-    fresh: set[bytes]
-    """See `kvstore.redis.transaction.Known`."""
+    seed: int
     now_ms: int
     now_us: int
     seconds_max: float
@@ -40,10 +50,10 @@ class Job(NamedTuple):
 
 
 class Needs(NamedTuple):
-    """What a script has asked for. It goes on as if what its state lacks did not exist."""
+    """What a script asks for. The gateway answers with a `State`, which may lack some of it."""
 
     names: set[bytes]
-    pages: set[PageId]
+    pages: set[tuple[PageId, int]]
     prefixes: set[bytes]
     channels: set[bytes]
 
@@ -53,6 +63,15 @@ class Needs(NamedTuple):
         self.pages.update(other.pages)
         self.prefixes.update(other.prefixes)
         self.channels.update(other.channels)
+
+    def without(self, state: State) -> Needs:
+        """Return what a state lacks."""
+        return Needs(
+            {name for name in self.names if name not in state.heads},
+            {page for page in self.pages if page not in state.pages},
+            {prefix for prefix in self.prefixes if prefix not in state.listings},
+            set(),
+        )
 
 
 class Outcome(NamedTuple):
@@ -65,4 +84,4 @@ class Outcome(NamedTuple):
     changes: dict[str, Any]
     """The attributes of the transaction with its changes."""
     read: set[bytes]
-    read_pages: dict[PageId, bytes]
+    read_pages: dict[PageId, int]

@@ -16,13 +16,10 @@ from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.errors import RedisError
-from kvstore.redis.lua.jobs import Outcome
 from kvstore.system import ALARM, HAS_ALARMS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from kvstore.redis.lua.jobs import Job, Needs
+    from kvstore.redis.lua.jobs import Job, Needs, Outcome, State
 
 PROCESSES_MAX: Final = 4
 
@@ -44,32 +41,21 @@ class Process:
             )
         self._connection = Connection(ours.detach())
 
-    def send(self, job: Job) -> None:
-        """Begin a script.
+    def send(self, message: Job | State) -> None:
+        """Begin a script, or give it what it has asked for.
 
         Raises:
             OSError: the process has ended.
         """
-        self._connection.send(job)
+        self._connection.send(message)
 
-    def receive(self, seconds: float, note: Callable[[Needs], None]) -> Outcome | None:
-        """Wait for the end of the script; returns None if it goes on.
-
-        Args:
-            seconds: How long to wait.
-            note: Gets what the script needs.
+    def receive(self, seconds: float) -> Needs | Outcome | None:
+        """Wait until the script asks for something or ends; returns None if it goes on.
 
         Raises:
             EOFError, OSError: the process has ended.
         """
-        until = time.monotonic() + seconds
-        while self._connection.poll(max(0.0, until - time.monotonic())):
-            message = self._connection.recv()
-            if isinstance(message, Outcome):
-                return message
-            if message is not None:
-                note(message)
-        return None
+        return self._connection.recv() if self._connection.poll(max(0.0, seconds)) else None
 
     async def readable(self) -> None:
         """Wait until there is something to receive."""
@@ -158,7 +144,7 @@ class Processes:
                     process = Process()
                     self._all.add(process)
                     await process.readable()
-                    process.receive(0, lambda _: None)
+                    process.receive(0)
                     self.give_back(process)
                 else:
                     self._freed.clear()

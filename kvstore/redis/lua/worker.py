@@ -1,8 +1,8 @@
 """The process that runs scripts: ``python -m kvstore.redis.lua.worker DESCRIPTOR``.
 
-It gets all that a script may read, and returns what the script would change. A script that reads a
-record that did not come along goes on as if there was none: so it finds out what else it needs, and
-the gateway reads all of that in one request before the next run.
+It gets the keys that a script names, asks the gateway for other keys and for pages, and returns
+what the script would change. If the gateway does not know a record, the script goes on as if there
+was none: so it finds out what else it needs, and the gateway reads all of that in one request.
 
 A script may do what it wants with its process, which ends when the time is over, also while Lua
 compares long strings, or when the gateway has gone.
@@ -18,19 +18,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import kvstore.redis.commands
 import kvstore.redis.messages  # noqa: F401 - each registers its commands
-from kvstore.redis.commands.table import COMMANDS
+from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
 from kvstore.redis.lua.interpreter import NESTING_MAX, Interpreter
-from kvstore.redis.lua.jobs import Job, Needs, Outcome
+from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, Job, Needs, Outcome, State
+from kvstore.redis.missing import Missing
 from kvstore.redis.replies import NULL_ARRAY, Encoded, encode_reply
-from kvstore.redis.transaction import Known, Missing, Transaction
+from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 from kvstore.redis.units import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-GUESSING_SECONDS_MAX: Final = 0.5
-"""How long it may go on after it has missed something, because it may then never end."""
+    from kvstore.redis.records import PageId
 
 IDLE_SECONDS_MAX: Final = 60.0
 """After so long without a script, the process ends."""
@@ -44,14 +44,15 @@ class Worker:
         self._interpreter = Interpreter(self._call)
         self._job: Job
         self._tx: Transaction
+        self._calls = 0
+        self._lacking: set[tuple[PageId, int]] = set()
+        """Pages that the gateway does not know."""
 
     def carry_out(self, job: Job) -> Outcome:
         """Run the script."""
-        self._job = job
-        known = Known(job.state.heads, job.state.pages, self._listeners)  # type: ignore[arg-type]
-        known.fresh.update(job.fresh)
-        known.listings.update(job.state.listings)
-        self._tx = tx = Transaction(known, job.now_ms)
+        self._job, self._calls, self._lacking = job, 0, set()
+        self._tx = tx = Transaction(Known({}, {}, self._listeners), job.now_ms, seed=job.seed)
+        self._learn(job.state)
         answer: Encoded | RedisError
         try:
             value = self._interpreter.run(job.source, job.keys, job.arguments)
@@ -82,38 +83,60 @@ class Worker:
             raise RedisError(f"ERR {lowered!r} is not a command that scripts can call here")
         if not known.takes(len(arguments)):
             raise RedisError("ERR Wrong number of args calling Redis command from script")
+        answer = self._run(known, arguments)
+        return NULL_ARRAY if isinstance(answer, Wait) else answer
+
+    def _run(self, command: Command, arguments: list[bytes]) -> Any:
+        self._calls += 1
         while True:
-            inner = self._tx.inner()
+            inner = self._tx.inner(self._calls)
+            inner.missed.clear()
             try:
-                answer = known.run(inner, *arguments)
+                answer = command.run(inner, *arguments)
             except Missing as missing:
-                self._go_on_without(missing)
+                if not self._get(missing):  # this run is worth nothing: guess, to find more pages
+                    empty = Known(dict.fromkeys(command.keys_of(arguments)), {})
+                    return command.run(Transaction(empty, inner.now_ms), *arguments)
             else:
                 self._tx.merge(inner)
-                return NULL_ARRAY if isinstance(answer, Wait) else answer
+                return answer
 
-    def _go_on_without(self, missing: Missing) -> None:
-        """Note what is missing, and do as if it did not exist."""
-        for name in missing.names:
-            if missing.pages:  # this run is worth nothing: what the script has written goes, too
-                self._tx.heads[name] = None
-            else:
-                self._tx.known.heads[name] = None
-        for prefix in missing.prefixes:
-            self._tx.known.listings[prefix] = []
-        self._send_needs(Needs(missing.names, missing.pages, missing.prefixes, set()))
+    def _get(self, missing: Missing) -> bool:
+        """Ask for what is missing; returns whether all pages are there. Unknown keys are absent."""
+        names = {name for name in missing.names if self._tx.peek(name) is UNKNOWN}
+        needs = Needs(names, {*missing.pages.items()} - self._lacking, missing.prefixes, set())
+        if any(needs):
+            state = self._ask(needs)
+            lacks = needs.without(state)
+            state.heads.update(dict.fromkeys(lacks.names))
+            state.listings.update({prefix: [] for prefix in lacks.prefixes})
+            self._learn(state)
+            self._lacking |= lacks.pages
+            if any(lacks) and signal.getitimer(signal.ITIMER_REAL)[0] > GUESSING_SECONDS_MAX:
+                signal.setitimer(signal.ITIMER_REAL, GUESSING_SECONDS_MAX)
+        return self._lacking.isdisjoint(missing.pages.items())
+
+    def _learn(self, state: State) -> None:
+        known = self._tx.known
+        known.heads.update(state.heads)
+        known.fresh.update(state.heads)  # the gateway has decided whether they have expired
+        known.held.update(state.pages)
+        known.listings.update(state.listings)
 
     def _listeners(self, channel: bytes) -> int:
-        if channel not in self._job.state.listeners:
-            self._job.state.listeners[channel] = 0
-            self._send_needs(Needs(set(), set(), set(), {channel}))
-        return self._job.state.listeners[channel]
+        counts = self._job.state.listeners
+        if channel not in counts:
+            counts.update(self._ask(Needs(set(), set(), set(), {channel})).listeners)
+        return counts[channel]
 
-    def _send_needs(self, needs: Needs) -> None:
-        """Say at once what is missing: this run may never end."""
-        if signal.getitimer(signal.ITIMER_REAL)[0] > GUESSING_SECONDS_MAX:
-            signal.setitimer(signal.ITIMER_REAL, GUESSING_SECONDS_MAX)
-        self._connection.send(needs)
+    def _ask(self, question: Needs) -> Any:
+        """Return the gateway's answer. The time until it comes is not the script's."""
+        seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
+        try:
+            self._connection.send(question)
+            return self._connection.recv()
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-6))
 
 
 def _changes(tx: Transaction) -> dict[str, Any]:

@@ -1,0 +1,71 @@
+"""What a command needs and its gateway does not know."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeVar
+
+from kvstore.redis.errors import RedisError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from kvstore.redis.records import PageId
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Missing(Exception):
+    """The command needs records that the gateway does not know.
+
+    Args:
+        names: Keys, among them those of the pages.
+        pages: Pages of collections, with the revisions that their parents refer to.
+        prefixes: What all names begin with that the command wants to list.
+        absences: Keys that were absent when a client began to watch them.
+    """
+
+    def __init__(
+        self,
+        names: Iterable[bytes] = (),
+        pages: Mapping[PageId, int] | None = None,
+        prefixes: Iterable[bytes] = (),
+        absences: Iterable[bytes] = (),
+    ) -> None:
+        self.names = set(names)
+        self.pages = dict(pages or {})
+        self.prefixes = set(prefixes)
+        self.absences = set(absences)
+
+    def add(self, other: Missing) -> None:
+        """Add what another command needs."""
+        self.names |= other.names
+        self.pages |= other.pages
+        self.prefixes |= other.prefixes
+        self.absences |= other.absences
+
+    @property
+    def size(self) -> int:
+        """How many keys, pages, listings and absences are missing."""
+        return len(self.names) + len(self.pages) + len(self.prefixes) + len(self.absences)
+
+
+def each(run: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Call a function for all items, also after one has missed a record.
+
+    Raises:
+        Missing: all that the calls have missed, so that one request can read it.
+    """
+    results, missing = [], None
+    for item in items:
+        try:
+            results.append(run(item))
+        except Missing as more:
+            missing = missing or Missing()
+            missing.add(more)
+        except RedisError:
+            if missing is None:  # otherwise an earlier call may fail first
+                raise
+    if missing is not None:
+        raise missing
+    return results

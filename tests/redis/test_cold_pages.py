@@ -1,0 +1,121 @@
+"""Large collections at a gateway that has read nothing: few requests, and no lost attempts."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from kvstore.redis import attempts, memory
+from kvstore.redis.lua.jobs import Job
+from kvstore.redis.lua.process import Process
+
+MEMBERS = [(b"%05d" % number).ljust(400, b"x") for number in range(2_000)]
+"""Ten fit into a page, and into an inner page: a tree of them has four levels."""
+
+SOME = Random(1).sample(MEMBERS, 150)
+
+
+@pytest.fixture
+async def cold(gateways, db, monkeypatch):
+    """A client of a second gateway, which remembers few pages and may lose hardly any race."""
+    monkeypatch.setattr(attempts, "ATTEMPTS_MAX", 3)
+    monkeypatch.setattr(memory, "KNOWN_MAX", 16)
+    return await gateways.client(await gateways.open())
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """The scripts that were begun."""
+    jobs, send = [], Process.send
+
+    def note(process, message):
+        if isinstance(message, Job):
+            jobs.append(message.source)
+        send(process, message)
+
+    monkeypatch.setattr(Process, "send", note)
+    return jobs
+
+
+async def requests(client):
+    return (await client.info("stats"))["kvstore_reads"]
+
+
+@pytest.mark.parametrize(
+    ("words", "length"),
+    [("SMEMBERS", 2_000), ("SPOP 10", 10), ("SRANDMEMBER 20", 20), ("SRANDMEMBER -20", 20)],
+)
+async def test_a_command_needs_one_request_for_a_level(db, cold, words, length):
+    await db.sadd("set", *MEMBERS)
+    name, *rest = words.split()
+    before = await requests(cold)
+    found = await cold.execute_command(name, "set", *rest)
+    assert await requests(cold) - before < 10
+    assert len(found) == length
+    assert set(found) <= set(MEMBERS)
+
+
+async def test_the_commands_of_a_transaction_share_their_requests(db, cold):
+    await db.zadd("zset", dict.fromkeys(MEMBERS, 0))
+    async with cold.pipeline() as pipe:
+        for score, member in enumerate(SOME, 1):
+            pipe.zadd("zset", {member: score})
+        assert await pipe.execute() == [0] * len(SOME)
+    assert await requests(cold) < 25
+    assert await db.zrange("zset", -len(SOME), -1) == SOME
+
+
+async def test_commands_that_depend_on_each_other_read_ahead(db, cold):
+    await db.rpush("list", *MEMBERS)
+    async with cold.pipeline() as pipe:
+        for _ in range(1_000):
+            pipe.rpop("list")
+        assert await pipe.execute() == MEMBERS[:999:-1]
+    assert await requests(cold) < 30
+
+
+async def test_a_script_follows_a_chain_of_fields_in_a_few_runs(db, cold, runs):
+    chain = dict(pairwise(SOME))
+    await db.hset("hash", mapping=dict.fromkeys(MEMBERS, "") | chain)
+    follow = """
+    local at = ARGV[1]
+    for _ = 2, ARGV[2] do at = redis.call('HGET', KEYS[1], at) end
+    return at
+    """
+    assert await cold.eval(follow, 1, "hash", SOME[0], len(SOME)) == SOME[-1]
+    assert len(runs) < 8
+
+
+async def test_a_script_follows_a_chain_of_keys_in_a_few_runs(db, cold, runs):
+    await db.mset({number: number + 1 for number in range(150)})
+    follow = "local at = 0 for _ = 1, 150 do at = redis.call('GET', at) end return at"
+    assert await cold.eval(follow, 0) == b"150"
+    assert len(runs) < 8
+
+
+async def test_a_script_runs_once_on_pages_that_its_gateway_has(db, runs):
+    await db.rpush("list", *MEMBERS)
+    assert await db.eval("return redis.call('RPOPLPUSH', 'list', 'list')", 0) == MEMBERS[-1]
+    assert len(runs) == 1
+
+
+async def test_scripts_of_a_transaction_see_the_commands_before_them(db, cold):
+    await db.hset("hash", mapping=dict.fromkeys(MEMBERS, 1))
+    async with cold.pipeline() as pipe:
+        for member in SOME[:20]:
+            pipe.hincrby("hash", member, 1)
+            pipe.eval("return redis.call('HINCRBY', KEYS[1], ARGV[1], 1)", 1, "hash", member)
+        assert await pipe.execute() == [2, 3] * 20
+
+
+async def test_a_long_read_ends_while_another_gateway_writes(gateways, db):
+    other = await gateways.client(await gateways.open())
+    await db.hset("hash", mapping=dict.fromkeys(MEMBERS, 0))
+    reading = asyncio.create_task(other.hgetall("hash"))
+    while not reading.done():
+        async with db.pipeline() as pipe:
+            await pipe.hincrby("hash", MEMBERS[0], 1).hincrby("hash", MEMBERS[-1], -1).execute()
+    assert sum(map(int, (await reading).values())) == 0
