@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from typing import TYPE_CHECKING, Any
 
 from kvstore.redis.commands.table import Command
@@ -18,24 +19,37 @@ if TYPE_CHECKING:
 Call = tuple[Command, list[bytes]]
 
 
-def run_calls(tx: Transaction, calls: Sequence[Call]) -> list[Any]:
-    """Carry out commands one after the other. One that fails has changed nothing.
+class Calls:
+    """Commands that run one after the other in a transaction. One that fails has changed nothing.
 
     After one has missed a record, the others run all the same, to find out what they need.
     `Transaction.carry_out` raises all of it in the end.
+
+    In the same state each run makes the same random choices and writes the same revisions of pages.
+    So a script behind other commands need not run again.
     """
-    answers: list[Any] = []
-    for number, (command, arguments) in enumerate(calls):
-        inner = tx.inner(number)
-        try:
-            answer = command.run(inner, *arguments)
-            tx.merge(inner)
-        except Missing as missing:
-            tx.missed.append(missing)
-            continue
-        except Later:  # all of them run again
-            raise
-        except RedisError as error:
-            answer = error
-        answers.append(NULL_ARRAY if isinstance(answer, Wait) else answer)
-    return answers
+
+    def __init__(self, calls: Sequence[Call]) -> None:
+        self._calls = calls
+        self._seed = random.getrandbits(60)
+        self._begun_ms = 0
+
+    def __call__(self, tx: Transaction) -> list[Any]:
+        """Run the commands and return their answers."""
+        self._begun_ms = self._begun_ms or tx.now_ms
+        answers: list[Any] = []
+        for number, (command, arguments) in enumerate(self._calls):
+            inner = tx.inner(self._seed + number)
+            inner.begun_ms = self._begun_ms
+            try:
+                answer = command.carry_out(inner, arguments)
+                tx.merge(inner)
+            except Missing as missing:
+                tx.missed.append(missing)
+                continue
+            except Later:  # all of them run again
+                raise
+            except RedisError as error:
+                answer = error
+            answers.append(NULL_ARRAY if isinstance(answer, Wait) else answer)
+        return answers

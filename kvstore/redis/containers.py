@@ -87,7 +87,7 @@ class Container:
 
     def _tick(self) -> int:
         """Return a new number. It is new even if the collection came back from a backup."""
-        self._clock = max(self._clock + 1, self.tx.now_ms)
+        self._clock = max(self._clock + 1, self.tx.begun_ms)
         return self._clock
 
     def drop(self, number: int) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.errors import RedisError
+from kvstore.redis.flushes import Flushes
 from kvstore.redis.garbage import Sweeper
 from kvstore.redis.messages import Subscriptions
 from kvstore.redis.partition import Partition
@@ -14,6 +15,7 @@ from kvstore.redis.records import DRAFT, HEAD, OWNER, partition_of, tag_of
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
+    from kvstore.redis.kept import Cursors
     from kvstore.redis.store import Store
 
 PARTITIONS_KEPT_MAX: Final = 1_024
@@ -30,25 +32,31 @@ class Database:
         store: The cluster.
         number: The number, as in ``SELECT``.
         gateway: The id of this gateway.
+        cursors: The places of scans.
         spread: Whether its keys lie on all nodes, instead of one slot.
     """
 
-    def __init__(self, store: Store, number: int, gateway: bytes, *, spread: bool) -> None:
+    def __init__(
+        self, store: Store, number: int, gateway: bytes, cursors: Cursors, *, spread: bool
+    ) -> None:
         self.number: Final = number
         self.spread: Final = spread
         self.subscriptions: Final = Subscriptions()
         self.store: Final = store
+        self.cursors: Final = cursors
+        self.flushes: Final = Flushes(self)
         self._gateway = gateway
         self._partitions: dict[int | None, Partition] = {}
         self._prefix = b"{redis:%d:" % number if spread else tag_of(number) + HEAD
         swept = [self._prefix] if spread else [tag_of(number) + kind for kind in (OWNER, DRAFT)]
-        self._has_garbage = asyncio.Event()
+        self.has_garbage: Final = asyncio.Event()
         self.sweeper: Final = Sweeper(store, swept, lambda name: self.partition([name]))
-        sweeps = self.sweeper.keep_sweeping(self._has_garbage)
+        sweeps = self.sweeper.keep_sweeping(self.has_garbage)
         self._sweeping = asyncio.get_running_loop().create_task(sweeps)
 
     async def close(self) -> None:
-        """End all tasks."""
+        """End all tasks, after the flushes that were begun."""
+        await self.flushes.close()
         self._sweeping.cancel()
         await asyncio.gather(*(one.close() for one in self._partitions.values()))
 
@@ -74,7 +82,7 @@ class Database:
             if len(self._partitions) > PARTITIONS_KEPT_MAX:
                 self._partitions = {n: p for n, p in self._partitions.items() if not p.idle}
             tag = tag_of(self.number, number)
-            found = Partition(self.store, tag, self._gateway, self.subscriptions)
+            found = Partition(self.store, tag, self._gateway, self.subscriptions, self.cursors)
             self._partitions[number] = found
         return found
 
@@ -85,6 +93,12 @@ class Database:
 
     async def all_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield all keys, page by page. Those of a database in one slot are sorted."""
+        await self.flushes.wait()
+        async for names in self.stored_names(prefix):
+            yield names
+
+    async def stored_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
+        """Like `all_names`, but with the keys that a flush has not deleted yet."""
         cursor = b""
         while True:
             names, cursor = await self.page(cursor, PAGE_KEYS, prefix)
@@ -108,25 +122,3 @@ class Database:
             if kind == HEAD and name.startswith(prefix):
                 names.append(name)
         return names, (page.cursor or "").encode()
-
-    async def flush(self) -> None:
-        """Delete all keys, in parts. Commands that come meanwhile may see some of them."""
-        async for names in self.all_names():
-            by_partition: dict[Partition, list[bytes]] = {}
-            for name in names:
-                by_partition.setdefault(self.partition([name]), []).append(name)
-            await asyncio.gather(*(_delete(one, all_) for one, all_ in by_partition.items()))
-        self._has_garbage.set()
-
-
-async def _delete(partition: Partition, names: list[bytes]) -> None:
-    for at in range(0, len(names), 200):
-        part = names[at : at + 200]
-
-        def run(tx: Any, part: list[bytes] = part) -> None:
-            for name in part:
-                tx.delete(name)
-
-        answer = await partition.write(run, part)
-        if isinstance(answer, RedisError):
-            raise answer

@@ -13,12 +13,13 @@ import ssl
 from functools import cached_property
 from hashlib import sha1
 from itertools import count
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from kvstore.client.lowlevel import ClientCredentials
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.database import Database
 from kvstore.redis.errors import RedisError
+from kvstore.redis.kept import KEPT_BYTES_MAX, Cursors, Kept
 from kvstore.redis.lua.process import Processes
 from kvstore.redis.records import HEAD, tag_of
 from kvstore.redis.store import Store
@@ -30,29 +31,10 @@ if TYPE_CHECKING:
 DATABASES_MAX: Final = 16
 """As many as Redis has by default."""
 
-CURSORS_MAX: Final = 10_000
-"""Scans that are under way. The oldest are forgotten."""
-
 SCRIPTS_MAX: Final = 1_000
 
 CHECK_SECONDS: Final = 1.0
 """How often a gateway asks whether the tokens of its clients are still valid."""
-
-T = TypeVar("T")
-
-
-class Kept(Generic[T]):
-    """A dict of the newest entries."""
-
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self.items: dict[T, bytes] = {}
-
-    def put(self, key: T, value: bytes) -> None:
-        """Keep a value, and forget the oldest if there are too many."""
-        self.items[key] = value
-        if len(self.items) > self._most:
-            del self.items[next(iter(self.items))]
 
 
 class CallerCredentials(ClientCredentials):
@@ -85,6 +67,7 @@ class Realm:
         self._spread = spread
         self._databases: dict[int, Database] = {}
         self.scripts: Final = Kept[bytes](SCRIPTS_MAX)
+        self._cursors = Cursors()
         self.processes: Final = Processes()
         """Where scripts run."""
 
@@ -98,7 +81,9 @@ class Realm:
             raise RedisError("ERR DB index is out of range")
         if number not in self._databases:
             spread = number in self._spread
-            self._databases[number] = Database(self.store, number, self._id, spread=spread)
+            self._databases[number] = Database(
+                self.store, number, self._id, self._cursors, spread=spread
+            )
         return self._databases[number]
 
     def all_databases(self) -> list[Database]:
@@ -118,7 +103,15 @@ class Realm:
                 raise RedisError(f"WRONGPASS invalid access token: {error}") from error
 
     def keep_script(self, source: bytes) -> bytes:
-        """Remember a script; returns the name under which EVALSHA finds it."""
+        """Remember a script; returns the name under which EVALSHA finds it.
+
+        Raises:
+            RedisError: it is longer than all scripts together may be.
+        """
+        if len(source) > KEPT_BYTES_MAX:
+            raise RedisError(
+                f"ERR the script has {len(source):,} bytes, the limit is {KEPT_BYTES_MAX:,}"
+            )
         name = sha1(source).hexdigest().encode()
         self.scripts.put(name, source)
         return name
@@ -143,10 +136,8 @@ class Gateway:
         self.id: Final = secrets.token_bytes(8)
         self.sessions: Final[dict[int, Session]] = {}
         self.session_ids: Final = count(1)
-        self.cursors: Final = Kept[int](CURSORS_MAX)
         self.commands = 0
         """How many commands all connections have sent."""
-        self._cursor_numbers = count(1)
         self._target = target
         self._spread = spread
         self._realms: dict[str, asyncio.Task[Realm]] = {}
@@ -229,26 +220,6 @@ class Gateway:
             await realm.close()
         except KVError:  # the cluster cannot be asked now, and refuses what the token may not do
             pass
-
-    def keep_cursor(self, place: bytes) -> int:
-        """Return a number for a place in a scan; 0 for an empty one, the end."""
-        if not place:
-            return 0
-        number = next(self._cursor_numbers)
-        self.cursors.put(number, place)
-        return number
-
-    def place_of(self, cursor: int) -> bytes:
-        """Return the place of a cursor.
-
-        Raises:
-            RedisError: this gateway does not know the cursor, or not any more.
-        """
-        if not cursor:
-            return b""
-        if cursor not in self.cursors.items:
-            raise RedisError("ERR invalid cursor: begin this scan again, with cursor 0")
-        return self.cursors.items[cursor]
 
     async def close(self) -> None:
         """End all connections and tasks."""

@@ -110,7 +110,7 @@ class Group:
         self._units = []
 
     def _run_one(self, unit: Unit) -> Missing | None:
-        inner, before = self.tx.inner(unit.seed), len(self.tx.read)
+        inner, before = self.tx.inner(), len(self.tx.read)
         self._seen[unit] = None
         unit.rests = False
         try:

@@ -18,14 +18,15 @@ Commands that only read do not join groups. They read what they need from the st
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX
-from kvstore.cluster.operations import Delete
+from kvstore.cluster.operations import Delete, Put
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.log import get_logger
 from kvstore.redis import absences
@@ -36,7 +37,7 @@ from kvstore.redis.garbage import remove_draft, remove_pages
 from kvstore.redis.groups import GROUP_BYTES_MAX, Group
 from kvstore.redis.memory import Memory, batch_of, version_of
 from kvstore.redis.missing import Missing
-from kvstore.redis.records import NEWS, TURN
+from kvstore.redis.records import FLUSH, NEWS, TURN, encode
 from kvstore.redis.transaction import Known, Transaction
 from kvstore.redis.units import TIMED_OUT, Unit
 
@@ -45,7 +46,9 @@ if TYPE_CHECKING:
 
     from kvstore.client import WatchEvent
     from kvstore.redis.absences import Watched
+    from kvstore.redis.kept import Cursors
     from kvstore.redis.messages import Subscriptions
+    from kvstore.redis.records import Head
     from kvstore.redis.store import Store
 
 log = get_logger(__name__)
@@ -62,6 +65,8 @@ RIVALS_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 1.0
 """How long blocked commands rest after a group has failed."""
 
+FLUSH_MARK_MS: Final = 1_000
+
 
 class Partition:
     """The commands on the keys with one tag.
@@ -71,6 +76,7 @@ class Partition:
         tag: What all records of the partition begin with.
         gateway: The id of this gateway, by which it knows its own news.
         subscriptions: Those who get the messages of committed groups.
+        cursors: The places of scans.
     """
 
     def __init__(
@@ -79,12 +85,18 @@ class Partition:
         tag: bytes,
         gateway: bytes,
         subscriptions: Subscriptions,
+        cursors: Cursors,
     ) -> None:
         self.tag: Final = tag
         self._store = store
         self._gateway = gateway
         self._subscriptions = subscriptions
+        self._cursors = cursors
         self._memory = Memory(store, tag)
+        self._flushed = b""
+        """See `Known.flushed`."""
+        self._writing = asyncio.Lock()
+        """Held by a group, so that it lies wholly before a flush or after it."""
         self._queue: deque[Unit] = deque()
         """Commands that wait for a group."""
         self._blocked: dict[Unit, None] = {}
@@ -136,12 +148,12 @@ class Partition:
             run: The command.
             names: The keys that it needs.
         """
-        known = Known({}, self._memory.pages, read=self._memory.read)
-        attempts, seed = Attempts(self._memory, known), random.getrandbits(60)
+        known = self._known({})
+        attempts = Attempts(self._memory, known)
         await self._store.clock.follow(self.tag)
         await attempts.read(Missing(names), Transaction(known, 0))
         while True:
-            tx = Transaction(known, self._store.clock.now_ms(), seed=seed)
+            tx = Transaction(known, self._store.clock.now_ms())
             try:
                 answer = tx.carry_out(run)
             except Missing as missing:
@@ -151,6 +163,22 @@ class Partition:
             if tx.writes:
                 raise RedisError("ERR Write commands are not allowed from read-only scripts.")
             return answer
+
+    def _known(self, heads: dict[bytes, Head | None]) -> Known:
+        memory = self._memory
+        known = Known(heads, memory.pages, self._subscriptions.count, memory.read, self._cursors)
+        known.flushed = self._flushed
+        return known
+
+    async def hide_all(self) -> None:
+        """Treat all keys as absent that were written until now (`kvstore.redis.flushes`)."""
+        async with self._writing:
+            mark = Put(self.tag + FLUSH, msgspec.Raw(encode(None)), "", FLUSH_MARK_MS)
+            self._flushed = await self._store.commit([mark]) or self._flushed
+
+    def show_all(self) -> None:
+        """End `hide_all`."""
+        self._flushed = b""
 
     async def watch(self, names: Sequence[bytes]) -> list[Watched]:
         """Return what `Transaction.is_unchanged` compares these keys with."""
@@ -253,7 +281,8 @@ class Partition:
     async def _work(self) -> None:
         while self._queue or (self._filled and self._blocked):
             await self._gather()
-            await self._carry_out_group()
+            async with self._writing:
+                await self._carry_out_group()
         self._worker = None
         if (self._garbage or self._drafts) and self._cleaner is None:
             self._cleaner = asyncio.create_task(self._clean())
@@ -268,8 +297,7 @@ class Partition:
 
     async def _carry_out_group(self) -> None:
         filled, self._filled = self._filled, set()
-        memory = self._memory
-        known = Known(memory.heads, memory.pages, self._subscriptions.count, memory.read)
+        known = self._known(self._memory.heads)
         group = Group(known, self._queue, self._blocked, filled)
         self._expected = 0
         try:

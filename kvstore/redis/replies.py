@@ -15,6 +15,9 @@ dict              array of keys and values    map
 set               array                       set
 `Pairs`           array of both in turn       array of pairs
 `Keyed`           array of pairs              map
+`Map`             array of keys and values    map
+`Members`         array                       set
+`Truth`           number                      true or false
 `RedisError`      error                       the same
 `Encoded`         as it is                    the same
 ================  ==========================  =================================
@@ -47,6 +50,24 @@ class Pairs(list[tuple[bytes, Any]]):
 
 class Keyed(dict[bytes, Any]):
     """Entries of several streams."""
+
+    __slots__ = ()
+
+
+class Map(list[Any]):
+    """Keys and values in turn, of any types: a script's ``{map = ...}``."""
+
+    __slots__ = ()
+
+
+class Members(list[Any]):
+    """A script's ``{set = ...}``."""
+
+    __slots__ = ()
+
+
+class Truth(int):
+    """A boolean of a script after ``redis.setresp(3)``."""
 
     __slots__ = ()
 
@@ -99,6 +120,10 @@ def _add(value: Any, protocol: int, parts: list[bytes]) -> None:
                 _add_all(b"%", flat, protocol, parts, len(value))
         case set() | frozenset():
             _add_all(b"*" if protocol == 2 else b"~", sorted(value), protocol, parts)
+        case Map() if protocol > 2:
+            _add_all(b"%", value, protocol, parts, len(value) // 2)
+        case Members() if protocol > 2:
+            _add_all(b"~", value, protocol, parts)
         case Push():
             _add_all(b"*" if protocol == 2 else b">", value, protocol, parts)
         case list() | tuple():
@@ -112,6 +137,8 @@ def _add(value: Any, protocol: int, parts: list[bytes]) -> None:
 
 def _single(value: bytes | float | str | RedisError | None, protocol: int) -> bytes:
     match value:
+        case Truth() if protocol > 2:
+            return b"#t\r\n" if value else b"#f\r\n"
         case int():
             return b":%d\r\n" % value
         case None:
@@ -145,8 +172,8 @@ def format_float(value: float) -> bytes:
     >>> format_float(3.0), format_float(0.1), format_float(math.inf), format_float(1e21)
     (b'3', b'0.1', b'inf', b'1e+21')
     """
-    if math.isinf(value):
-        return b"inf" if value > 0 else b"-inf"
+    if not math.isfinite(value):
+        return repr(value).encode()
     if value == int(value) and abs(value) < 1e17:
         return b"%d" % int(value)
     return repr(value).encode()

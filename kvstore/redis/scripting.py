@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import Later, RedisError
-from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, Job, Needs, Outcome, State
+from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, CursorQuestion, Job, Needs, Outcome, State
 from kvstore.redis.missing import Missing
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 
@@ -161,7 +161,9 @@ class Script:
                 if isinstance(message, Outcome):
                     self._end(process, message)
                     return
-                if message is not None:
+                if isinstance(message, CursorQuestion):
+                    process.send(_cursor_answer(tx, message.about))
+                elif message is not None:
                     self._answer(process, message, self._look_up(tx, message))
         except (OSError, EOFError):
             self._lose(process)
@@ -189,11 +191,14 @@ class Script:
                 if message is None:
                     await process.readable()
                     continue
-                state = self._look_up(tx, message)
-                if reads and not any(self._lacks) and len(self._needs.names) <= NAMES_MAX:
-                    state.add(await self._read(tx, message.without(state)))
-                self._is_sure = self._is_sure and not message.names
-                self._answer(process, message, state)
+                if isinstance(message, CursorQuestion):
+                    process.send(_cursor_answer(tx, message.about))
+                else:
+                    state = self._look_up(tx, message)
+                    if reads and not any(self._lacks) and len(self._needs.names) <= NAMES_MAX:
+                        state.add(await self._read(tx, message.without(state)))
+                    self._is_sure = self._is_sure and not message.names
+                    self._answer(process, message, state)
                 await asyncio.sleep(0)
             self._end(process, message)
         except (OSError, EOFError):
@@ -205,6 +210,7 @@ class Script:
     async def _read(self, tx: Transaction, needs: Needs) -> State:
         """Read records for a script that waits. No group relies on the heads that it gets."""
         known = Known({}, tx.known.pages)
+        known.flushed = tx.known.flushed
         assert tx.known.read is not None
         with suppress(KVError):  # the script lacks them, and its group gets the error
             await tx.known.read(known, Missing(needs.names, dict(needs.pages), needs.prefixes))
@@ -243,6 +249,11 @@ class Script:
         vars(inner).update(outcome.changes)
         tx.merge(inner)
         return outcome.answer
+
+
+def _cursor_answer(tx: Transaction, about: int | bytes) -> int | bytes | None:
+    cursors = tx.known.cursors
+    return cursors.place_of(about) if isinstance(about, int) else cursors.number_for(about)
 
 
 def _nothing() -> Needs:

@@ -12,12 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import AuthError, KVError
 from kvstore.log import get_logger
-from kvstore.redis.calls import Call, run_calls
+from kvstore.redis.calls import Call, Calls
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import Later, RedisError
 from kvstore.redis.partition import answer_to
@@ -230,6 +229,8 @@ class Session(asyncio.Protocol):
         try:
             if own is None or not own.is_open:
                 await self._admit()
+            if own is not None and own.in_multi == "twin" and self.queued is not None:
+                own = own._replace(in_multi="never") if self.database.spread else None
             if own is not None:
                 own.check(arguments)
                 if self.queued is None or own.in_multi == "now":
@@ -264,11 +265,14 @@ class Session(asyncio.Protocol):
                 "QUIT / RESET are allowed in this context"
             )
         assert self.realm is not None
+        source = None
         if text in ("evalsha", "evalsha_ro") and arguments:
-            source = self.realm.scripts.items.get(arguments[0].lower())
-            if source is None:
-                raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
-            text, arguments = text.replace("sha", ""), [source, *arguments[1:]]
+            source = self.realm.scripts.get(arguments[0].lower())
+            if source is None and self.queued is None:
+                raise _no_script()
+            text, arguments = text.replace("sha", ""), [source or b"", *arguments[1:]]
+        elif arguments:
+            source = arguments[0]
         known = COMMANDS.get(text)
         if known is None:
             begin = " ".join(f"'{one[:32].decode(errors='replace')}'" for one in arguments[:3])
@@ -276,10 +280,13 @@ class Session(asyncio.Protocol):
                 f"ERR unknown command '{name[:64].decode(errors='replace')}', with args beginning "
                 f"with: {begin}"
             )
-        if not known.takes(len(arguments)):
+        fails_later = self.queued is not None and known.arity < 0 and len(arguments) >= known.most
+        if not known.takes(len(arguments)) and not fails_later:
             raise RedisError(f"ERR wrong number of arguments for '{known.name}' command")
         if text in ("eval", "eval_ro"):
-            self.realm.keep_script(arguments[0])
+            if source is None:  # in a MULTI it fails alone
+                return known._replace(run=_refuse_script), arguments
+            self.realm.keep_script(source)
             known = known._replace(run=Script(self.realm.processes, self.protocol))
         return known, arguments
 
@@ -328,13 +335,11 @@ class Session(asyncio.Protocol):
             calls.append(following)
             names += following[0].keys_of(following[1])
             size += sum(map(len, following[1]))
-        run = partial(run_calls, calls=calls)
+        run = Calls(calls)
         answers = await self.run(partition, run, names, reads=command.reads)
         if isinstance(answers, RedisError) and len(calls) > 1:  # together they were too much
             return [
-                first_of(
-                    await self.run(partition, partial(run_calls, calls=[one]), names, reads=False)
-                )
+                first_of(await self.run(partition, Calls([one]), names, reads=False))
                 for one in calls
             ]
         return (answers,) if isinstance(answers, RedisError) else answers
@@ -394,6 +399,14 @@ class Session(asyncio.Protocol):
                 if not places[name]:
                     del places[name]
             names.clear()
+
+
+def _no_script() -> RedisError:
+    return RedisError("NOSCRIPT No matching script. Please use EVAL.")
+
+
+def _refuse_script(*_: Any) -> Any:
+    raise _no_script()
 
 
 def first_of(answers: Any) -> Any:

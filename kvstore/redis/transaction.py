@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvstore.redis.absences import ALL
 from kvstore.redis.errors import RedisError
+from kvstore.redis.kept import Cursors
 from kvstore.redis.missing import Missing, each
 from kvstore.redis.records import NAME_BYTES_MAX, Collection, Head, Node, PageId
 
@@ -49,6 +50,7 @@ class Known:
         pages: A page is valid for every reference with its revision, so all may share them.
         listeners: Returns how many subscribers of this gateway a message on a channel reaches.
         read: Reads records from the store into a `Known`; None in the process of a script.
+        cursors: The places of scans.
     """
 
     def __init__(
@@ -57,8 +59,12 @@ class Known:
         pages: dict[PageId, tuple[int, Node]],
         listeners: Callable[[bytes], int] = lambda _: 0,
         read: Callable[[Known, Missing], Awaitable[None]] | None = None,
+        cursors: Cursors | None = None,
     ) -> None:
         self.read: Final = read
+        self.cursors: Final = cursors or Cursors()
+        self.flushed = b""
+        """Keys with an older version count as absent (`kvstore.redis.flushes`)."""
         self.heads: Final = heads
         self.pages: Final = pages
         self.listeners: Final = listeners
@@ -96,6 +102,8 @@ class Transaction:
         self.seed: Final = seed
         self.known: Final = known
         self.now_ms: Final = now_ms
+        self.begun_ms = now_ms
+        """When the command ran for the first time."""
         self.outer: Final = outer
         self.heads: dict[bytes, Head | None] = {}
         self.pages: dict[PageId, tuple[int, Node] | None] = {}
@@ -114,9 +122,9 @@ class Transaction:
         self.missed: list[Missing] = [] if outer is None else outer.missed
         """What was missing. A script may catch the exception, but not this."""
 
-    def inner(self, number: int = 0) -> Transaction:
-        """Begin a part that can be given up alone. Parts with other numbers have other seeds."""
-        return Transaction(self.known, self.now_ms, self, hash((self.seed, number)))
+    def inner(self, seed: int = 0) -> Transaction:
+        """Begin a part that can be given up alone."""
+        return Transaction(self.known, self.now_ms, self, seed)
 
     def merge(self, inner: Transaction) -> None:
         """Take over the changes of a part."""
@@ -137,21 +145,20 @@ class Transaction:
         try:
             result = run(self)
         except Missing as missing:
-            self.missed.append(missing)
-            self._raise_missed()
+            raise self._all_missed(missing) from None
         except RedisError:
-            self._raise_missed()
-            raise
-        self._raise_missed()
-        return result
+            if not self.missed:
+                raise
+        else:
+            if not self.missed:
+                return result
+        raise self._all_missed(Missing())
 
-    def _raise_missed(self) -> None:
-        """Raise one exception for all that was missing."""
-        if self.missed:
-            missing = Missing()
-            for one in self.missed:
-                missing.add(one)
-            raise missing
+    def _all_missed(self, missing: Missing) -> Missing:
+        """Return one exception for all that was missing."""
+        for one in self.missed:
+            missing.add(one)
+        return missing
 
     @property
     def size(self) -> int:
@@ -203,7 +210,11 @@ class Transaction:
 
     def _stored(self, name: bytes) -> Head | None:
         head = self.known.heads.get(name, UNKNOWN)
-        if head is not None and 0 < head.expires_at_ms <= self.now_ms:
+        if head is None or head is UNKNOWN:
+            return head
+        if head.version < self.known.flushed:
+            return None
+        if 0 < head.expires_at_ms <= self.now_ms:
             return head if name in self.known.fresh else UNKNOWN
         return head
 

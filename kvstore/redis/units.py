@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -39,12 +38,11 @@ class Unit:
         names: The keys that it needs.
     """
 
-    __slots__ = ("answer", "end", "names", "only_takes", "rests", "run", "seed", "waits_for")
+    __slots__ = ("answer", "end", "names", "only_takes", "rests", "run", "waits_for")
 
     def __init__(self, run: Callable[[Transaction], Any], names: Iterable[bytes]) -> None:
         self.run = run
         self.names: Final = frozenset(names)
-        self.seed: Final = random.getrandbits(60)
         self.answer: Final[asyncio.Future[Any]] = asyncio.get_running_loop().create_future()
         self.waits_for: frozenset[bytes] = frozenset()
         """The keys from which a blocked command can take something."""

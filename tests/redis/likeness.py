@@ -24,7 +24,7 @@ import hiredis
 from tests.support.waiting import WAIT_S
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
 ANSWERS = Path(__file__).with_name("answers")
 
@@ -233,15 +233,15 @@ COPY a b [REPLACE]
 }
 
 
-def commands(kind: str, seed: int) -> Iterator[list[str]]:
+def commands(kind: str, seed: int, words: dict[str, str] = WORDS) -> Iterator[list[str]]:
     """Yield commands of one kind for ever."""
     chance = Random(f"{kind} {seed}")
     forms = FORMS[kind].strip().splitlines()
     while True:
-        yield [*_words(chance.choice(forms), chance)]
+        yield [*_words(chance.choice(forms), chance, words)]
 
 
-def _words(form: str, chance: Random) -> Iterator[str]:
+def _words(form: str, chance: Random, words: dict[str, str]) -> Iterator[str]:
     is_in = [True]  # for each open bracket, whether its words are there
     for part in re.findall(r"[][]|[^][ ]+", form):
         if part == "[":
@@ -250,7 +250,7 @@ def _words(form: str, chance: Random) -> Iterator[str]:
             is_in.pop()
         elif is_in[-1]:
             word = chance.choice(part.split("|"))
-            yield chance.choice(WORDS[word[1:-1]].split()) if word[0] == "{" else word
+            yield chance.choice(words[word[1:-1]].split()) if word[0] == "{" else word
 
 
 class Connection:
@@ -262,10 +262,18 @@ class Connection:
 
     async def ask(self, *words: str) -> str:
         """Send a command and return its answer as text."""
-        self._writer.write(hiredis.pack_command(words))
-        while (answer := self._answers.gets()) is ...:
-            self._answers.feed(await self._reader.read(65_536) or b"-closed\r\n")
-        return json.dumps(_shown(answer, words))
+        return shown(*await self.send([words]), words)
+
+    async def send(self, commands: Sequence[Sequence[str]]) -> list[Any]:
+        """Send commands in one pipeline and return their answers."""
+        self._writer.write(b"".join(hiredis.pack_command(tuple(words)) for words in commands))
+        answers = []
+        while len(answers) < len(commands):
+            if (answer := self._answers.gets()) is ...:
+                self._answers.feed(await self._reader.read(65_536) or b"-closed\r\n")
+            else:
+                answers.append(answer)
+        return answers
 
     async def close(self) -> None:
         self._writer.close()
@@ -276,7 +284,12 @@ UNORDERED = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "HGETALL", "HKEYS", "HVALS
 TIMES = {"idle", "seen-time", "radix-tree-keys", "radix-tree-nodes"}
 
 
-def _shown(answer: Any, words: tuple[str, ...]) -> Any:
+def shown(answer: Any, words: Sequence[str]) -> str:
+    """Return the answer to a command as text that can be compared."""
+    return json.dumps(_shown(answer, words))
+
+
+def _shown(answer: Any, words: Sequence[str]) -> Any:
     """Return an answer without what differs each time: times, and the order of sets."""
     if isinstance(answer, hiredis.ReplyError):
         return f"error: {answer}"

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.redis import attempts, memory
+from kvstore.redis.lua import process
 from kvstore.redis.lua.jobs import Job
 from kvstore.redis.lua.process import Process
 
@@ -31,10 +32,10 @@ def runs(monkeypatch):
     """The scripts that were begun."""
     jobs, send = [], Process.send
 
-    def note(process, message):
+    def note(self, message):
         if isinstance(message, Job):
             jobs.append(message.source)
-        send(process, message)
+        send(self, message)
 
     monkeypatch.setattr(Process, "send", note)
     return jobs
@@ -102,13 +103,15 @@ async def test_a_script_runs_once_on_pages_that_its_gateway_has(db, runs):
     assert len(runs) == 1
 
 
-async def test_scripts_of_a_transaction_see_the_commands_before_them(db, cold):
+async def test_scripts_of_a_transaction_see_the_commands_before_them(db, cold, monkeypatch):
+    """They leave their group again and again, and must not begin anew each time."""
+    monkeypatch.setattr(process, "HOLD_SECONDS", 0.002)
     await db.hset("hash", mapping=dict.fromkeys(MEMBERS, 1))
     async with cold.pipeline() as pipe:
-        for member in SOME[:20]:
+        for member in SOME[:8]:
             pipe.hincrby("hash", member, 1)
             pipe.eval("return redis.call('HINCRBY', KEYS[1], ARGV[1], 1)", 1, "hash", member)
-        assert await pipe.execute() == [2, 3] * 20
+        assert await pipe.execute() == [2, 3] * 8
 
 
 async def test_a_long_read_ends_while_another_gateway_writes(gateways, db):

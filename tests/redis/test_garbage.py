@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 from kvstore.cluster.operations import ABSENT, Put
-from kvstore.redis.records import PAGE, tag_of
+from kvstore.redis.records import HEAD, PAGE, decode_head, tag_of
+from tests.support.waiting import until
 
 TAG = tag_of(0)
 ITEMS = [b"%04d" % number * 20 for number in range(1_000)]
@@ -35,6 +36,9 @@ async def test_a_restore_over_collections_that_have_changed(gateways, db, replac
     await db.rpush("jobs", *ITEMS)
     await db.delete("gone")
     now = await other.lrange("jobs", 0, -1)
+    (head,) = await database.store.read([TAG + HEAD + b"jobs"])
+    newest = decode_head(head.value).clock  # revisions run ahead of the clock for a moment
+    await until(lambda: database.store.clock.now_ms() > newest, "the clock passes all revisions")
     await restore(database.store, saved, replace=replace)
 
     wanted = ITEMS if replace else now

@@ -108,7 +108,7 @@ def _existing_group(tx: Transaction, key: bytes, name: bytes) -> Group:
 
 
 def _entries_read(options: Options) -> int:
-    count = integer(options.value("ENTRIESREAD") or b"-1")
+    count = integer(options.value_or("ENTRIESREAD", b"-1"))
     if count < -1:
         raise RedisError("ERR value for ENTRIESREAD must be positive or -1")
     return count
@@ -371,7 +371,7 @@ def xautoclaim(
     idle_ms = _number(idle, "min-idle-time argument for XAUTOCLAIM")
     first, _ = read_interval(start, b"+")
     options = Options(rest)
-    most, only_ids = integer(options.value("COUNT") or b"100"), options.flag("JUSTID")
+    most, only_ids = integer(options.value_or("COUNT", b"100")), options.flag("JUSTID")
     options.end()
     if not 0 < most <= 2**59:
         raise RedisError("ERR COUNT must be > 0")
@@ -449,7 +449,7 @@ def _progress_of(group: Group) -> dict[bytes, Any]:
 def _about_stream(stream: Stream, *rest: bytes) -> Any:
     options = Options(rest)
     is_full = options.flag("FULL")
-    count = integer(options.value("COUNT") or b"10") if is_full else 0
+    count = integer(options.value_or("COUNT", b"10")) if is_full else 0
     options.end()
     state, first = stream.state, stream.entries(0, 1)
     pages = len(stream.roots[0].values) if stream.roots[0].level else 1

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Any
 
-from kvstore.redis.commands.strings import sum_of
-from kvstore.redis.commands.table import INTEGER_MAX, INTEGER_MIN, command, integer, real
+from kvstore.redis.commands.decimals import long_double, sum_of
+from kvstore.redis.commands.table import INTEGER_MAX, INTEGER_MIN, command, integer
 from kvstore.redis.containers import Hash
 from kvstore.redis.errors import RedisError, syntax_error
 from kvstore.redis.replies import OK, Pairs
@@ -101,9 +100,10 @@ def hdel(tx: Transaction, name: bytes, *fields: bytes) -> int:
 @command("hincrby", 4)
 def hincrby(tx: Transaction, name: bytes, field: bytes, step: bytes) -> int:
     """HINCRBY key field increment."""
-    found, by = Hash(tx, name), integer(step)
+    by, found = integer(step), Hash(tx, name)
+    old = found.values_of([field]).get(field, b"0")
     try:
-        number = integer(found.get(field) or b"0") + by
+        number = integer(old) + by
     except RedisError:
         raise RedisError("ERR hash value is not an integer") from None
     if not INTEGER_MIN <= number <= INTEGER_MAX:
@@ -115,26 +115,26 @@ def hincrby(tx: Transaction, name: bytes, field: bytes, step: bytes) -> int:
 @command("hincrbyfloat", 4)
 def hincrbyfloat(tx: Transaction, name: bytes, field: bytes, step: bytes) -> bytes:
     """HINCRBYFLOAT key field increment."""
-    if math.isinf(real(step)):
+    if (by := long_double(step)) is None:
         raise RedisError("ERR value is NaN or Infinity")
     found = Hash(tx, name)
-    old = found.get(field) or b"0"
+    text = found.values_of([field]).get(field, b"0")
     try:
-        real(old)
+        old = long_double(text)
     except RedisError:
         raise RedisError("ERR hash value is not a float") from None
-    value = sum_of(old, step)
+    value = sum_of(old, by)
     found.set(field, value)
     return value
 
 
 @command("hrandfield", -2, reads=True)
-def hrandfield(tx: Transaction, name: bytes, number: bytes = b"", *rest: bytes) -> Any:
+def hrandfield(tx: Transaction, name: bytes, number: bytes | None = None, *rest: bytes) -> Any:
     """HRANDFIELD key [count [WITHVALUES]]."""
-    count = integer(number) if number else 1
+    count = integer(number) if number is not None else 1
     if rest and [one.upper() for one in rest] != [b"WITHVALUES"]:
         raise syntax_error()
     chosen = Hash(tx, name).sample(count)
-    if not number:
+    if number is None:
         return chosen[0][0] if chosen else None
     return Pairs(chosen) if rest else [field for field, _ in chosen]

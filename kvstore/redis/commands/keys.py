@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 from kvstore.redis.commands.strings import UNIX_MS_MAX, kind_of, store, text_at
@@ -42,9 +43,21 @@ command("touch", -2, keys=ALL_KEYS, reads=True, joined=sum)(exists)
 
 @command("keys", 2, keys=NO_KEYS, reads=True)
 def keys(tx: Transaction, pattern: bytes) -> list[bytes]:
-    """KEYS pattern, in a script. Otherwise a session carries it out, for spread databases too."""
+    """KEYS pattern, in a transaction. Otherwise a session carries it out."""
     match = matcher(pattern)
     return [name for name in tx.names(literal_prefix(pattern)) if match(name)]
+
+
+@command("dbsize", 1, keys=NO_KEYS, reads=True)
+def dbsize(tx: Transaction) -> int:
+    """DBSIZE, in a transaction."""
+    return len(tx.names(b""))
+
+
+@command("randomkey", 1, keys=NO_KEYS, reads=True)
+def randomkey(tx: Transaction) -> bytes | None:
+    """RANDOMKEY, in a transaction."""
+    return Random(tx.seed).choice(tx.names(b"") or [None])
 
 
 @command("type", 2, reads=True)

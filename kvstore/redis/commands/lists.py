@@ -53,8 +53,8 @@ def take(tx: Transaction, name: bytes, number: int, *, left: bool) -> list[bytes
 
 
 def _pop(*, left: bool) -> Callable[..., Any]:
-    def run(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
-        if not number:
+    def run(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
+        if number is None:
             return next(iter(take(tx, name, 1, left=left)), None)
         if integer(number) < 0:
             raise RedisError("ERR value is out of range, must be positive")
@@ -149,8 +149,8 @@ def ltrim(tx: Transaction, name: bytes, start: bytes, stop: bytes) -> Any:
 def lpos(tx: Transaction, name: bytes, item: bytes, *rest: bytes) -> Any:
     """LPOS key element [RANK rank] [COUNT count] [MAXLEN len]."""
     options = Options(rest)
-    rank = integer(options.value("RANK") or b"1")
-    number, most = options.value("COUNT"), integer(options.value("MAXLEN") or b"0")
+    rank = integer(options.value_or("RANK", b"1"))
+    number, most = options.value("COUNT"), integer(options.value_or("MAXLEN", b"0"))
     options.end()
     if not rank:
         raise RedisError(

@@ -53,23 +53,23 @@ def smismember(tx: Transaction, name: bytes, *members: bytes) -> list[bool]:
 
 
 @command("spop", -2)
-def spop(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
+def spop(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
     """SPOP key [count]."""
     found = Set(tx, name)
-    if number and integer(number) < 0:
+    if number is not None and integer(number) < 0:
         raise RedisError("ERR value is out of range, must be positive")
-    most = integer(number) if number else 1
+    most = integer(number) if number is not None else 1
     members = {member for member, _ in found.sample(most)}
     found.remove(*members)
-    return members if number else next(iter(members), None)
+    return members if number is not None else next(iter(members), None)
 
 
 @command("srandmember", -2, reads=True)
-def srandmember(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
+def srandmember(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
     """SRANDMEMBER key [count]."""
-    count = integer(number) if number else 1
+    count = integer(number) if number is not None else 1
     members = [member for member, _ in Set(tx, name).sample(count)]
-    return members if number else next(iter(members), None)
+    return members if number is not None else next(iter(members), None)
 
 
 @command("smove", 4, keys=(1, 2, 1))

@@ -300,11 +300,11 @@ def _take(tx: Transaction, name: bytes, number: int, *, highest: bool) -> Ranked
 
 
 def _pop(*, highest: bool) -> Callable[..., Any]:
-    def run(tx: Transaction, name: bytes, number: bytes = b"") -> Any:
-        if number and integer(number) < 0:
+    def run(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
+        if number is not None and integer(number) < 0:
             raise RedisError("ERR value is out of range, must be positive")
-        ranked = _take(tx, name, integer(number) if number else 1, highest=highest)
-        return Pairs(ranked) if number else [part for pair in ranked for part in pair]
+        ranked = _take(tx, name, integer(number) if number is not None else 1, highest=highest)
+        return Pairs(ranked) if number is not None else [part for pair in ranked for part in pair]
 
     return run
 
@@ -350,15 +350,15 @@ def bzmpop(tx: Transaction, timeout: bytes, keys: bytes, *rest: bytes) -> Any:
 
 
 @command("zrandmember", -2, reads=True)
-def zrandmember(tx: Transaction, name: bytes, number: bytes = b"", *rest: bytes) -> Any:
+def zrandmember(tx: Transaction, name: bytes, number: bytes | None = None, *rest: bytes) -> Any:
     """ZRANDMEMBER key [count [WITHSCORES]]."""
-    count, options = integer(number) if number else 1, Options(rest)
+    count, options = integer(number) if number is not None else 1, Options(rest)
     with_scores = options.flag("WITHSCORES")
     options.end()
     chosen = [
         (member, unpack_score(packed)) for member, packed in SortedSet(tx, name).sample(count)
     ]
-    if not number:
+    if number is None:
         return chosen[0][0] if chosen else None
     return _shown(chosen, with_scores=with_scores)
 
@@ -394,7 +394,7 @@ def _combined(
             weights = weights if given is None else [real(weight) for weight in given]
         except RedisError:
             raise RedisError("ERR weight value is not a float") from None
-        aggregate = (options.value("AGGREGATE") or b"SUM").upper()
+        aggregate = options.value_or("AGGREGATE", b"SUM").upper()
         if aggregate not in (b"SUM", b"MIN", b"MAX"):
             raise syntax_error()
         if aggregate != b"SUM":

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
+from kvstore.redis.commands.decimals import long_double, sum_of
 from kvstore.redis.commands.table import (
     ALL_KEYS,
     INTEGER_MAX,
@@ -12,13 +13,12 @@ from kvstore.redis.commands.table import (
     Options,
     command,
     integer,
-    real,
 )
 from kvstore.redis.containers import LongString
 from kvstore.redis.errors import RedisError, not_an_integer, syntax_error
 from kvstore.redis.missing import each
 from kvstore.redis.records import Head
-from kvstore.redis.replies import OK, format_float
+from kvstore.redis.replies import OK
 
 if TYPE_CHECKING:
     from kvstore.redis.transaction import Transaction
@@ -75,6 +75,14 @@ def store(tx: Transaction, name: bytes, value: bytes, expires_at_ms: int = 0) ->
     pieces = LongString(tx, name)
     pieces.expires_at_ms = expires_at_ms
     pieces.add(0, [value[at : at + PIECE_BYTES] for at in range(0, len(value), PIECE_BYTES)])
+
+
+def _store_until(tx: Transaction, name: bytes, value: bytes, expires_at_ms: int | None) -> None:
+    """Put a string at a key; with a time that is over, remove the key."""
+    if expires_at_ms is None or expires_at_ms > tx.now_ms:
+        store(tx, name, value, expires_at_ms or 0)
+    elif tx.find(name) is not None:
+        tx.delete(name)
 
 
 def change(tx: Transaction, name: bytes, value: bytes) -> None:
@@ -135,7 +143,7 @@ def set_(tx: Transaction, name: bytes, value: bytes, *rest: bytes) -> Any:
     if keeps:
         change(tx, name, value)
     else:
-        store(tx, name, value, expires_at_ms or 0)
+        _store_until(tx, name, value, expires_at_ms)
     return old if returns_old else OK
 
 
@@ -190,7 +198,7 @@ def getex(tx: Transaction, name: bytes, *rest: bytes) -> bytes | None:
         raise syntax_error()
     old = text_at(tx, name)
     if old is not None and (persist or expires_at_ms is not None):
-        store(tx, name, old, expires_at_ms or 0)
+        _store_until(tx, name, old, expires_at_ms)
     return old
 
 
@@ -308,18 +316,7 @@ def decrby(tx: Transaction, name: bytes, step: bytes) -> int:
 @command("incrbyfloat", 3)
 def incrbyfloat(tx: Transaction, name: bytes, step: bytes) -> bytes:
     """INCRBYFLOAT key increment."""
-    value = sum_of(text_at(tx, name) or b"0", step)
+    old = text_at(tx, name)
+    value = sum_of(long_double(b"0" if old is None else old), long_double(step))
     change(tx, name, value)
     return value
-
-
-def sum_of(text: bytes, step: bytes) -> bytes:
-    """Return the sum of two numbers as text, without the noise of binary fractions.
-
-    Raises:
-        RedisError: the sum is not finite.
-    """
-    number = round(real(text) + real(step), 15)
-    if number in (float("inf"), float("-inf")):
-        raise RedisError("ERR increment would produce NaN or Infinity")
-    return format_float(number)

@@ -68,6 +68,16 @@ class Command(NamedTuple):
         end = last if last > 0 else len(arguments) + last + 1
         return list(arguments[first - 1 : end : step])
 
+    def carry_out(self, tx: Transaction, arguments: Sequence[bytes]) -> Any:
+        """Run the command as a part of a transaction or script, where nobody has checked it."""
+        if not self.takes(len(arguments)):
+            raise RedisError(f"ERR wrong number of arguments for '{self.name}' command")
+        if self.finds is not None:
+            self.finds(arguments)
+        if self.waits is not None:
+            self.waits(arguments)
+        return self.run(tx, *arguments)
+
     def takes(self, count: int) -> bool:
         """Whether the command can have so many arguments, without its name."""
         return abs(self.arity) <= count + 1 <= (self.arity if self.arity > 0 else self.most)
@@ -120,11 +130,6 @@ def counted_keys(
         return [*arguments[:before], *arguments[at + 1 : at + 1 + number]]
 
     return find
-
-
-def run_command(tx: Transaction, name: str, arguments: Sequence[bytes]) -> Any:
-    """Carry out one command inside a transaction or script."""
-    return COMMANDS[name].run(tx, *arguments)
 
 
 def integer(text: bytes) -> int:
@@ -220,6 +225,11 @@ class Options:
         found = self.values(name, 1)
         return None if found is None else found[0]
 
+    def value_or(self, name: str, default: bytes) -> bytes:
+        """Return the value of an option and take it, or a default. An empty value is a value."""
+        found = self.value(name)
+        return default if found is None else found
+
     def end(self) -> None:
         """Check that nothing is left.
 
@@ -239,7 +249,7 @@ def count_up_to_limit(
 ) -> int:
     """Read ``numkeys key [key ...] [LIMIT limit]`` and count what the keys have in common."""
     names, options = rest[: integer(keys)], Options(rest[integer(keys) :])
-    most = at_least(0, options.value("LIMIT") or b"0", "ERR LIMIT can't be negative")
+    most = at_least(0, options.value_or("LIMIT", b"0"), "ERR LIMIT can't be negative")
     options.end()
     found = count(names)
     return min(most, found) if most else found
@@ -251,7 +261,7 @@ def keys_to_pop(keys: bytes, rest: Sequence[bytes]) -> tuple[Sequence[bytes], by
     if len(rest) <= number:
         raise syntax_error()
     options = Options(rest[number + 1 :])
-    count = at_least(1, options.value("COUNT") or b"1", "ERR count should be greater than 0")
+    count = at_least(1, options.value_or("COUNT", b"1"), "ERR count should be greater than 0")
     options.end()
     return rest[:number], rest[number].upper(), count
 

@@ -7,7 +7,6 @@ could reach all of them.
 
 from __future__ import annotations
 
-from functools import lru_cache
 from hashlib import sha1
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,14 +14,16 @@ from lupa import lua51
 
 from kvstore.redis.errors import RedisError
 from kvstore.redis.lua import bit, cjson, cmsgpack, struct
+from kvstore.redis.lua.compiler import compiled
+from kvstore.redis.lua.jobs import MEMORY_BYTES_MAX
 from kvstore.redis.lua.values import NULL, LuaFault, text
-from kvstore.redis.replies import VERSION, Pairs, Status, format_float
+from kvstore.redis.replies import VERSION, Keyed, Map, Members, Pairs, Status, Truth, format_float
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-MEMORY_BYTES_MAX: Final = 64 * 1_048_576
-"""What a script may have in memory."""
+ITEM_BYTES: Final = 32
+"""What a value counts besides its text when it leaves Lua."""
 
 NESTING_MAX: Final = 1_000
 """Tables within tables. A table that contains itself is refused with this."""
@@ -30,7 +31,7 @@ NESTING_MAX: Final = 1_000
 INTEGER_MIN: Final = -(2**63)
 
 _PRELUDE: Final = b"""
-local call, run_function, functions, null, version = ...
+local call, set_protocol, run_function, functions, null, version, most_bytes = ...
 local pcall, error, type, pairs, setfenv = pcall, error, type, pairs, setfenv
 local byte, concat, loadstring, count = string.byte, table.concat, loadstring, collectgarbage
 local globals = {}
@@ -78,6 +79,15 @@ end
 function globals.pcall(...) return with_text(pcall(...)) end
 function globals.collectgarbage(what) return what == 'count' and count('count') or 0 end
 
+-- Arguments are copied before Python sees them, so they are counted here.
+local function fits(...)
+    local left = most_bytes
+    for _, value in pairs({...}) do
+        if type(value) == 'string' then left = left - #value end
+    end
+    return left >= 0
+end
+
 local function checked(fine, ...)
     if fine then return ... end
     error((...), 3)
@@ -85,7 +95,10 @@ end
 for path in functions:gmatch('%S+') do
     local library, name = path:match('(.+)%.(.+)')
     globals[library] = globals[library] or {}
-    globals[library][name] = function(...) return checked(run_function(path, ...)) end
+    globals[library][name] = function(...)
+        if not fits(...) then error('not enough memory', 2) end
+        return checked(run_function(path, ...))
+    end
 end
 globals.cjson.null = null
 
@@ -94,9 +107,13 @@ local redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
          REPL_NONE = 0, REPL_SLAVE = 1, REPL_REPLICA = 1, REPL_AOF = 2, REPL_ALL = 3,
          sha1hex = globals.hash.sha1hex}
 globals.redis, globals.hash = redis, nil
-function redis.pcall(...) return call(...) end
+local function call_checked(...)
+    if not fits(...) then return {err = 'ERR not enough memory'} end
+    return call(...)
+end
+function redis.pcall(...) return call_checked(...) end
 function redis.call(...)
-    local answer = call(...)
+    local answer = call_checked(...)
     if type(answer) == 'table' and answer.err then error(answer, 0) end
     return answer
 end
@@ -105,7 +122,9 @@ function redis.status_reply(text) return {ok = text} end
 function redis.log() end
 function redis.replicate_commands() return true end
 function redis.set_repl() end
-function redis.setresp() end
+function redis.setresp(version)
+    if not set_protocol(tonumber(version)) then error('RESP version must be 2 or 3.', 0) end
+end
 function redis.breakpoint() return false end
 
 return function(script, keys, argv)
@@ -114,25 +133,6 @@ return function(script, keys, argv)
     return pcall(setfenv(loadstring(script), own))
 end
 """
-
-
-@lru_cache(maxsize=1_000)
-def compiled(source: bytes) -> bytes:
-    """Return a script as bytecode.
-
-    Raises:
-        RedisError: it is not Lua.
-    """
-    compiler = lua51.LuaRuntime(encoding=None, max_memory=MEMORY_BYTES_MAX)
-    compile_ = compiler.eval(
-        b"function(source) local run, fault = loadstring(source, '@user_script') "
-        b"return run and string.dump(run), fault end"
-    )
-    code, fault = (None, b"bytecode") if source.startswith(b"\x1b") else compile_(source)
-    if code is None:
-        reason = fault.decode(errors="replace")
-        raise RedisError(f"ERR Error compiling script (new function): {reason}")
-    return bytes(code)
 
 
 class Interpreter:
@@ -152,13 +152,19 @@ class Interpreter:
             unpack_returned_tuples=True,
         )
         self._call = call
+        self._protocol = 2
+        """The version of the protocol whose shapes the script gets."""
+        self._bytes_left = 0
+        """What may still leave Lua. A string is there once, and in Python once for each use."""
         self._null = self._lua.globals()[b"newproxy"]()
         self._run = self._lua.globals()[b"loadstring"](compiled(_PRELUDE))(
             self._redis_call,
+            self._set_protocol,
             self._run_function,
             b" ".join(_FUNCTIONS),
             self._null,
             VERSION.encode(),
+            MEMORY_BYTES_MAX,
         )
 
     @property
@@ -172,42 +178,64 @@ class Interpreter:
         Raises:
             RedisError: the script failed.
         """
-        tables = self._lua.table_from(keys), self._lua.table_from(argv)
+        self._protocol = 2
         try:
+            tables = self._lua.table_from(keys), self._lua.table_from(argv)
             results = self._run(compiled(source), *tables)
             if results is True:
                 return None
             fine, answer, *_ = results
             if fine:
+                self._bytes_left = MEMORY_BYTES_MAX
                 return self._answer(answer, 0)
         except RecursionError:
             answer = b"tables are nested too deeply"
-        except lua51.LuaMemoryError:
+        except MemoryError:
             answer = b"not enough memory"
         if lua51.lua_type(answer) == "table":
             answer = answer[b"err"]
         fault = answer.decode(errors="replace") if isinstance(answer, bytes) else str(answer)
         raise RedisError(fault if fault.split(" ")[0].isupper() else f"ERR {fault}")
 
+    def _set_protocol(self, version: Any) -> bool:
+        if version in (2, 3):
+            self._protocol = int(version)
+        return version in (2, 3)
+
+    def _count(self, value: Any) -> None:
+        """Count a value that leaves Lua.
+
+        Raises:
+            MemoryError: it is too much.
+        """
+        self._bytes_left -= ITEM_BYTES + (len(value) if isinstance(value, bytes) else 0)
+        if self._bytes_left < 0:
+            raise MemoryError
+
     def _redis_call(self, *arguments: Any) -> Any:
         try:
-            return self._to_lua(_reply(self._call([_argument(one) for one in arguments])))
+            answer = self._call([_argument(one) for one in arguments])
+            return self._to_lua(_reply(answer, self._protocol))
         except RedisError as error:
             return self._to_lua({b"err": str(error).encode(errors="replace")})
 
     def _run_function(self, path: bytes, *arguments: Any) -> Any:
         """Run a function of a library; returns whether it has succeeded, and its results."""
+        self._bytes_left = MEMORY_BYTES_MAX
         try:
             result = _FUNCTIONS[path](*[self._to_python(one, 0) for one in arguments])
             results = result if isinstance(result, tuple) else (result,)
             return (True, *[self._to_lua(one) for one in results])
         except RecursionError:
             return False, b"tables are nested too deeply"
+        except MemoryError:
+            return False, b"not enough memory"
         except (LuaFault, TypeError, ValueError, OverflowError) as error:
             return False, str(error).encode(errors="replace")
 
     def _to_python(self, value: Any, depth: int) -> Any:
         """Convert a value of Lua as `values` describes it."""
+        self._count(value)
         if value is None or isinstance(value, bytes | int | float):
             return value
         kind = lua51.lua_type(value)
@@ -234,8 +262,11 @@ class Interpreter:
 
     def _answer(self, value: Any, depth: int) -> Any:
         """Convert what a script returns as Redis does."""
+        self._count(value)
         if isinstance(value, bytes):
             return value
+        if isinstance(value, bool) and self._protocol == 3:
+            return Truth(value)
         if value is None or value is False:
             return None
         if isinstance(value, int | float):
@@ -245,11 +276,17 @@ class Interpreter:
         if depth > NESTING_MAX:
             raise RecursionError
         if isinstance(fault := value[b"err"], bytes):
+            self._count(fault)
             return RedisError(fault.decode(errors="replace"))
         if isinstance(status := value[b"ok"], bytes):
+            self._count(status)
             return Status(status.decode(errors="replace"))
         if isinstance(fraction := value[b"double"], int | float):
             return float(fraction)
+        if lua51.lua_type(pairs := value[b"map"]) == "table":
+            return Map([self._answer(one, depth + 1) for pair in pairs.items() for one in pair])
+        if lua51.lua_type(members := value[b"set"]) == "table":
+            return Members([self._answer(one, depth + 1) for one in members])
         answer, at = [], 1
         while (item := value[at]) is not None:
             answer.append(self._answer(item, depth + 1))
@@ -276,27 +313,31 @@ def _no_attributes(value: Any, name: Any, setting: bool) -> Any:
     raise AttributeError("scripts cannot look into Python")
 
 
-def _reply(value: Any) -> Any:
+def _reply(value: Any, protocol: int) -> Any:
     """Convert the answer of a command as Redis does for scripts."""
     match value:
         case Status():
             return {b"ok": value.encode()}
-        case bytes() | RedisError():
+        case bytes() | str() | RedisError():
             return value
         case bool() | int():
             return int(value)
         case float():
-            return format_float(value)
-        case Pairs():
-            return [_reply(part) for pair in value for part in pair]
-        case dict():
-            return [_reply(part) for pair in value.items() for part in pair]
+            return format_float(value) if protocol == 2 else {b"double": value}
+        case dict() if protocol == 3:
+            return {b"map": {key: _reply(one, protocol) for key, one in value.items()}}
         case set():
-            return sorted(value)
+            return sorted(value) if protocol == 2 else {b"set": dict.fromkeys(value, True)}
+        case Keyed():
+            return _reply([*value.items()], protocol)
+        case dict():
+            return [_reply(part, protocol) for pair in value.items() for part in pair]
+        case Pairs() if protocol == 2:
+            return [_reply(part, protocol) for pair in value for part in pair]
         case list() | tuple():
-            return [_reply(one) for one in value]
-        case _:
-            return False  # a null
+            return [_reply(one, protocol) for one in value]
+        case _:  # a null
+            return False if protocol == 2 else None
 
 
 def _argument(value: Any) -> bytes:

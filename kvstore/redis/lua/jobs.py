@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from kvstore.redis.records import Head, Node, PageId
     from kvstore.redis.replies import Encoded
 
+MEMORY_BYTES_MAX: Final = 64 * 1_048_576
+"""What a script may have in Lua, hand out of it at once, and write."""
+
 GUESSING_SECONDS_MAX: Final = 0.5
 """How long a script may go on with a state that may be wrong, because it may then never end."""
 
@@ -72,6 +75,12 @@ class Needs(NamedTuple):
             {prefix for prefix in self.prefixes if prefix not in state.listings},
             set(),
         )
+
+
+class CursorQuestion(NamedTuple):
+    """Asks for the place of a cursor's number, or for a number for a place."""
+
+    about: int | bytes
 
 
 class Outcome(NamedTuple):

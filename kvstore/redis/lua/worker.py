@@ -20,20 +20,46 @@ import kvstore.redis.commands
 import kvstore.redis.messages  # noqa: F401 - each registers its commands
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
+from kvstore.redis.kept import Cursors
+from kvstore.redis.lua.compiler import flags_of
 from kvstore.redis.lua.interpreter import NESTING_MAX, Interpreter
-from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, Job, Needs, Outcome, State
+from kvstore.redis.lua.jobs import (
+    GUESSING_SECONDS_MAX,
+    MEMORY_BYTES_MAX,
+    CursorQuestion,
+    Job,
+    Needs,
+    Outcome,
+    State,
+)
 from kvstore.redis.missing import Missing
-from kvstore.redis.replies import NULL_ARRAY, Encoded, encode_reply
+from kvstore.redis.replies import NULL_ARRAY, PONG, Encoded, encode_reply
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 from kvstore.redis.units import Wait
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from kvstore.redis.records import PageId
 
 IDLE_SECONDS_MAX: Final = 60.0
 """After so long without a script, the process ends."""
+
+
+class GatewayCursors(Cursors):
+    """The cursors of the gateway, so that a scan can go on outside of the script."""
+
+    def __init__(self, ask: Callable[[CursorQuestion], Any]) -> None:
+        self._ask = ask
+
+    def number_for(self, place: bytes) -> int:
+        """See `Cursors`."""
+        return int(self._ask(CursorQuestion(place)))
+
+    def place_of(self, number: int) -> bytes | None:
+        """See `Cursors`."""
+        place: bytes | None = self._ask(CursorQuestion(number))
+        return place
 
 
 class Worker:
@@ -45,13 +71,16 @@ class Worker:
         self._job: Job
         self._tx: Transaction
         self._calls = 0
+        self._unweighed_bytes = 0
+        """The arguments of commands since the script's changes were last found short enough."""
         self._lacking: set[tuple[PageId, int]] = set()
         """Pages that the gateway does not know."""
 
     def carry_out(self, job: Job) -> Outcome:
         """Run the script."""
         self._job, self._calls, self._lacking = job, 0, set()
-        self._tx = tx = Transaction(Known({}, {}, self._listeners), job.now_ms, seed=job.seed)
+        known = Known({}, {}, self._listeners, cursors=GatewayCursors(self._ask))
+        self._tx = tx = Transaction(known, job.now_ms)
         self._learn(job.state)
         answer: Encoded | RedisError
         try:
@@ -78,24 +107,41 @@ class Worker:
         lowered = name.decode("latin-1").lower()
         if lowered == "time":
             return [b"%d" % part for part in divmod(self._job.now_us, 1_000_000)]
+        if lowered == "ping" and not arguments:
+            return PONG
+        if lowered in ("ping", "echo") and len(arguments) == 1:
+            return arguments[0]
         known = COMMANDS.get(lowered)
         if known is None or lowered.startswith("eval"):
             raise RedisError(f"ERR {lowered!r} is not a command that scripts can call here")
-        if not known.takes(len(arguments)):
+        if not known.takes(len(arguments)) and (known.arity > 0 or len(arguments) < known.most):
             raise RedisError("ERR Wrong number of args calling Redis command from script")
+        if not known.reads:
+            self._check_write(known, arguments)
         answer = self._run(known, arguments)
         return NULL_ARRAY if isinstance(answer, Wait) else answer
+
+    def _check_write(self, command: Command, arguments: list[bytes]) -> None:
+        if b"no-writes" in flags_of(self._job.source) and command.name != "xread":
+            raise RedisError("ERR Write commands are not allowed from read-only scripts.")
+        self._unweighed_bytes += sum(map(len, arguments))
+        if self._unweighed_bytes > MEMORY_BYTES_MAX // 8:
+            if sum(self._tx.length()) > MEMORY_BYTES_MAX:
+                raise RedisError("ERR not enough memory: the script writes too much")
+            self._unweighed_bytes = 0
 
     def _run(self, command: Command, arguments: list[bytes]) -> Any:
         self._calls += 1
         while True:
-            inner = self._tx.inner(self._calls)
+            inner = self._tx.inner(hash((self._job.seed, self._calls)))
             inner.missed.clear()
             try:
-                answer = command.run(inner, *arguments)
+                answer = command.carry_out(inner, arguments)
             except Missing as missing:
                 if not self._get(missing):  # this run is worth nothing: guess, to find more pages
-                    empty = Known(dict.fromkeys(command.keys_of(arguments)), {})
+                    empty = Known(
+                        dict.fromkeys(command.keys_of(arguments)), {}, cursors=inner.known.cursors
+                    )
                     return command.run(Transaction(empty, inner.now_ms), *arguments)
             else:
                 self._tx.merge(inner)
@@ -129,7 +175,7 @@ class Worker:
             counts.update(self._ask(Needs(set(), set(), set(), {channel})).listeners)
         return counts[channel]
 
-    def _ask(self, question: Needs) -> Any:
+    def _ask(self, question: Needs | CursorQuestion) -> Any:
         """Return the gateway's answer. The time until it comes is not the script's."""
         seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
         try:

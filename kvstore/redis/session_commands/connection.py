@@ -173,7 +173,7 @@ def _kill(session: Session, rest: Sequence[bytes]) -> Any:
     """CLIENT KILL address, or [ID id] [ADDR address] [LADDR address] [SKIPME yes | no]."""
     options = Options(rest if len(rest) > 1 else (b"ADDR", *rest))
     address, local, number = options.value("ADDR"), options.value("LADDR"), options.value("ID")
-    spares = (options.value("SKIPME") or b"yes").lower() == b"yes" and len(rest) > 1
+    spares = options.value_or("SKIPME", b"yes").lower() == b"yes" and len(rest) > 1
     options.end()
     found = [
         one

@@ -1,34 +1,34 @@
-"""Commands that go through all keys, or through all entries of one."""
+"""Commands that go through all keys."""
 
 from __future__ import annotations
 
+import asyncio
 import random
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.redis.commands.table import COMMANDS, Options, integer
-from kvstore.redis.containers import Hash, Set, SortedSet, unpack_score
-from kvstore.redis.errors import RedisError, syntax_error
+from kvstore.redis.commands.scans import IN_STORE, Scan, of_kind
 from kvstore.redis.patterns import literal_prefix, matcher
+from kvstore.redis.records import decode_fields, encode
 from kvstore.redis.replies import OK
 from kvstore.redis.session_commands.table import session_command
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from kvstore.redis.session import Session
-    from kvstore.redis.transaction import Transaction
 
 RANDOM_KEYS: Final = 1_000
 """So many keys are read to choose one of them."""
 
 
-@session_command("dbsize", 1, in_multi="never")
+@session_command("dbsize", 1, in_multi="twin")
 async def dbsize(session: Session) -> Any:
     """DBSIZE. It reads all keys."""
     return sum([len(names) async for names in session.database.all_names()])
 
 
-@session_command("keys", 2, in_multi="never")
+@session_command("keys", 2, in_multi="twin")
 async def keys(session: Session, pattern: bytes) -> Any:
     """KEYS pattern."""
     match = matcher(pattern)
@@ -40,88 +40,56 @@ async def keys(session: Session, pattern: bytes) -> Any:
     ]
 
 
-@session_command("randomkey", 1, in_multi="never")
+@session_command("randomkey", 1, in_multi="twin")
 async def randomkey(session: Session) -> Any:
     """RANDOMKEY; in a large database, one of its first keys."""
+    await session.database.flushes.wait()
     names, _ = await session.database.page(b"", RANDOM_KEYS)
     return random.choice(names) if names else None
 
 
 @session_command("flushdb", -1, in_multi="never")
-async def flushdb(session: Session, *_: bytes) -> Any:
+async def flushdb(session: Session, *how: bytes) -> Any:
     """FLUSHDB [ASYNC | SYNC]."""
-    await session.database.flush()
+    await session.database.flushes.flush(waits=_waits(how))
     return OK
 
 
 @session_command("flushall", -1, in_multi="never")
-async def flushall(session: Session, *_: bytes) -> Any:
+async def flushall(session: Session, *how: bytes) -> Any:
     """FLUSHALL [ASYNC | SYNC]."""
     assert session.realm is not None
-    for database in session.realm.all_databases():
-        await database.flush()
+    waits = _waits(how)
+    await asyncio.gather(*[one.flushes.flush(waits=waits) for one in session.realm.all_databases()])
     return OK
 
 
-@session_command("scan", -2, in_multi="never")
+def _waits(how: Sequence[bytes]) -> bool:
+    return [one.upper() for one in how] != [b"ASYNC"]
+
+
+@session_command("scan", -2, in_multi="twin")
 async def scan(session: Session, cursor: bytes, *rest: bytes) -> Any:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]."""
-    place, match, number, options = _scan_options(session, cursor, rest)
-    kind = options.value("TYPE")
-    options.end()
-    names, after = await session.database.page(place, number)
-    names = [name for name in names if match(name)]
-    if kind is not None and names:
-        kinds = [await _type_of(session, name) for name in names]
-        names = [n for n, one in zip(names, kinds, strict=True) if one.encode() == kind.lower()]
-    return [b"%d" % session.gateway.keep_cursor(after), names]
-
-
-async def _type_of(session: Session, name: bytes) -> str:
-    run = COMMANDS["type"].run
-    return await session.database.partition([name]).read(lambda tx: run(tx, name), [name])  # type: ignore[no-any-return]
-
-
-def _scan_options(
-    session: Session, cursor: bytes, rest: Sequence[bytes]
-) -> tuple[bytes, Callable[[bytes], bool], int, Options]:
-    try:
-        place = session.gateway.place_of(int(cursor))
-    except ValueError:
-        raise RedisError("ERR invalid cursor") from None
-    options = Options(rest)
-    match = matcher(options.value("MATCH") or b"*")
-    number = integer(options.value("COUNT") or b"10")
-    if number < 1:
-        raise syntax_error()
-    return place, match, min(number, 1_000), options
-
-
-def _scan_within(name: str, kind: type[Hash] | type[SortedSet]) -> None:
-    async def run(session: Session, key: bytes, cursor: bytes, *rest: bytes) -> Any:
-        place, match, number, options = _scan_options(session, cursor, rest)
-        options.end()
-
-        def read(tx: Transaction) -> Any:
-            found = kind(tx, key)
-            # A place is the last field and a byte, as the first field may be empty.
-            return found.after(place[:-1], number) if place else found.entries(0, number)
-
-        entries = await session.database.partition([key]).read(read, [key])
-        after = entries[-1][0] + b"." if len(entries) == number else b""
-        matching = [pair for pair in entries if match(pair[0])]
-        flat: list[Any] = []
-        for field, value in matching:
-            flat.append(field)
-            if kind is SortedSet:
-                flat.append(unpack_score(value))
-            elif kind is Hash:
-                flat.append(value)
-        return [b"%d" % session.gateway.keep_cursor(after), flat]
-
-    session_command(name, -3, in_multi="never")(run)
-
-
-_scan_within("hscan", Hash)
-_scan_within("sscan", Set)
-_scan_within("zscan", SortedSet)
+    database = session.database
+    wanted = Scan.read(database.cursors, cursor, rest, typed=True)
+    prefix, after = literal_prefix(wanted.pattern), b""
+    if (place := wanted.behind(IN_STORE)) is not None:
+        old, after = decode_fields(place)
+        if prefix.startswith(old):
+            prefix = old
+        else:  # the pattern has changed: the scan begins again, with all keys
+            prefix = after = b""
+    await database.flushes.wait()
+    names, after = await database.page(after, wanted.number, prefix)
+    names = [*filter(matcher(wanted.pattern), names)]
+    if wanted.kind is not None:
+        names = [
+            name
+            for name in names
+            if await database.partition([name]).read(
+                partial(of_kind, names=[name], kind=wanted.kind), [name]
+            )
+        ]
+    number = database.cursors.number_for(IN_STORE + encode([prefix, after])) if after else 0
+    return [b"%d" % number, names]

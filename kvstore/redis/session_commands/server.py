@@ -98,11 +98,11 @@ async def command(_: Session, *words: bytes) -> Any:
     """COMMAND [COUNT | INFO name ... | GETKEYS command ... | DOCS]."""
     what = words[0].upper() if words else b"INFO"
     if what == b"COUNT":
-        return len(COMMANDS) + len(SESSION_COMMANDS)
+        return len(COMMANDS | SESSION_COMMANDS)
     if what == b"DOCS":
         return {}
     if what == b"LIST":
-        return [name.encode() for name in (*COMMANDS, *SESSION_COMMANDS)]
+        return [name.encode() for name in COMMANDS | SESSION_COMMANDS]
     if what == b"GETKEYS" and len(words) > 1:
         known = COMMANDS.get(words[1].decode("latin-1").lower())
         if known is None or not known.takes(len(words) - 2):

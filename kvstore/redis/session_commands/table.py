@@ -20,7 +20,8 @@ class SessionCommand(NamedTuple):
         run: Returns the answers: usually one.
         arity: As in `Command`.
         in_multi: "now": it is not queued in a MULTI; "later": it is carried out behind the
-            transaction; "never": it is refused, because it would not see what was queued before it.
+            transaction; "never": it is refused, because it would not see what was queued before it;
+            "twin": the `Command` of its name takes its place, unless the database is spread.
         is_open: Whether it can come before a password.
     """
 

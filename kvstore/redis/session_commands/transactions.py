@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from kvstore.redis.calls import Call, run_calls
+from kvstore.redis.calls import Call, Calls
 from kvstore.redis.commands.table import Command, integer
 from kvstore.redis.errors import RedisError
 from kvstore.redis.replies import OK
@@ -41,6 +41,7 @@ async def watch(session: Session, *names: bytes) -> Any:
     if session.queued is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
     partition = session.database.partition(names)
+    await session.database.flushes.wait()
     for name, watched in zip(names, await partition.watch(names), strict=True):
         session.watched.setdefault(name, (partition, watched))
     return OK
@@ -109,16 +110,21 @@ async def _carry_out(
     session: Session, number: int, calls: list[Call], watched: dict[bytes, Any]
 ) -> Any:
     assert session.realm is not None
-    names = [name for one, arguments in calls for name in one.keys_of(arguments)]
+    names = []
+    for one, arguments in calls:
+        with suppress(RedisError):  # an error that it will answer with
+            names += one.keys_of(arguments)
     partition = session.realm.database(number).partition([*names, *watched])
     if any(where is not partition for where, _ in watched.values()):
         raise _too_many_databases()
+
+    run_calls = Calls(calls)
 
     def run(tx: Transaction) -> Any:
         tx.find_all(watched)
         if not all(tx.is_unchanged(name, found) for name, (_, found) in watched.items()):
             return None
-        return run_calls(tx, calls)
+        return run_calls(tx)
 
     reads = all(one.reads for one, _ in calls)
     return await session.run(partition, run, [*names, *watched], reads=reads)
@@ -127,18 +133,18 @@ async def _carry_out(
 @session_command("script", -2)
 async def script(session: Session, what: bytes, *rest: bytes) -> Any:
     """SCRIPT LOAD script | EXISTS sha1 ... | FLUSH."""
-    from kvstore.redis.lua.interpreter import compiled
+    from kvstore.redis.lua.compiler import compile_script
 
     assert session.realm is not None
     known = session.realm.scripts
     match what.upper():
         case b"LOAD" if len(rest) == 1:
-            compiled(rest[0])
+            compile_script(rest[0])
             return session.realm.keep_script(rest[0])
         case b"EXISTS" if rest:
-            return [name.lower() in known.items for name in rest]
+            return [known.get(name.lower()) is not None for name in rest]
         case b"FLUSH":
-            known.items.clear()
+            known.clear()
             return OK
         case b"KILL":
             raise RedisError("NOTBUSY No scripts in execution right now.")

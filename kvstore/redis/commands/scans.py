@@ -1,0 +1,102 @@
+"""Scans: the keys of a database, or the entries of a collection, a few at a time."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from kvstore.redis.commands.strings import kind_of
+from kvstore.redis.commands.table import NO_KEYS, Options, command, integer
+from kvstore.redis.containers import Hash, Set, SortedSet, unpack_score
+from kvstore.redis.errors import RedisError, syntax_error
+from kvstore.redis.kept import unknown_cursor
+from kvstore.redis.patterns import literal_prefix, matcher
+from kvstore.redis.replies import format_float
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from kvstore.redis.kept import Cursors
+    from kvstore.redis.transaction import Transaction
+
+COUNT_MAX: Final = 1_000
+
+AFTER_NAME, IN_STORE = b"n", b"s"
+"""What a place begins with: the last key or field follows, or a cursor of the store."""
+
+
+class Scan(NamedTuple):
+    """The arguments of a scan. Its place is empty at the beginning."""
+
+    place: bytes
+    pattern: bytes
+    number: int
+    kind: bytes | None
+
+    @classmethod
+    def read(cls, cursors: Cursors, cursor: bytes, rest: Sequence[bytes], *, typed: bool) -> Scan:
+        """Read ``cursor [MATCH pattern] [COUNT count]``, and if `typed` also ``[TYPE type]``."""
+        try:
+            place = cursors.place_of(int(cursor)) if int(cursor) else b""
+        except ValueError:
+            raise RedisError("ERR invalid cursor") from None
+        if place is None:
+            raise unknown_cursor()
+        options = Options(rest)
+        pattern, number = options.value_or("MATCH", b"*"), integer(options.value_or("COUNT", b"10"))
+        kind = options.value("TYPE") if typed else None
+        options.end()
+        if number < 1:
+            raise syntax_error()
+        return cls(place, pattern, min(number, COUNT_MAX), kind and kind.lower())
+
+    def behind(self, form: bytes) -> bytes | None:
+        """Return the rest of a place of this form; None at the beginning."""
+        if self.place and not self.place.startswith(form):
+            raise unknown_cursor()
+        return self.place[1:] if self.place else None
+
+
+def of_kind(tx: Transaction, names: list[bytes], kind: bytes) -> list[bytes]:
+    """Return those keys that have a type."""
+    heads = zip(names, tx.find_all(names), strict=True)
+    return [name for name, head in heads if kind_of(head).encode() == kind]
+
+
+@command("scan", -2, keys=NO_KEYS, reads=True)
+def scan(tx: Transaction, cursor: bytes, *rest: bytes) -> Any:
+    """SCAN in a transaction. Each call lists all keys with the prefix, so it returns many."""
+    wanted = Scan.read(tx.known.cursors, cursor, rest, typed=True)
+    names, last = tx.names(literal_prefix(wanted.pattern)), wanted.behind(AFTER_NAME)
+    at = 0 if last is None else bisect_right(names, last)
+    part = names[at : at + COUNT_MAX]
+    found = [*filter(matcher(wanted.pattern), part)]
+    if wanted.kind is not None:
+        found = of_kind(tx, found, wanted.kind)
+    goes_on = at + COUNT_MAX < len(names)
+    return [b"%d" % (goes_on and tx.known.cursors.number_for(AFTER_NAME + part[-1])), found]
+
+
+def _scan_within(name: str, kind: type[Hash] | type[SortedSet]) -> None:
+    def run(tx: Transaction, key: bytes, cursor: bytes, *rest: bytes) -> Any:
+        wanted = Scan.read(tx.known.cursors, cursor, rest, typed=False)
+        found, last, match = kind(tx, key), wanted.behind(AFTER_NAME), matcher(wanted.pattern)
+        more = wanted.number + 1  # one more shows whether the scan goes on
+        entries = found.entries(0, more) if last is None else found.after(last, more)
+        flat: list[bytes] = []
+        for field, value in entries[: wanted.number]:
+            if match(field):
+                shown = format_float(unpack_score(value)) if kind is SortedSet else value
+                flat += [field] if kind is Set else [field, shown]
+        goes_on = len(entries) == more
+        return [
+            b"%d" % (goes_on and tx.known.cursors.number_for(AFTER_NAME + entries[-2][0])),
+            flat,
+        ]
+
+    command(name, -3, reads=True)(run)
+
+
+_scan_within("hscan", Hash)
+_scan_within("sscan", Set)
+_scan_within("zscan", SortedSet)

@@ -1,0 +1,77 @@
+"""Compiles scripts, and reads the flags in their first line."""
+
+from __future__ import annotations
+
+from hashlib import sha1
+from typing import Final
+
+from lupa import lua51
+
+from kvstore.redis.errors import RedisError
+from kvstore.redis.kept import Kept
+from kvstore.redis.lua.jobs import MEMORY_BYTES_MAX
+
+_FLAGS: Final = b"no-writes allow-oom allow-stale no-cluster allow-cross-slot-keys".split()
+
+_BYTECODE: Final = Kept[bytes](1_000)
+
+
+def flags_of(source: bytes) -> list[bytes]:
+    """Return the flags of a script that begins with ``#!lua flags=...``.
+
+    Raises:
+        RedisError: its first line is wrong.
+    """
+    if not source.startswith(b"#!"):
+        return []
+    if b"\n" not in source:
+        raise RedisError("ERR Invalid script shebang")
+    engine, *options = source[: source.index(b"\n")].split()
+    if engine != b"#!lua":
+        raise RedisError(f"ERR Unexpected engine in script shebang: {_shown(engine)}")
+    flags = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise RedisError(f"ERR Unknown lua shebang option: {_shown(option)}")
+        flags += [flag for flag in option.removeprefix(b"flags=").split(b",") if flag]
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise RedisError(f"ERR Unexpected flag in script shebang: {_shown(flag)}")
+    return flags
+
+
+def compile_script(source: bytes) -> bytes:
+    """Return a script as bytecode.
+
+    Raises:
+        RedisError: it is not Lua, or compiling it takes more memory than a script may have.
+    """
+    flags_of(source)
+    if source.startswith(b"#!"):
+        source = source[source.index(b"\n") :]
+    compiler = lua51.LuaRuntime(encoding=None, max_memory=MEMORY_BYTES_MAX)
+    compile_ = compiler.eval(
+        b"function(source) local run, fault = loadstring(source, '@user_script') "
+        b"return run and string.dump(run), fault end"
+    )
+    try:
+        code, fault = (None, b"bytecode") if source.startswith(b"\x1b") else compile_(source)
+    except lua51.LuaMemoryError:
+        code, fault = None, b"not enough memory"
+    if code is None:
+        reason = fault.decode(errors="replace")
+        raise RedisError(f"ERR Error compiling script (new function): {reason}")
+    return bytes(code)
+
+
+def compiled(source: bytes) -> bytes:
+    """Like `compile_script`, but remember the newest."""
+    name = sha1(source).digest()
+    code = _BYTECODE.get(name)
+    if code is None:
+        _BYTECODE.put(name, code := compile_script(source))
+    return code
+
+
+def _shown(text: bytes) -> str:
+    return text[:64].decode(errors="replace")
