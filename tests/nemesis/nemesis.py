@@ -1,10 +1,10 @@
 """`make nemesis`: real node processes under real faults, checked like the simulation.
 
 A run has five nodes, sixty clients of three kinds that use all operations, clients that watch all
-keys, and faults drawn from a seed (`tests.nemesis.faults`). After the last fault, all slots must
-serve again and all replicas must become equal, within the time limits below. Then each key is read
-once more, and the history of all clients must be linearizable for each key: no order of operations
-explains a write that was lost, applied twice or undone.
+keys, a bank that runs transactions, and faults drawn from a seed (`tests.nemesis.faults`). After
+the last fault, all slots must serve again and all replicas must become equal, within the time
+limits below. Then each key is read once more, and the history of all clients must be linearizable
+for each key: no order of operations explains a write that was lost, applied twice or undone.
 
 The same seed draws the same faults and operations. Their timing depends on the machine. After a
 violation the histories and logs are kept, and their directory is printed.
@@ -39,7 +39,10 @@ from tests.nemesis.clients import ClientSettings, look, run_process
 from tests.nemesis.faults import HEAVY, LIGHT, SKEW_MS_MAX, Nemesis
 from tests.nemesis.judge import LOOK, Times, Verdict, judge_chunk
 from tests.nemesis.ledger import Files, Ledger, chunks_in, read_rows
+from tests.nemesis.tellers import KEYS as BANK_KEYS
+from tests.nemesis.tellers import run_tellers
 from tests.nemesis.watchers import HEAR_SECONDS, Watching, run_watchers
+from tests.simulation import bank
 from tests.simulation.checkers import Get
 from tests.simulation.workload import TTL_SECONDS
 
@@ -73,6 +76,7 @@ class Outcome:
     serving_seconds: float = 0.0
     equal_seconds: float = 0.0
     resets: int = 0
+    transactions: int = 0
     violations: list[str] = field(default_factory=list)
     """All violations except those of linearizability, which are in the verdict."""
 
@@ -97,6 +101,7 @@ class Outcome:
             f"equal after {self.equal_seconds:.1f} s (aim 60)",
             f"checked              {self.verdict.groups:,} groups of keys, "
             f"{len(self.verdict.undecided)} undecided; watches were reset in {self.resets} slots",
+            f"bank                 {self.transactions:,} transactions",
             f"violations           {found}",
         ]
 
@@ -122,6 +127,9 @@ class LoadProcesses:
             )
             arguments = (settings, self._stop, total, self._errors)
             self._clients.append(context.Process(target=run_process, args=arguments, daemon=True))
+        self.transactions = context.Value("q", 0)
+        tellers = (url, plan.seed, plan.plant, self._stop, self.transactions, self._errors)
+        self._clients.append(context.Process(target=run_tellers, args=tellers, daemon=True))
         self.watching = Watching(url, OBSERVERS, SLOT_COUNT, plan.seed, directory)
         watch = (self.watching, self._judge, self._results)
         self._watchers = context.Process(target=run_watchers, args=watch, daemon=True)
@@ -135,7 +143,7 @@ class LoadProcesses:
         for process in [self._watchers, *self._clients]:
             process.start()
         deadline = time.monotonic() + END_SECONDS
-        while not all(total.value for total in self._totals):
+        while not all(total.value for total in [*self._totals, self.transactions]):
             if time.monotonic() > deadline:
                 raise Unavailable(f"not all clients have begun after {END_SECONDS:g} s")
             time.sleep(POLL_SECONDS)
@@ -156,7 +164,7 @@ class LoadProcesses:
         with suppress(Empty):
             while True:
                 found.append(f"a client saw: {self._errors.get(timeout=POLL_SECONDS)}")
-        for process, kind in zip(self._clients, KINDS, strict=True):
+        for process, kind in zip(self._clients, (*KINDS, "bank"), strict=True):
             if process.is_alive() or process.exitcode:
                 found.append(f"the {kind} clients do not end (status {process.exitcode})")
         return found
@@ -197,7 +205,8 @@ def run(plan: Plan, directory: Path) -> Outcome:
     histories = directory / "histories"
     histories.mkdir()
     outcome = Outcome()
-    with Arena(directory, plan.plant, with_proxies=plan.with_proxies) as arena:
+    plant = plan.plant if plan.plant in PLANTED else NOTHING
+    with Arena(directory, plant, with_proxies=plan.with_proxies) as arena:
         load = LoadProcesses(arena, histories, plan)
         nemesis = Nemesis(arena, Random(f"nemesis {plan.seed}"), plan.kinds, say)
         say(f"faults: {' '.join(nemesis.kinds)}")
@@ -221,6 +230,9 @@ def run(plan: Plan, directory: Path) -> Outcome:
             outcome.violations += _compare(arena)
             time.sleep(2 * TTL_SECONDS)
             state = asyncio.run(last_look(arena.cluster.url, histories))
+            state |= asyncio.run(look(arena.cluster.url, BANK_KEYS, END_SECONDS))
+            outcome.violations += bank.faults_of(state)
+            outcome.transactions = load.transactions.value
             faults, outcome.resets = load.ask_watchers(state)
             outcome.violations += faults
         except KVError as error:
@@ -330,9 +342,9 @@ def say(text: str) -> None:
 )
 @click.option(
     "--plant",
-    type=click.Choice([NOTHING, *PLANTED]),
+    type=click.Choice([NOTHING, *PLANTED, *bank.PLANTS]),
     default=NOTHING,
-    help="Plant this bug in the nodes.",
+    help="Plant this bug in the nodes, or in the clients of the bank.",
 )
 @click.option(
     "--dir",

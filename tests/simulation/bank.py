@@ -1,0 +1,106 @@
+"""A bank under one tag, which checks transactions in the simulation and in `make nemesis`.
+
+Each customer has two accounts, and may overdraw one as far as the other covers it. An empty account
+is an absent key. Every run of a function checks what it sees, also one that is not committed:
+
+- the sum of all accounts never changes (no lost update, no inconsistent read);
+- no customer is in debt (no write skew: the covering account is read, but not written);
+- each teller's count of transfers is what the teller was told (a commit happens once).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from kvstore.client.transactions.attempts import Attempt
+from kvstore.errors import KVError, OutcomeUnknown
+
+ACCOUNTS = [f"{{bank}}account:{number}" for number in range(6)]
+TOTAL = 30
+OPENING = {ACCOUNTS[0]: TOTAL}
+
+
+def faults_of(balances):
+    """Return what is wrong with the accounts."""
+    amounts = [balances.get(key, 0) for key in ACCOUNTS]
+    if sum(amounts) != TOTAL:
+        return [f"bank: the sum of {amounts} is not {TOTAL}"]
+    if any(amounts[at] + amounts[at ^ 1] < 0 for at in range(len(amounts))):
+        return [f"bank: a customer is in debt: {amounts}"]
+    return []
+
+
+class Teller:
+    """A client that transfers money and audits the bank, and adds what is wrong to ``faults``."""
+
+    def __init__(self, db, name, rng, faults):
+        self.count_key = f"{{bank}}count:{name}"
+        self.transfers = self.unknown = self.audits = 0
+        self.stopping = False
+        self._db, self._rng, self._faults = db, rng, faults
+
+    async def run(self, pause_seconds):
+        while not self.stopping:
+            with suppress(KVError):
+                if self._rng.random() < 0.7:
+                    await self._transfer_once()
+                else:
+                    await self._db.transact(self._audit)
+                    self.audits += 1
+            if self._rng.random() < 0.3:  # otherwise tellers would rarely meet
+                await asyncio.sleep(self._rng.uniform(0, pause_seconds))
+
+    async def _transfer_once(self):
+        transfer = partial(self._transfer, *self._rng.sample(range(len(ACCOUNTS)), 2))
+        try:
+            await self._db.transact(transfer)
+        except OutcomeUnknown as error:
+            self.unknown += 1
+            await self._db.transact(transfer, operation_id=error.operation_id)
+            self.unknown -= 1
+        self.transfers += 1
+
+    async def _transfer(self, source, target, tx):
+        keys = ACCOUNTS[source], ACCOUNTS[source ^ 1], ACCOUNTS[target]
+        balance, cover, other = [await tx.get(key, 0) for key in keys]
+        amount = self._rng.choice((balance + cover, (balance + cover) // 2))
+        for key, new in ((keys[0], balance - amount), (keys[2], other + amount)):
+            tx.put(key, new) if new else tx.delete(key)
+        count = await tx.get(self.count_key, 0)
+        if not self.transfers <= count <= self.transfers + self.unknown:
+            self._faults.append(f"bank: {self.count_key} is {count}, not {self.transfers}")
+        tx.put(self.count_key, count + 1)
+
+    async def _audit(self, tx):
+        if self._rng.random() < 0.5:
+            balances = await tx.get_many(ACCOUNTS)
+        else:
+            balances = {key: await tx.get(key, 0) for key in ACCOUNTS}
+        self._faults += faults_of(balances)
+
+
+def a_read_is_no_condition(patch):
+    """A commit checks only the keys that it writes."""
+    commit = Attempt.commit
+
+    def commit_carelessly(self):
+        self.reads = {key: record for key, record in self.reads.items() if key in self.writes}
+        return commit(self)
+
+    patch.setattr(Attempt, "commit", commit_carelessly)
+
+
+def reads_are_not_validated(patch):
+    """A function may see keys as they were at different times."""
+
+    def always(self, conditions):
+        yield from ()
+        return True
+
+    patch.setattr(Attempt, "_still_hold", always)
+
+
+PLANTS = {plant.__name__: plant for plant in (a_read_is_no_condition, reads_are_not_validated)}
+"""Bugs for the client, which the bank must notice."""
