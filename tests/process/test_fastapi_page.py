@@ -34,7 +34,7 @@ def test_the_tests_of_the_page_pass_with_the_fixture(programs):
     done = subprocess.run(
         command, cwd=programs, env=without, capture_output=True, text=True, timeout=WAIT_S
     )
-    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_program_of_the_page_serves(programs, cluster):

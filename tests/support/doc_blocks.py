@@ -35,7 +35,7 @@ def with_ports_of(cluster, source):
 def in_python(source, session):
     assert_can_be_pasted(source)
     with redirect_stdout(io.StringIO()) as printed:
-        exec(compile(source, "block", "exec"), session)
+        exec(compile(source, "block", "exec", dont_inherit=True), session)
     return printed.getvalue()
 
 
