@@ -360,11 +360,14 @@ def _plain(value: Any, path: str, depth: int, owner: type | None = None) -> Any:
             _plain_key(key, path, owner): _plain(child, f"{path}[{key!r:.40}]", depth + 1, owner)
             for key, child in value.items()
         }
-    if isinstance(value, list | tuple) or (owner and isinstance(value, set | frozenset)):
+    if isinstance(value, (list, tuple)) or (owner and isinstance(value, set | frozenset)):
         _check_depth(path, depth)
         return [_plain(child, f"{path}[{at}]", depth + 1, owner) for at, child in enumerate(value)]
-    with suppress(TypeError, ValueError, OverflowError, BufferError):
+    try:
         _packers.pack(value)
+    except (TypeError, ValueError, OverflowError, BufferError):
+        pass
+    else:
         return value
     if (fields := _fields(value, path)) is not _UNSET:
         return _plain(fields, path, depth, type(value))
@@ -377,8 +380,8 @@ def _plain(value: Any, path: str, depth: int, owner: type | None = None) -> Any:
 
 def _plain_key(key: Any, path: str, owner: type | None) -> Any:
     place = f"the key {key!r:.40} of {path}"
-    plain = key if isinstance(key, dict | list | tuple) else _plain(key, place, 1, owner)
-    if isinstance(plain, dict | list | tuple):
+    plain = key if isinstance(key, (dict, list, tuple)) else _plain(key, place, 1, owner)
+    if isinstance(plain, (dict, list, tuple)):
         raise BadRequest(f"{place} is a {type(key).__name__}; use a text as key")
     return plain
 
