@@ -9,6 +9,7 @@ first use it. Any call may be cancelled; a cancelled write may still take effect
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvstore.client import flows, listing, many
@@ -95,6 +96,13 @@ class AsyncClient:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the address and the settings; the copy makes connections of its own."""
         return _copy_of, (self._core.table.seeds, self._driver.transport, self._driver.timeout)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> AsyncClient:
+        make, arguments = self.__reduce__()
+        copy: AsyncClient = make(*deepcopy(arguments, memo))
+        if self in WITHOUT_ADDRESS:
+            WITHOUT_ADDRESS[copy] = WITHOUT_ADDRESS[self]
+        return copy
 
     async def __aenter__(self) -> Self:
         return self

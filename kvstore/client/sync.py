@@ -8,6 +8,7 @@ A client is safe to use from several threads and after a fork.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvstore.client import flows, listing, many
@@ -95,6 +96,13 @@ class Client:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the address and the settings; the copy makes connections of its own."""
         return _copy_of, (self._core.table.seeds, self._driver.transport, self._driver.timeout)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Client:
+        make, arguments = self.__reduce__()
+        copy: Client = make(*deepcopy(arguments, memo))
+        if self in WITHOUT_ADDRESS:
+            WITHOUT_ADDRESS[copy] = WITHOUT_ADDRESS[self]
+        return copy
 
     def __enter__(self) -> Self:
         return self

@@ -27,7 +27,8 @@ a shell.
                         machine, and brings all of them to the release of this checkout. Nodes that
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
-  --backup FOLDER       with --service: where n1 saves the backups [/var/backups/ringkv]
+  --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a URL
+                        [/var/backups/ringkv]
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
                         It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
   --dir DIR             certificates and the list of hosts, and the data, logs and process ids of
@@ -159,7 +160,7 @@ def _value(option: str, text: str) -> tuple[str, object]:
             if not re.fullmatch(r"[0-9]+", text):
                 raise UsageError(f"--timeout is a number of seconds, not '{text}'")
             return "timeout_s", int(text)
-        case "--ssh" | "--kvstore" | "--remote-kvstore" if not text.strip():
+        case "--ssh" | "--kvstore" if not text.strip():
             raise UsageError(f"{option} needs a command")
         case "--ssh" | "--kvstore":
             return field_of(option), _local_command(text)
@@ -167,8 +168,8 @@ def _value(option: str, text: str) -> tuple[str, object]:
             check_host(text)
         case "--ssh-user" if text.startswith("-"):
             raise UsageError(f"--ssh-user needs the name of a user, not {text!r}")
-        case "--backup" if text and not re.fullmatch(r"(/|\w+://).*", text):
-            raise UsageError(f"--backup needs an absolute path or a URL, not {text!r}")
+        case "--remote-kvstore" if not text.strip():  # such as an unset variable of a script
+            return "remote_kvstore", Options.remote_kvstore
     return field_of(option), text
 
 

@@ -9,7 +9,7 @@ import sys
 from tests.support.waiting import WAIT_S
 
 PROGRAM = """
-import asyncio, fsspec, kvstore
+import asyncio, copy, fsspec, kvstore
 from kvstore.models import Registry
 
 db, unused, named = kvstore.connect(), kvstore.connect(), kvstore.connect(URL)
@@ -21,6 +21,7 @@ assert loop.run_until_complete(async_db.get("shop:customer")) == "Ada"
 files = fsspec.filesystem("kv")
 assert not files.exists("shop:file")
 registry = Registry(db)
+copied = copy.deepcopy(db)
 report = db.open("shop:report", "wb")
 watch = db.watch("shop:")
 """
@@ -45,6 +46,7 @@ def earlier(monkeypatch):
 
 def test_clients(earlier, kvstore_db):
     shop.put("shop:used", 1)
+    shop.copied.put("shop:copied", 1)
     shop.unused.put("shop:unused", 1)
     earlier.put("shop:of-fixture", 1)
     kvstore.connect().put("shop:new", 1)
@@ -54,7 +56,8 @@ def test_clients(earlier, kvstore_db):
     child = "import kvstore; kvstore.connect().put('shop:child', 1)"
     subprocess.run([sys.executable, "-c", child], check=True)
     assert {key.removeprefix("shop:") for key, _ in kvstore_db.scan()} == {
-        "earlier", "used", "unused", "of-fixture", "new", "async", "file", "cached", "child"
+        "earlier", "used", "unused", "of-fixture", "new", "async", "file", "cached", "child",
+        "copied",
     }
     shop.registry.publish("shop", {"weights": b"1"})
     assert kvstore_db.get("model:{shop}")

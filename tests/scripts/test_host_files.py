@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from scripts.bootstrap.hosts import given_hosts, settle_hosts
-from scripts.bootstrap.options import UsageError, command_readings
+from scripts.bootstrap.options import UsageError, command_readings, parse
 
 
 @pytest.fixture
@@ -116,3 +116,8 @@ def test_earlier_runs_and_options_settle_what_a_list_means(nodes):
 )
 def test_the_path_of_a_program_may_be_quoted_or_not(text):
     assert ["/Ann's bin/python", "-m", "kvstore"] in command_readings(text)
+
+
+def test_options_that_a_run_does_not_use_are_not_refused():
+    options = parse(["--backup", "backups", "--remote-kvstore", ""])
+    assert (options.backup, options.remote_kvstore) == ("backups", "kvstore")

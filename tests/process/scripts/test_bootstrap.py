@@ -202,7 +202,6 @@ def test_another_process_with_the_same_id_is_not_stopped(bootstrap: Bootstrap) -
         (["a,b,c"], "'a,b,c' is neither the name nor the address"),
         (["--join", "a/b"], "'a/b' is neither the name nor the address"),
         (["--ssh-user", "-v"], "needs the name of a user"),
-        (["--backup", "backups"], "needs an absolute path"),
         (["--port", "1"], "no option --port"),
         (["--hosts"], "--hosts needs a value"),
         (["--hosts", "/nowhere/hosts"], "cannot read the hosts file"),
