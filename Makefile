@@ -149,6 +149,10 @@ test-machines: $(VENV)/installed-test ## follow the operators' pages on machines
 test-redis: $(VENV)/installed-test ## the suites of redis-py, Celery, RQ and others against the gateway
 	@$(BIN)/python -m scripts.redis_suites $(ARGS)
 
+.PHONY: test-redis-jobs
+test-redis-jobs: $(VENV)/installed-libraries $(VENV)/installed-queues $(VENV)/installed-test ## 10,000 jobs each of RQ, Celery and BullMQ, with restarts (JOBS=100: fewer; needs node)
+	@REDIS_JOBS=$(or $(JOBS),10000) $(BIN)/python -m pytest -q -m libraries tests/process/redis/test_many_jobs.py
+
 .PHONY: check-compatibility
 check-compatibility: $(VENV)/installed-test ## programs of earlier releases still work (needs the git history)
 	@$(BIN)/python -m scripts.compatibility $(ARGS)

@@ -67,6 +67,7 @@ PARTS: Final = {
     "simulate": Part(f"simulate SEEDS={SEED}:{SEED + 1_000}"),
     "plants": Part("plants"),
     "test-redis": Part("test-redis", is_good=only_known_failures),
+    "test-redis-jobs": Part("test-redis-jobs"),
     "routines": Part("routines", NETWORKS),
     "test-machines": Part("test-machines", MACHINES),
     "models": Part("models"),

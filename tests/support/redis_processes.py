@@ -8,8 +8,8 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def gateway(url):
-    """Run `kvstore redis`; yields its port."""
+def gateway(url, *, kill=False):
+    """Run `kvstore redis`; yields its port. With `kill` it cannot clean up in the end."""
     command = [sys.executable, "-m", "kvstore", "redis", "--url", url, "--port", "0"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
@@ -17,4 +17,4 @@ def gateway(url):
             assert "is ready" in ready, ready
             yield int(ready.split()[1].rpartition(":")[2])
         finally:
-            process.terminate()
+            process.kill() if kill else process.terminate()

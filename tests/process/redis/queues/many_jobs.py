@@ -1,0 +1,30 @@
+"""Jobs for Celery and RQ, which note their numbers: ``python many_jobs.py celery|rq COUNT``."""
+
+import os
+import sys
+from pathlib import Path
+
+from celery import Celery
+from redis import Redis
+from rq import Queue
+
+URL = f"redis://127.0.0.1:{os.environ['REDIS_PORT']}/0"
+
+app = Celery("many_jobs", broker=URL, backend=URL)
+
+
+def note(number):
+    with Path("done").open("a") as file:
+        file.write(f"{number}\n")
+    return number
+
+
+task = app.task(name="note")(note)
+
+if __name__ == "__main__":
+    queue = Queue(connection=Redis.from_url(URL))
+    for number in range(int(sys.argv[2])):
+        if sys.argv[1] == "celery":
+            task.delay(number).forget()
+        else:
+            queue.enqueue("many_jobs.note", number)
