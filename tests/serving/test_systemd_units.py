@@ -18,13 +18,13 @@ def arguments(unit, **variables):
 
 
 def test_the_units_start_what_the_manual_says():
-    (settings,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/serving.md").read_text(), re.DOTALL)
-    variables = dict(line.split("=", 1) for line in settings.splitlines())
+    blocks = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/serving.md").read_text(), re.DOTALL)
+    variables, of_gateway = (dict(re.findall("(.*?)=(.*)", block)) for block in blocks)
     command = arguments("ringkv-model@.service", **variables)
     assert command[:3] == ["/opt/ringkv/bin/kvstore", "models", "serve"]
     found = serve.make_context("serve", command[3:]).params
-    assert (found["name"], found["room"], found["port"]) == ("chat", 2, 8100)
+    assert (found["name"], found["room"], found["port"]) == ("chat", 1, 8100)  # vLLM fills a GPU
     assert " ".join(found["engine"]) == variables["ENGINE"]
-    command = arguments("ringkv-gateway.service", OPTIONS="--host 10.0.0.1")
+    command = arguments("ringkv-gateway.service", **of_gateway)
     assert command[:3] == ["/opt/ringkv/bin/kvstore", "models", "gateway"]
     assert gateway.make_context("gateway", command[3:]).params["host"] == "10.0.0.1"

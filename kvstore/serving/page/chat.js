@@ -1,5 +1,7 @@
 // A chat with a model, over the same interface that programs use.
 
+import { AnswerView } from "./answer.js";
+
 const find = (id) => document.getElementById(id);
 const [model, key, text, send, stop] = ["model", "key", "text", "send", "stop"].map(find);
 
@@ -42,16 +44,14 @@ async function* events(response) {
 async function answer() {
   const chat = messages;
   const article = show("assistant");
-  const said = { role: "assistant", content: "" };
+  const view = new AnswerView(article);
   running = new AbortController();
   try {
     const body = JSON.stringify({ model: model.value, messages: chat, stream: true });
     const response = await request("chat/completions", { method: "POST", body, signal: running.signal });
     for await (const event of events(response)) {
       if (event.error) throw new Error(event.error.message);
-      said.content += event.choices[0]?.delta?.content ?? "";
-      article.textContent = said.content;
-      article.scrollIntoView({ block: "end" });
+      view.add(event.choices[0]?.delta ?? {});
     }
     const about = document.createElement("small");
     about.textContent = `revision ${response.headers.get("X-Revision")}`;
@@ -59,8 +59,9 @@ async function answer() {
   } catch (error) {
     if (error.name !== "AbortError") show("error", error.message);
   }
-  if (said.content) chat.push(said);
-  else article.remove();
+  const { text: content, reasoning } = view.parts();
+  if (content) chat.push({ role: "assistant", content });
+  else if (!reasoning) article.remove();
 }
 
 find("ask").addEventListener("submit", async (event) => {

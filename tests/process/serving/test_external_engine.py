@@ -1,0 +1,67 @@
+"""`serve --engine-url`: an engine that somebody else starts, and its own names."""
+
+import json
+import socket
+import subprocess
+import urllib.request
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from kvstore.serving.rollout import replicas_of
+from tests.support.cluster_processes import command_here
+from tests.support.model_services import ENGINE, services
+from tests.support.waiting import wait_for
+
+
+@contextmanager
+def engine(folder, port):
+    (folder / "facts.json").write_text(json.dumps({"names": ["qwen3:8b"]}))
+    with subprocess.Popen([*ENGINE[:2], folder, str(port)]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def test_it_serves_whenever_its_engine_runs(cluster, db, tmp_path):
+    def answers_as(name):
+        body = json.dumps({"model": name, "prompt": "Hi"}).encode()
+        with suppress(OSError), urllib.request.urlopen(f"{url}/v1/completions", body) as answer:
+            return json.load(answer)["model"] == name
+        return False
+
+    def is_away():
+        return [
+            not record.revision and "is not ready" in record.reason
+            for record in replicas_of(db, "qwen").values()
+        ] == [True]
+
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with services(cluster.url, tmp_path) as run:
+        run.external("qwen", f"http://127.0.0.1:{port}/v1")
+        url = run.gateway("--wait", "1s").url
+        for _ in range(2):
+            wait_for(is_away, "it says that its engine is away")
+            with engine(tmp_path, port):
+                wait_for(lambda: answers_as("qwen") and answers_as("qwen3:8b"), "it answers")
+                with urllib.request.urlopen(f"{url}/v1/models") as listed:
+                    assert {"qwen", "qwen3:8b"} <= {row["id"] for row in json.load(listed)["data"]}
+            assert not answers_as("qwen")
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        ("chat", "either the command"),
+        ("chat --engine-url http://127.0.0.1:1 -- engine", "either the command"),
+        ("chat --engine-url 127.0.0.1:1", "http://HOST:PORT"),
+        ("chat --engine-url http://127.0.0.1:1 --engine-key @missing", "No such file"),
+        ("qwen3:8b --engine-url http://127.0.0.1:1", "no name of a model"),
+    ],
+)
+def test_what_cannot_work_is_refused(cluster, words, problem):
+    done = command_here("models", "serve", *words.split(), url=cluster.url)
+    assert done.returncode == 2
+    assert problem in done.stderr
