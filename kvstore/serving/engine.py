@@ -206,12 +206,14 @@ class Engine:
                 if (left_s := self.seen_at + silence_s - time.monotonic()) <= 0:
                     break
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._is_suspect.wait(), left_s)
+                    async with asyncio.timeout(left_s):
+                        await self._is_suspect.wait()
             self._is_suspect.clear()
             asked_at = time.monotonic()
             answer = None
             with suppress(TimeoutError):
-                answer = await asyncio.wait_for(self._probe_until_free(), silence_s)
+                async with asyncio.timeout(silence_s):
+                    answer = await self._probe_until_free()
             if answer is not None and answer.status == 200:
                 self.seen_at = time.monotonic()
             await asyncio.sleep(min(_PROBE_S, silence_s))

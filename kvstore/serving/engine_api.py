@@ -96,6 +96,10 @@ class EngineApi:
                 data = await response.read()
         except aiohttp.ClientError as error:
             return Answer(UNREACHABLE, str(error))
+        if response.headers.get("Server") == "llama.cpp":
+            # It promises to keep a connection, but closes it after a stream. The next request
+            # could be on its way by then, and would be lost.
+            self._headers["Connection"] = "close"
         with suppress(ValueError):
             return Answer(response.status, msgspec.json.decode(data))
         return Answer(response.status, data.decode(errors="replace"))

@@ -107,6 +107,14 @@ async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
             pass
 
 
+async def test_no_connection_to_llama_cpp_is_used_twice():
+    async def answer(request):
+        return web.Response(text=f"{request.keep_alive}", headers={"Server": "llama.cpp"})
+
+    async with external(answer) as (_, ask):
+        assert await ask("Hi") == (200, "False")
+
+
 async def test_an_engine_that_only_fails_is_given_up(tmp_path):
     async with running(tmp_path) as (engine, ask):
         assert (await ask("fail"))[0] == 500
