@@ -24,7 +24,7 @@ from kvstore.client.outcomes import LargeValue, V, value_of
 from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
-from kvstore.client.transactions.aio import AsyncTransaction, transact
+from kvstore.client.transactions.aio import TransactionFunction, transact
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.client.typed import (
     MISSING,
@@ -39,7 +39,7 @@ from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
     from typing_extensions import TypeForm
 
@@ -502,7 +502,7 @@ class AsyncClient:
     @overload
     async def transact(
         self,
-        function: Callable[[AsyncTransaction], Awaitable[T]],
+        function: TransactionFunction[T],
         *,
         operation_id: None = None,
         timeout: float | None = None,
@@ -511,7 +511,7 @@ class AsyncClient:
     @overload
     async def transact(
         self,
-        function: Callable[[AsyncTransaction], Awaitable[T]],
+        function: TransactionFunction[T],
         *,
         operation_id: str,
         timeout: float | None = None,
@@ -519,7 +519,7 @@ class AsyncClient:
 
     async def transact(
         self,
-        function: Callable[[AsyncTransaction], Awaitable[T]],
+        function: TransactionFunction[T],
         *,
         operation_id: str | None = None,
         timeout: float | None = None,

@@ -24,7 +24,7 @@ from kvstore.client.outcomes import LargeValue, V, value_of
 from kvstore.client.ranges import checked_range
 from kvstore.client.redirection import WITHOUT_ADDRESS
 from kvstore.client.scanning import Pairs, ScanPage, Walk, check_limit
-from kvstore.client.transactions.sync import Transaction, transact
+from kvstore.client.transactions.sync import TransactionFunction, transact
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.typed import (
     MISSING,
@@ -500,7 +500,7 @@ class Client:
     @overload
     def transact(
         self,
-        function: Callable[[Transaction], T],
+        function: TransactionFunction[T],
         *,
         operation_id: None = None,
         timeout: float | None = None,
@@ -509,7 +509,7 @@ class Client:
     @overload
     def transact(
         self,
-        function: Callable[[Transaction], T],
+        function: TransactionFunction[T],
         *,
         operation_id: str,
         timeout: float | None = None,
@@ -517,7 +517,7 @@ class Client:
 
     def transact(
         self,
-        function: Callable[[Transaction], T],
+        function: TransactionFunction[T],
         *,
         operation_id: str | None = None,
         timeout: float | None = None,

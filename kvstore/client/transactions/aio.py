@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from kvstore.client.transactions.attempts import Attempt, Attempts, has_committed
@@ -12,7 +13,7 @@ from kvstore.client.typed import UNTYPED, converter
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Iterable
 
     from typing_extensions import TypeForm
 
@@ -64,9 +65,12 @@ class AsyncTransaction:
         self._attempt.delete(key)
 
 
+TransactionFunction = Callable[[AsyncTransaction], Awaitable[T]]
+
+
 async def transact(
     driver: AsyncDriver,
-    function: Callable[[AsyncTransaction], Awaitable[T]],
+    function: TransactionFunction[T],
     operation_id: str | None,
     deadline: float,
 ) -> T | None:
@@ -82,9 +86,7 @@ async def transact(
         raise
 
 
-async def _repeat(
-    driver: AsyncDriver, function: Callable[[AsyncTransaction], Awaitable[T]], attempts: Attempts
-) -> T:
+async def _repeat(driver: AsyncDriver, function: TransactionFunction[T], attempts: Attempts) -> T:
     while True:
         attempt = await driver.run(attempts.begin())
         try:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from kvstore.client.transactions.attempts import Attempt, Attempts, has_committed
@@ -13,7 +14,7 @@ from kvstore.client.typed import UNTYPED, converter
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from typing_extensions import TypeForm
 
@@ -63,9 +64,12 @@ class Transaction:
         self._attempt.delete(key)
 
 
+TransactionFunction = Callable[[Transaction], T]
+
+
 def transact(
     driver: Driver,
-    function: Callable[[Transaction], T],
+    function: TransactionFunction[T],
     operation_id: str | None,
     deadline: float,
 ) -> T | None:
@@ -81,7 +85,7 @@ def transact(
         raise
 
 
-def _repeat(driver: Driver, function: Callable[[Transaction], T], attempts: Attempts) -> T:
+def _repeat(driver: Driver, function: TransactionFunction[T], attempts: Attempts) -> T:
     while True:
         attempt = driver.run(attempts.begin())
         try:
