@@ -41,7 +41,7 @@ from kvstore.units import human_bytes
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from kvstore.client import Client, Entry
+    from kvstore.client import Client, Consistency, Entry
     from kvstore.client.scanning import ScanPage
 
 VALUE_SHOWN_MAX = 80
@@ -184,7 +184,7 @@ def get(
     entry: bool,
     path: Path | None,
     short_path: Path | None,
-    consistency: str,
+    consistency: Consistency,
 ) -> ExitStatus:
     """Print the value of KEY. The exit status is 1 if the key does not exist.
 

@@ -9,6 +9,7 @@ need for operations of their own.
 from kvstore.client.aio import AsyncClient, connect_async
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import AsyncTransport, Transport
+from kvstore.client.flows import Consistency
 from kvstore.client.large_values import async_files
 from kvstore.client.large_values.async_files import AsyncValueReader, AsyncValueWriter
 from kvstore.client.large_values.files import ValueReader, ValueWriter
@@ -30,6 +31,7 @@ __all__ = [
     "AsyncWatch",
     "Client",
     "ClientCore",
+    "Consistency",
     "Entry",
     "InProcessTransport",
     "Key",

@@ -16,7 +16,7 @@ from kvstore.client import flows, listing, many
 from kvstore.client.address import parse_url
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import AsyncDriver
-from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
+from kvstore.client.flows import KEEP, LINEARIZABLE, Consistency, Seconds, Ttl
 from kvstore.client.large_values.async_files import Opening, open_value, put_stream
 from kvstore.client.large_values.uploads import is_large
 from kvstore.client.large_values.writing import is_stream
@@ -244,7 +244,7 @@ class AsyncClient:
         key: Key,
         default: Any = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: None = None,
         timeout: float | None = None,
     ) -> Any: ...
@@ -255,7 +255,7 @@ class AsyncClient:
         key: Key,
         default: None = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V],
         timeout: float | None = None,
     ) -> V | None: ...
@@ -266,7 +266,7 @@ class AsyncClient:
         key: Key,
         default: T,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V],
         timeout: float | None = None,
     ) -> V | T: ...
@@ -276,7 +276,7 @@ class AsyncClient:
         key: Key,
         default: Any = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: Any = None,
         timeout: float | None = None,
     ) -> Any:
@@ -316,7 +316,7 @@ class AsyncClient:
         self,
         key: Key,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
     ) -> Entry[V] | None:
@@ -568,7 +568,7 @@ class AsyncClient:
         self,
         keys: Iterable[Key],
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
     ) -> dict[Any, V]:

@@ -83,6 +83,7 @@ UPDATE_TURN_MS_MIN: Final = 100
 UPDATE_SECONDS_MIN: Final = 0.002
 """With less time left an update gives up, as another attempt could not end in time."""
 
+Consistency = Literal["linearizable", "eventual"]
 LINEARIZABLE: Final = "linearizable"
 CONSISTENCIES: Final = (LINEARIZABLE, "eventual")
 

@@ -15,7 +15,7 @@ from kvstore.client import flows, listing, many
 from kvstore.client.address import parse_url
 from kvstore.client.core import ClientCore
 from kvstore.client.drivers import Driver
-from kvstore.client.flows import KEEP, LINEARIZABLE, Seconds, Ttl
+from kvstore.client.flows import KEEP, LINEARIZABLE, Consistency, Seconds, Ttl
 from kvstore.client.large_values.files import open_value, put_stream
 from kvstore.client.large_values.uploads import is_large
 from kvstore.client.large_values.writing import is_stream
@@ -244,7 +244,7 @@ class Client:
         key: Key,
         default: Any = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: None = None,
         timeout: float | None = None,
     ) -> Any: ...
@@ -255,7 +255,7 @@ class Client:
         key: Key,
         default: None = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V],
         timeout: float | None = None,
     ) -> V | None: ...
@@ -266,7 +266,7 @@ class Client:
         key: Key,
         default: T,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V],
         timeout: float | None = None,
     ) -> V | T: ...
@@ -276,7 +276,7 @@ class Client:
         key: Key,
         default: Any = None,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: Any = None,
         timeout: float | None = None,
     ) -> Any:
@@ -314,7 +314,7 @@ class Client:
         self,
         key: Key,
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
     ) -> Entry[V] | None:
@@ -566,7 +566,7 @@ class Client:
         self,
         keys: Iterable[Key],
         *,
-        consistency: str = LINEARIZABLE,
+        consistency: Consistency = LINEARIZABLE,
         type: TypeForm[V] | None = UNTYPED,
         timeout: float | None = None,
     ) -> dict[Any, V]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -16,6 +16,11 @@ from scripts.compatibility.record import Record
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+CORRECTED: Final = {
+    "consistency no longer takes str": "type checkers accepted words that the call refuses",
+}
+"""What has changed on purpose, each with the wrong result that it corrects."""
 
 
 def check_interface(directory: Path) -> list[str]:
@@ -28,7 +33,8 @@ def check_interface(directory: Path) -> list[str]:
         record = record_of(tree, paths[release])
         print(f"{release}: {len(record):,} names, commands, flags and routes", flush=True)
         for line in breaks(record, today):
-            found.setdefault(line, []).append(release)
+            if line.partition(": ")[2] not in CORRECTED:
+                found.setdefault(line, []).append(release)
     return [f"{line} (worked with {', '.join(releases)})" for line, releases in found.items()]
 
 

@@ -27,6 +27,10 @@ def plain(db: kvstore.Client, entry: kvstore.Entry, event: kvstore.WatchEvent) -
     assert_type(next(db.scan()), tuple[Any, Any])
     assert_type(next(db.watch()).value, Any)
     assert_type(db.mapping()["k"], Any)
+    db.get("k", consistency="eventual")
+    db.get("k", consistency="evntual")  # type: ignore
+    db.get_entry("k", consistency="evntual")  # type: ignore
+    db.get_many(["k"], consistency="evntual")  # type: ignore
 
 
 def typed(db: kvstore.Client) -> None:
