@@ -20,7 +20,8 @@ pytestmark = pytest.mark.skipif(not HAS_REDIS, reason="there is no redis-server 
 SIZES = 0, 1, 3, 14, 130
 """With members of 1,000 bytes: nothing, one, a page, two levels, and three or more."""
 
-LONGEST = 1_048_576 - 80
+LONGEST = 1_048_576 - 1_100
+"""It fits into an entry together with another member: a field and its value share the limit."""
 
 LARGE_WORDS = WORDS | {
     "word": WORDS["word"] + " #0 #1 #2 #13 #77 #129 #500 #empty 10.1 0.2 1e-5",
@@ -125,7 +126,14 @@ async def compare(gateways, kind, seed, longest):
     chance, stream = Random(f"{kind} {seed}"), commands(kind, seed, LARGE_WORDS)
 
     def spell(batch):
-        return [[spelled(word, longest) for word in words] for words in batch]
+        """Spell out all words. Only the first ``#2`` of a command is the longest member."""
+        return [
+            [
+                spelled(word, 1_000 if word == "#2" and word in words[:at] else longest)
+                for at, word in enumerate(words)
+            ]
+            for words in batch
+        ]
 
     async with AsyncExitStack() as stack:
         redis, ours = await stack.enter_async_context(real_redis()), []
@@ -149,8 +157,11 @@ async def compare(gateways, kind, seed, longest):
 
 
 def short(answers):
-    """Return answers without the padding of their members, for a message that can be read."""
-    return [answer.replace("." * 990, "*").replace("*" * 100, "M") for answer in answers]
+    """Return answers without the padding of their members, and with 0 for a score of -0."""
+    return [
+        answer.replace("." * 990, "*").replace("*" * 100, "M").replace('"-0"', '"0"')
+        for answer in answers
+    ]
 
 
 @pytest.mark.parametrize("kind", KINDS)
