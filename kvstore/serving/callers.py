@@ -6,7 +6,7 @@ never change, so it asks once for each key and model.
 
 A token can be revoked, though. So the gateway keeps a connection with each valid key, and checks
 the key again and again, whether it is in use or not. While the store is away, the gateway goes on
-with the keys that were valid until then.
+with the keys that were valid until then. A key that has used nothing is forgotten instead.
 
 A key is a stranger's text. It goes into the handshake with a node, and never into an address, where
 ``@FILE`` would name a file.
@@ -230,6 +230,9 @@ class Callers:
             with suppress(_KeyRefused):
                 while True:
                     await asyncio.sleep(_RECHECK_S)
+                    if not any(valid.may_read.values()):  # nodes would audit each check as refused
+                        del self._valid[key]
+                        return
                     async with self._rechecking:
                         await valid.check()
             del self._valid[key]

@@ -160,7 +160,7 @@ class Attempt:
                     return await self._pass_stream(response.content, send)
                 return self._whole(response.status, await response.read())
         except aiohttp.ClientError as error:
-            why = str(error) or type(error).__name__
+            why = str(error) if response is None else "its connection broke"
             raise ReplicaFailed(why, had_request=response is not None) from error
         finally:
             self.replica.calls -= 1

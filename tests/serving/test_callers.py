@@ -146,7 +146,15 @@ async def test_a_stream_ends_when_its_key_is_revoked(certs, tmp_path):
         assert b"word" in sent[0]
 
 
-async def test_a_valid_key_does_not_wait_behind_unknown_ones(certs, tmp_path):
+async def test_a_key_that_may_use_nothing_is_not_checked_again_and_again(certs, tmp_path):
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.ada, "other") == 404
+        await until(lambda: store.ada not in store.callers._valid, "the gateway forgets it")
+        assert await status(store, store.ada) == 200
+
+
+async def test_a_valid_key_does_not_wait_behind_unknown_ones(certs, tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "_RECHECK_S", WAIT_S)
     async with store_with_keys(certs, tmp_path) as store:
         assert await status(store, store.ada, "") == 200
         store.callers._asking = asyncio.Semaphore(0)  # unknown keys have taken every turn
