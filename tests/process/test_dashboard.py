@@ -489,6 +489,8 @@ def test_replicas_and_gateways_of_language_models_are_listed(page: Page, local: 
     replica = {"model": "chat", "url": "http://10.0.0.1:8100", "revision": 3, "secret": "x"}
     put(local, f"{prefix}replica:chat:gpu1:8100", replica, "?ttl=600")
     put(local, f"{prefix}replica:chat:gpu2:8100", {**replica, "revision": 0}, "?ttl=600")
+    behind = {**replica, "wanted": 4, "reason": "refused: <b>"}
+    put(local, f"{prefix}replica:chat:gpu3:8100", behind, "?ttl=600")
     put(local, f"{prefix}gateway:web1:8000", {"url": "http://10.0.0.3:8000"}, "?ttl=600")
     rows = page.locator("#services tbody tr")
     expect(rows).to_have_text(
@@ -496,5 +498,6 @@ def test_replicas_and_gateways_of_language_models_are_listed(page: Page, local: 
             "web1:8000all modelshttp://10.0.0.3:8000",
             "gpu1:8100chatrevision 3http://10.0.0.1:8100",
             "gpu2:8100chatstartinghttp://10.0.0.1:8100",
+            "gpu3:8100chatrevision 3; wants revision 4; refused: <b>http://10.0.0.1:8100",
         ]
     )

@@ -13,7 +13,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from kvstore.errors import AuthError, VersionConflict
+from kvstore.errors import AuthError, PartialFailure, VersionConflict
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -59,7 +59,10 @@ class AsyncTrials:
         keys = {number: self._keys(number) for number in numbers}
         try:
             found = await self._client.get_many([key for pair in keys.values() for key in pair])
-        except AuthError:
+        except PartialFailure as failure:
+            for error in failure.errors.values():
+                if not isinstance(error, AuthError):
+                    raise error from None
             return {}
         results = {number: found.get(one) or found.get(two) for number, (one, two) in keys.items()}
         return {number: result for number, result in results.items() if isinstance(result, str)}

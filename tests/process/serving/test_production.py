@@ -68,8 +68,8 @@ def check_service(url, tokens, certs, folder):
             return answer.headers["X-Revision"]
         return None
 
-    def models(*words):
-        done = command_here("models", *words, url=url("admin"))
+    def models(*words, token="admin"):
+        done = command_here("models", *words, url=url(token))
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -86,7 +86,7 @@ def check_service(url, tokens, certs, folder):
     with services(url("chat-replica"), folder) as run:
         replica = run.replica("chat", *tls)
         run.url = url("gateway")
-        gateway = run.gateway(*tls, "--requests", "1000", "--tokens", "100000")
+        gateway = run.gateway(*tls, "--requests", "1000", "--tokens", "100000", "--require-tls")
         wait_for(lambda: revision(gateway.url) == "1", "it answers")
         models("promote", "chat", "2", "--wait")
         wait_for(lambda: "ada" in models("usage"), "it is counted")
@@ -94,6 +94,8 @@ def check_service(url, tokens, certs, folder):
         if NGINX:
             with nginx(gateway.url, authority / "gpu1", folder) as address:
                 wait_for(lambda: revision(address) == "2", "it answers behind nginx")
+        for words in ("list", "list chat", "rollback chat", "promote chat 2"):
+            models(*words.split(), token="record")  # it needs no access to the service
         for part in (replica, gateway):
             assert not re.search('"level": "(warning|error)"', part.log.read_text())
 
@@ -108,6 +110,7 @@ async def test_the_production_example(certs, tmp_path):
                 name: await make_token(record, name, **rights(name))
                 for name in ("chat-replica", "gateway", "ada")
             }
+            tokens["record"] = await make_token(record, "r", read=[b"model:"], write=[b"model:"])
             tokens["admin"] = await make_token(record, "admin", admin=True)
 
         def url(name):
