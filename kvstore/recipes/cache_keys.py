@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Mapping
+from collections import OrderedDict
 from datetime import date, time, timedelta
 from enum import Enum
 from hashlib import blake2b
 from numbers import Number
 from pathlib import PurePath
+from types import MappingProxyType
 from typing import Any
 from uuid import UUID
 
@@ -27,6 +28,14 @@ def cache_key(name: str, arguments: object) -> str:
     return f"cache:{name}:{blake2b(text, digest_size=16).hexdigest()}"
 
 
+def is_same(one: object, other: object) -> bool:
+    """Whether two values have the same types and contents, so that no function tells them apart."""
+    try:
+        return _described(one, "") == _described(other, "")
+    except BadRequest:
+        return False
+
+
 def full_name(named: Any) -> str:
     """Return the module and the name of a function or class; a script counts as its module."""
     module = named.__module__
@@ -40,7 +49,9 @@ def full_name(named: Any) -> str:
 def _described(value: Any, function: str) -> str:
     """Write a value with its types, because a function may treat 1, True and "1" differently."""
     parts: list[str]
-    if value is None or isinstance(value, str | bytes | bytearray):
+    if isinstance(value, str):
+        parts = [str.__repr__(value)]  # a subclass may hide its text
+    elif value is None or isinstance(value, bytes | bytearray):
         parts = [repr(value)]
     elif isinstance(value, Enum):
         parts = [value.name or repr(value.value)]  # a combination of flags may have no name
@@ -50,6 +61,8 @@ def _described(value: Any, function: str) -> str:
         parts = [full_name(value)]
     elif isinstance(value, list | tuple):
         parts = [_described(item, function) for item in value]
+    elif isinstance(value, OrderedDict):
+        parts = [_described(pair, function) for pair in value.items()]
     elif isinstance(value, set | frozenset):
         parts = sorted(_described(item, function) for item in value)
     else:
@@ -58,8 +71,10 @@ def _described(value: Any, function: str) -> str:
 
 
 def _pairs(value: Any, function: str) -> list[tuple[Any, Any]]:
-    """Return the items of a mapping, or the fields of a typed value."""
-    if isinstance(value, Mapping):
+    """Return the items of a dict, or the fields of a typed value."""
+    if isinstance(value, dict):
+        return list(dict.items(value))  # the `items` of a multi-dict have one value for each name
+    if isinstance(value, MappingProxyType):
         return list(value.items())
     if dataclasses.is_dataclass(value):
         names = [field.name for field in dataclasses.fields(value)]

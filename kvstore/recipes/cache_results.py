@@ -7,6 +7,7 @@ from typing import Any
 
 from kvstore.client.lowlevel import converter
 from kvstore.errors import BadRequest
+from kvstore.recipes.cache_keys import is_same
 from kvstore.values import pack_value, unpack_value
 
 
@@ -47,7 +48,8 @@ class Results:
         """
         stored = unpack_value(pack_value(_Stored(result)))
         copy = self.load(stored, key)
-        if copy != result and repr(copy) != repr(result):  # NaN is not equal to itself
+        is_as_annotated = self._convert is not None and copy == result  # such as 0 for a float
+        if not is_as_annotated and not is_same(copy, result):
             raise BadRequest(
                 f"this {type(result).__name__} would not come back as it is: give the function "
                 "an exact return annotation, or `cached` a type="

@@ -122,6 +122,11 @@ class _InThreads:
 def _name_of(function: Callable[..., object]) -> str:
     if getattr(function, "__name__", "<lambda>") == "<lambda>":
         raise BadRequest(f"{function!r:.80} has no name of its own: give `cached` a name=")
+    if inspect.ismethod(function):
+        raise BadRequest(
+            f"{full_name(function)} is a bound method, and all objects would share its results: "
+            "give `cached` a name= for this object"
+        )
     return full_name(function)
 
 

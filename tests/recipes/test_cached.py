@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+from collections import Counter, OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, make_dataclass
 from datetime import date
 from decimal import Decimal
+from http import HTTPStatus
 
+import pydantic
 import pytest
+from starlette.datastructures import QueryParams
 
 import kvstore
 from kvstore import recipes
@@ -64,6 +68,7 @@ def test_different_arguments_have_different_results(db):
     cat, dog = (make_dataclass(name, ["age"])(1) for name in ("Cat", "Dog"))
     arguments = [1, True, 1.0, "1", b"1", [1], (1,), {1}, {1: 1}, cat, dog, None, Decimal(1)]
     arguments += ["2030-01-31", date(2030, 1, 31), ["a", "b"], ["a,b"], [["a"], "b"]]
+    arguments += [OrderedDict(a=1, b=2), OrderedDict(b=2, a=1)]
     shown = recipes.cached(db, ttl=600, name="shown")(lambda argument: repr(argument))
     assert list(map(shown, arguments)) == list(map(repr, arguments))
     assert shown({"a": 1, "b": 2}) == shown({"b": 2, "a": 1})
@@ -112,7 +117,9 @@ def test_a_result_is_not_stored_if_the_cache_was_cleared_meanwhile(db):
     assert not db.mapping()
 
 
-@pytest.mark.parametrize("result", [(1, 2), object(), bytes(2_000_000)], ids=type)
+@pytest.mark.parametrize(
+    "result", [(1, 2), object(), bytes(2_000_000), Counter("aab"), [HTTPStatus.OK]], ids=type
+)
 def test_a_result_that_would_not_come_back_is_returned_uncached(db, caplog, result):
     function = recipes.cached(db, ttl=600, name="odd")(lambda: result)
     assert function() is result
@@ -187,3 +194,41 @@ async def test_a_waiting_task_takes_over_from_a_cancelled_one(db, tmp_path, kind
     assert len(calls) == 2
     if client is not db:
         await client.close()
+
+
+def test_a_field_that_is_neither_stored_nor_shown_is_not_lost(db):
+    class Login(pydantic.BaseModel):
+        token: str = pydantic.Field("", exclude=True, repr=False)
+
+    login = recipes.cached(db, ttl=600, name="login", type=Login)(lambda: Login(token="t"))
+    assert [login().token, login().token] == ["t", "t"]
+
+
+@pytest.mark.parametrize(("kind", "result"), [(None, float("nan")), (float, 0)])
+def test_nan_and_an_integer_for_a_float_are_cached(db, kind, result):
+    recipes.cached(db, ttl=600, name="number", type=kind)(lambda: result)()
+    assert [list(stored) for stored in db.mapping().values()] == [["result"]]
+
+
+def test_calls_that_only_look_alike_share_no_result(db):
+    class Hidden(str):
+        __slots__ = ()
+
+        def __repr__(self):
+            return "***"
+
+    same = recipes.cached(db, ttl=600, name="same")(lambda argument: f"{argument}")
+    assert [same(Hidden("a")), same(Hidden("b"))] == ["a", "b"]
+    with pytest.raises(BadRequest, match="QueryParams"):
+        same(QueryParams("a=1&a=2"))  # its items have only the last value
+    with pytest.raises(BadRequest, match="name="):
+        recipes.cached(db, ttl=600)(threading.Event().is_set)
+
+
+async def test_a_function_that_calls_itself_does_not_wait_for_itself(db):
+    @recipes.cached(db, ttl=600, key=lambda url, retries: url)
+    async def fetch(url, retries):
+        return await fetch(url, retries - 1) if retries else url
+
+    assert await asyncio.wait_for(fetch("page", 2), WAIT_S) == "page"
+    assert list(db.mapping().values()) == [{"result": "page"}]

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,6 +47,9 @@ _POLL_SHARE: Final = 0.2
 
 _NO_RESULT: Final = object()
 
+_callers: Final[ContextVar[tuple[AsyncHold, ...]]] = ContextVar("callers", default=())
+"""The keys of the cached calls that this code runs in. To wait for one of them would never end."""
+
 
 class AsyncCache:
     """The results of one function. `kvstore.recipes.cached` makes it, and describes it."""
@@ -64,6 +68,9 @@ class AsyncCache:
 
     async def get(self, key: str, compute: Callable[[], Awaitable[Any]]) -> Any:
         """Return the result under a key, and compute it if nobody else does."""
+        callers = [caller for caller in _callers.get() if caller.is_held]
+        if any(caller.key == key for caller in callers):
+            return await compute()
         if self._away_until:
             if boot_time() < self._away_until:
                 return await compute()
@@ -78,9 +85,11 @@ class AsyncCache:
             return result
         if not hold.first_version:
             return await compute()
+        _callers.set((*callers, hold))
         try:
             return await uncancelled(self._store(hold, await compute()))
         finally:
+            _callers.set(tuple(callers))
             with suppress(KVError):  # it expires
                 await hold.release()
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -47,6 +48,9 @@ _POLL_SHARE: Final = 0.2
 
 _NO_RESULT: Final = object()
 
+_callers: Final[ContextVar[tuple[Hold, ...]]] = ContextVar("callers", default=())
+"""The keys of the cached calls that this code runs in. To wait for one of them would never end."""
+
 
 class Cache:
     """The results of one function. `kvstore.recipes.cached` makes it, and describes it."""
@@ -65,6 +69,9 @@ class Cache:
 
     def get(self, key: str, compute: Callable[[], Any]) -> Any:
         """Return the result under a key, and compute it if nobody else does."""
+        callers = [caller for caller in _callers.get() if caller.is_held]
+        if any(caller.key == key for caller in callers):
+            return compute()
         if self._away_until:
             if boot_time() < self._away_until:
                 return compute()
@@ -79,9 +86,11 @@ class Cache:
             return result
         if not hold.first_version:
             return compute()
+        _callers.set((*callers, hold))
         try:
             return self._store(hold, compute())
         finally:
+            _callers.set(tuple(callers))
             with suppress(KVError):  # it expires
                 hold.release()
 
