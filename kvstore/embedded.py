@@ -309,7 +309,10 @@ class EmbeddedTransport:
             store.engine.close()
             raise
         entry = ClusterEntry(cluster_name, SLOT_COUNT, replicas=1)
-        startup, node = Startup(member, entry, store.engine, store.commit, lambda _: None), None
+        startup = Startup(
+            member, entry, store.engine, store.commit, lambda _: None, offload=offload
+        )
+        node = None
         try:
             self._running = node = await Node.start(startup, space=space)
             await node.wait_ready()
@@ -408,6 +411,22 @@ class EmbeddedLinks:
         """See `kvstore.client.exchange.Links`."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._links.close)
+
+
+async def offload(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a blocking function in a thread; once the main program has ended, call it directly.
+
+    Python shuts its thread pools down before it waits for other threads and runs `atexit`.
+    """
+    try:
+        called = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+    except RuntimeError as error:
+        if "shutdown" not in str(error):  # the pool has queued the call, and may still make it
+            raise
+    else:
+        return await called
+    await asyncio.sleep(0)
+    return function(*arguments)
 
 
 class _OnRelease:

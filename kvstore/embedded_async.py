@@ -13,7 +13,7 @@ from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import Broken, NotSent
 from kvstore.client.transport.in_process import IN_PROCESS
-from kvstore.embedded import CLOSED, start_store
+from kvstore.embedded import CLOSED, offload, start_store
 
 if TYPE_CHECKING:
     import os
@@ -62,7 +62,7 @@ class AsyncEmbeddedTransport:
 
     async def close(self) -> None:
         """Stop the node and unlock the directory."""
-        await asyncio.to_thread(self._store.close)
+        await offload(self._store.close)
 
 
 class AsyncEmbeddedLinks:

@@ -34,12 +34,16 @@ class Renewal:
         self._pause = pause
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="kvstore lease", daemon=True)
-        if not sys.is_finalizing():
-            self._thread.start()
+        try:
+            if not sys.is_finalizing():
+                self._thread.start()
+        except RuntimeError:  # Python 3.12 starts no thread for an `atexit` function either
+            if threading.main_thread().is_alive():
+                raise
 
     def stop(self) -> None:
         """Return when no renewal is under way any more."""
-        if not sys.is_finalizing():
+        if not sys.is_finalizing() and self._thread.ident is not None:
             self._stopping.set()
             self._thread.join()
 

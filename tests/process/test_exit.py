@@ -28,6 +28,24 @@ def test_an_embedded_store_is_open_for_all_exit_functions(tmp_path, program):
         assert db.get("last") == 1
 
 
+AT_EXIT = """
+import asyncio, atexit, sys, kvstore
+from kvstore import recipes
+db, other = kvstore.open(sys.argv[1], timeout=60), kvstore.open_async(sys.argv[2], timeout=60)
+@atexit.register
+def save():
+    with recipes.lock(db, "at exit"), db.open("large", "wb") as file:
+        file.write(bytes(3_000_000))
+    asyncio.run(other.close())
+"""
+
+
+def test_an_exit_function_needs_no_new_threads(tmp_path):
+    assert run(AT_EXIT, tmp_path / "one", tmp_path / "other") == ""
+    with kvstore.open(tmp_path / "one") as db, db.open("large") as file:
+        assert file.read() == bytes(3_000_000)
+
+
 IN_DEL = """
 import sys, kvstore
 from kvstore import recipes
