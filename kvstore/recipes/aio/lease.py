@@ -10,7 +10,7 @@ from weakref import WeakSet
 from kvstore.client.lowlevel import AsyncKeyWatch, async_run_flow, put_operation
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.aio.hold import AsyncHold, check_ttl
-from kvstore.recipes.aio.line import AsyncLine, line_of
+from kvstore.recipes.aio.line import AsyncLine, line_of, this_process
 from kvstore.recipes.concurrency import async_caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
 from kvstore.recipes.fence import take_with_fence
@@ -49,10 +49,13 @@ class AsyncLease:
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the lease as one that is not held: the key stays with this process."""
-        return self.__dict__ | {"_hold": None, "_losers": None}
+        return self.__dict__ | {"_hold": None, "_losers": None, "sender": this_process()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        sender = state.pop("sender")
         self.__dict__ = state | {"_losers": WeakSet()}
+        if self.value == sender:  # the value of a lock says which process has it
+            self.value = this_process()
 
     @property
     def _line(self) -> AsyncLine[AsyncHold]:

@@ -14,7 +14,7 @@ from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
 from kvstore.recipes.fence import take_with_fence
 from kvstore.recipes.sync.hold import Hold, check_ttl
-from kvstore.recipes.sync.line import Line, line_of
+from kvstore.recipes.sync.line import Line, line_of, this_process
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -50,10 +50,13 @@ class Lease:
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the lease as one that is not held: the key stays with this process."""
-        return self.__dict__ | {"_hold": None, "_losers": None}
+        return self.__dict__ | {"_hold": None, "_losers": None, "sender": this_process()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        sender = state.pop("sender")
         self.__dict__ = state | {"_losers": WeakSet()}
+        if self.value == sender:  # the value of a lock says which process has it
+            self.value = this_process()
 
     @property
     def _line(self) -> Line[Hold]:

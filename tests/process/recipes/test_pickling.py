@@ -2,6 +2,7 @@
 
 import multiprocessing
 import operator
+import os
 import pickle
 from concurrent.futures import ProcessPoolExecutor
 
@@ -20,6 +21,8 @@ def test_a_spawned_worker_shares_a_queue_and_a_lock(db):
         assert not worker.submit(operator.attrgetter("is_held"), lock).result()
         worker.submit(lock.release).result()
         assert db.get(lock.key)
+        owner = worker.submit(operator.attrgetter("value"), lock).result()
+        assert owner.startswith(f"process {worker.submit(os.getpid).result()} ")
     with queue.take(timeout=0) as job:
         assert job.value == "job"
 
