@@ -494,6 +494,8 @@ SHELL_TABLES = {
     "psql": " id | name \n----+------\n 1  | Ada\n 2  | Zoë\n(2 rows)\n\n",
     "psql unaligned": "id|name\n1|Ada\n2|Zoë\n(2 rows)\n",
     "mysql": "+--+----+\n| id | name |\n+--+----+\n| 1 | Ada |\n| 2 | Zoë |\n+--+----+\n",
+    "psql in German": " id | name \n----+------\n 1  | Ada\n 2  | Zoë\n(2 Zeilen)\n\n",
+    "narrow markdown": "| id | name |\n|-:|:--|\n| 1 | Ada |\n| 2 | Zoë |\n",
     "markdown": "| id | name |\n| --- | --- |\n| 1 | Ada |\n| 2 | Zoë |\n",
 }
 
@@ -532,10 +534,18 @@ def test_the_format_mysql_reads_all_escapes():
 
 @pytest.mark.parametrize("special", [["key", "value"], ["key"], ["value", "size", "version"]])
 def test_a_vocabulary_may_have_the_words_key_and_value(special):
-    vocabulary = {word: n for n, word in enumerate(["cat", "dog", "tree", *special])}
+    vocabulary = {word: n for n, word in enumerate([*map(str, range(30)), *special])}
     assert read(json.dumps(vocabulary), name="vocab.json") == (vocabulary, {})
     with pytest.raises(BadRequest, match="--format json if its members are keys"):
         read(json.dumps(vocabulary))
+
+
+@pytest.mark.parametrize("first", ["key", "id"])
+def test_an_object_that_may_be_a_row_is_read_as_keys_only_on_request(first):
+    row = {first: "user:1", "value": 5, "owner": "Ada", "note": "new", "tags": []}
+    with pytest.raises(BadRequest, match=r"add --key .*--format object"):
+        read(json.dumps(row), name="row.json")
+    assert read(json.dumps(row), form="object") == (row, {})
 
 
 WIDE = {f"field{n}": n for n in range(5_000)}

@@ -33,15 +33,15 @@ if TYPE_CHECKING:
 _BLANKS: Final = re.compile(r"[ \t\r\n]*")
 _SYNTAX: Final = json.JSONDecoder(parse_int=str, parse_float=str)
 """Finds the end of a value that cannot be stored."""
-_OTHER_FIELDS_MAX: Final = 2
-"""With more unknown members than this beside "key" or "value", a single object is no entry."""
+_ROW_FIELDS_MAX: Final = 20
+"""A larger object is no row although it has the words "key" or "value", as vocabularies do."""
 _CHUNK_CHARS: Final = 1 << 16
 _OBJECT_CHARS_MAX: Final = 8 * ROW_BYTES_MAX
 """The longest document that is a single object. It must fit into memory."""
 
 
 def read_json(
-    text: io.TextIOWrapper, shape: Shape, note: Callable[[str], None], *, may_have_keys: bool
+    text: io.TextIOWrapper, shape: Shape, note: Callable[[str], None], form: str
 ) -> Iterator[AnyRow]:
     """Yield the rows of a JSON file.
 
@@ -49,8 +49,8 @@ def read_json(
         text: The content of the file.
         shape: How rows become keys and values.
         note: Called with a remark about content that is not stored.
-        may_have_keys: Whether the members of a single object may be keys with their values. For
-            JSON lines they may not, because there a single object is a single row.
+        form: With "object", the members of objects are keys with their values. With "json", those
+            of a single object may be. With "jsonl", a single object is a single row.
     """
     number, begin = 1, text.readline(ROW_BYTES_MAX)
     while begin.isspace():
@@ -59,10 +59,12 @@ def read_json(
         values = _document_values(_Document(text, number, begin))
     else:
         values = _line_values(chain([(number, begin)], numbered_lines(text, number)))
-    if not begin.lstrip().startswith("["):
+    if form == "object":
+        values = _members(values)
+    elif not begin.lstrip().startswith("["):
         values = _rows_within(values, shape, note)
         if shape.key_field is None:
-            values = _single_object(values, note, may_have_keys=may_have_keys)
+            values = _single_object(values, shape, note, form)
     for number, value in values:
         try:
             if isinstance(value, BadRequest):
@@ -126,36 +128,46 @@ def _is_row(value: Any, shape: Shape) -> bool:
     return isinstance(value, dict) and wanted <= value.keys()
 
 
-def _single_object(values: Values, note: Callable[[str], None], *, may_have_keys: bool) -> Values:
-    """If there is only one object, and it is no entry, yield its members as entries."""
+def _single_object(values: Values, shape: Shape, note: Callable[[str], None], form: str) -> Values:
+    """If there is only one object, and it is no row, yield its members as entries."""
     first, second = next(values, None), next(values, None)
-    if first is not None and second is None:
-        number, value = first
-        if isinstance(value, dict) and _has_keys(value):
-            if not may_have_keys:
-                advice = "add --key FIELD if it is a row, or --format json if its members are keys"
-                yield number, BadRequest(f"this is one object, and no entry: {advice}")
-                return
-            if "key" in value:
-                note(
-                    f"each of the {len(value):,} members is a key; if it is one row, add --key key"
-                )
-            for name, member in value.items():
-                yield number, {"key": name, "value": member}
-            return
-    yield from (found for found in (first, second) if found is not None)
-    yield from values
+    if first is None or second is not None or not _is_no_entry(first[1]):
+        yield from (found for found in (first, second) if found is not None)
+        yield from values
+        return
+    number, value = first
+    if value.keys() & {"key", "value"} and len(value) <= _ROW_FIELDS_MAX:
+        try:
+            make_row(number, value, shape)
+        except BadRequest as error:
+            value = BadRequest(f"{error}; if its members are keys, add --format object")
+        yield number, value
+    elif form == "jsonl":
+        advice = "add --key FIELD if it is a row, or --format json if its members are keys"
+        yield number, BadRequest(f"this is one object, and no entry: {advice}")
+    else:
+        if "key" in value:
+            note(f"each of the {len(value):,} members is a key; if it is one row, add --key key")
+        yield from _members(iter([first]))
 
 
-def _has_keys(value: dict[str, Any]) -> bool:
-    """Whether the members of an object are keys, and not the fields of an entry.
-
-    Vocabularies have the words "key" and "value", too. There they are two members among many.
-    """
+def _is_no_entry(value: Any) -> bool:
+    """Whether this is an object that neither `kvstore dump` nor another store has written."""
+    if not isinstance(value, dict):
+        return False
     if not value.keys() & {"key", "value"}:
         return True
-    others = value.keys() - ENTRY_FIELDS - PIECE_FIELDS - {"sha256"}
-    return len(others) > _OTHER_FIELDS_MAX and entry_of(value) is value
+    return bool(value.keys() - ENTRY_FIELDS - PIECE_FIELDS) and entry_of(value) is value
+
+
+def _members(values: Values) -> Values:
+    """Yield the members of objects as entries."""
+    for number, value in values:
+        if isinstance(value, dict):
+            for name, member in value.items():
+                yield number, {"key": name, "value": member}
+        else:
+            yield number, value
 
 
 def _document_values(document: _Document) -> Values:

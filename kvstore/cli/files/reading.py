@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kvstore.cli.files.rows import AnyRow, Shape
     from kvstore.cli.files.source import Source
 
-FORMATS: Final = ("jsonl", "json", "csv", "msgpack", "mysql")
+FORMATS: Final = ("jsonl", "json", "csv", "msgpack", "mysql", "object")
 _SUFFIXES: Final = {
     **dict.fromkeys((".jsonl", ".ndjson"), "jsonl"),
     ".json": "json",
@@ -68,7 +68,7 @@ def read_rows(
         rows = _of_each_read(source, table)
     else:
         text = source.text(options.encoding)
-        rows = _of_each_read(source, read_json(text, shape, note, may_have_keys=form == "json"))
+        rows = _of_each_read(source, read_json(text, shape, note, form))
     seen: list[AnyRow] = []
     bad: list[BadRow] = []
     for found in rows:

@@ -56,8 +56,9 @@ _HEADER_LINES_MAX: Final = 50
 _DELIMITER_LINE: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _TEXT_FORMULA: Final = re.compile(r'="((?:[^"]|"")*)"')
 _ROW_NUMBER: Final = re.compile(r"\d+(\.0+)?")
-_RULE: Final = re.compile(r"[-+|:= ]*---[-+|:= ]*|-+\+[-+]+")
-_ROW_COUNT: Final = re.compile(r"\(\d+ rows?( affected)?\)|\d+ rows? in set( \(.*\))?")
+_RULE: Final = re.compile(r"[-+|:= ]*---[-+|:= ]*|-+\+[-+]+|(\| ?:?-+:? ?)+\|")
+_ROW_COUNT: Final = re.compile(r"\(\d+ \w+( affected)?\)|\d+ rows? in set( \(.*\))?")
+"""psql writes "rows" in the language of its user."""
 _ESCAPE: Final = re.compile(r"\\(.)")
 _ESCAPED: Final = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a"}
 """What these characters mean to MySQL after a backslash; any other means itself."""
