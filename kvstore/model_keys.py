@@ -16,6 +16,7 @@ from typing import Final
 INDEXES: Final = "model:"
 FILES: Final = "model-files:"
 PARTS: Final = f"{FILES}parts/"
+LEASES: Final = "model-users:"
 
 _ID: Final = "[0-9a-f]{12}8[0-9a-f]{3}([0-9a-f]{16})"
 """Earlier releases made UUIDs of version 4, which have a 4 in the place of the 8."""

@@ -29,6 +29,7 @@ from kvstore.cluster.operations import ABSENT, Found, Get, Put
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import MANIFEST_FORMAT, decode_record, is_expired, is_manifest
 from kvstore.errors import (
+    AuthError,
     CorruptValue,
     DiskFull,
     KVError,
@@ -207,6 +208,8 @@ class Restoring:
                 self._client.put(key, to_builtins(index), if_version=entry.version)
                 return True
             except (CorruptValue, DecodeError):  # the registry has not written this key
+                return False
+            except AuthError:  # a token that only writes restores the keys that do not exist
                 return False
             except VersionConflict:
                 continue

@@ -257,7 +257,7 @@ def list_(url: str, timeout: float, output: str, name: str | None) -> None:
             number = now.number if (now := registry.current(model)) else None
             numbers = sorted(service.replicas) if service else []
             serves = numbers if output == "json" else ",".join(map(str, numbers))
-            reason = service.reasons.get(number or 0, "") if service else ""
+            reason = _reason(output, service, number or 0) if service else ""
             rows.append((model, number, len(registry.revisions(model)), serves, reason))
     columns = ("model", "current", "revisions", "served", "reason")
     shown = len(columns) if any(services.values()) else 3
@@ -333,6 +333,12 @@ def clean(url: str, timeout: float, limit: int | None) -> None:
             click.echo(folder)
 
 
+def _reason(output: str, service: Served, number: int) -> str:
+    """Return why a revision is not served. It may quote an engine, with escape sequences."""
+    reason = service.reasons.get(number, "")
+    return reason if output == "json" else shown(reason)
+
+
 def _print_revisions(output: str, registry: Registry, name: str, service: Served | None) -> None:
     now, aliases = registry.current(name), registry.aliases(name)
     rows: list[tuple[object, ...]] = []
@@ -351,5 +357,5 @@ def _print_revisions(output: str, registry: Registry, name: str, service: Served
             names = shown(",".join(own))
             rows.append((number, created, size, shown(values), shown(tags), current, names))
         if service:
-            rows[-1] += (service.replicas[number], service.reasons.get(number, ""))
+            rows[-1] += (service.replicas[number], _reason(output, service, number))
     print_rows(output, (*_COLUMNS, "replicas", "reason") if service else _COLUMNS, rows)

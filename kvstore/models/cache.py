@@ -31,7 +31,7 @@ _BESIDE_COPY: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")
 
 
 class HeldCopy:
-    """A copy that stays in the cache until `close`, the end of a ``with`` block, or of the process.
+    """A copy that stays in the cache while this object is open and referenced, like an open file.
 
     Attributes:
         folder: Where it is. ``with`` gives this path.
@@ -132,9 +132,9 @@ class Cache:
         last = max((each for each in others if each != own), key=os.path.getmtime, default=own)
         return [own, last]
 
-    def disk_space(self) -> tuple[int, int]:
-        """Return the size of the cache's disk, and its free bytes."""
-        return disk_usage(self._path)
+    def free_bytes(self) -> int:
+        """Return the room on the cache's disk."""
+        return disk_usage(self._path)[1]
 
     def copies(self) -> list[CachedCopy]:
         """Return all copies, those that were used longest ago first."""
@@ -142,7 +142,7 @@ class Cache:
         for parent, folders, _ in os.walk(self._path):
             for name in sorted(folders):  # a copy comes after what is beside it, and replaces that
                 beside = _BESIDE_COPY.fullmatch(name)
-                if not beside and not _COPY.fullmatch(name):
+                if not beside and not _is_copy(Path(parent, name)):
                     continue
                 folders.remove(name)
                 folder = Path(parent, beside[1] if beside else name)
@@ -180,6 +180,15 @@ class Cache:
             if whole and Folder(copy.folder).has_only(whole, set()):
                 return copy.folder
         return None
+
+
+def _is_copy(folder: Path) -> bool:
+    """Return whether a folder is a copy. A model may have such a name, too, but it has copies."""
+    if not _COPY.fullmatch(folder.name):
+        return False
+    with suppress(OSError):  # another process removes it
+        return list_of(folder).exists() or not any(folder.rglob(".[0-9]*-*.ringkv*"))
+    return False
 
 
 def _name_of(revision: Revision) -> str:

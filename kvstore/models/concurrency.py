@@ -11,12 +11,13 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.client import ValueReader
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 
     from kvstore.client import Entry
 
@@ -48,7 +49,8 @@ class Job(Generic[T]):
 
     def give_up(self, interrupted_s: float = _JOB_S) -> None:
         """Wait for the function, after Ctrl-C only for so many seconds, and ignore its result."""
-        self._thread.join(interrupted_s if _is_interrupted() else None)
+        is_interrupted = isinstance(sys.exception(), KeyboardInterrupt)
+        self._thread.join(interrupted_s if is_interrupted else None)
 
 
 class AsyncJob(Generic[T]):
@@ -67,21 +69,29 @@ class AsyncJob(Generic[T]):
         await asyncio.gather(self._task, return_exceptions=True)
 
 
-def clean_up(work: Callable[[], object]) -> None:
-    """Call a function from a ``finally`` block; after Ctrl-C, do not wait long for it."""
-    if _is_interrupted():
-        Job(work).give_up(_CLEAN_UP_S)
-    else:
-        work()
+@contextmanager
+def ending_with(clean_up: Callable[[], object]) -> Iterator[None]:
+    """Call a function at the end of a block; if Ctrl-C has ended that, do not wait long for it."""
+    is_interrupted = False
+    try:
+        yield
+    except KeyboardInterrupt:
+        is_interrupted = True
+        raise
+    finally:
+        if is_interrupted:
+            Job(clean_up).give_up(_CLEAN_UP_S)
+        else:
+            clean_up()
 
 
-async def async_clean_up(work: Callable[[], Awaitable[object]]) -> None:
-    """Call a function from a ``finally`` block."""
-    await work()
-
-
-def _is_interrupted() -> bool:
-    return isinstance(sys.exception(), KeyboardInterrupt)
+@asynccontextmanager
+async def async_ending_with(clean_up: Callable[[], Awaitable[object]]) -> AsyncIterator[None]:
+    """Call a function at the end of a block."""
+    try:
+        yield
+    finally:
+        await clean_up()
 
 
 class RawFile(io.RawIOBase):

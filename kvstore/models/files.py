@@ -68,31 +68,28 @@ and show it, before they change anything."""
 class Selection:
     """Says which files and folders are left out.
 
-    A pattern matches the end of a path, as ``*.pt``, ``logs`` and ``runs/*/tmp`` do.
+    A pattern matches the end of a path, as ``*.pt``, ``logs`` and ``runs/*/tmp`` do. Nothing
+    within a folder that is left out is looked at.
 
     Args:
         exclude: Patterns of what is left out.
         include: Patterns of what is published, even if `exclude` or `OF_TOOLS` matches it.
 
     Raises:
-        BadRequest: a pattern is empty or absolute.
+        BadRequest: a pattern is empty or absolute, or has ``**`` in its middle.
     """
 
     def __init__(self, exclude: Iterable[str] = (), include: Iterable[str] = ()) -> None:
-        self._exclude, self._include = (
-            [each] if isinstance(each, str) else list(each) for each in (exclude, include)
-        )
-        for pattern in (*self._exclude, *self._include):
-            if not PurePosixPath(pattern).parts or pattern.startswith("/"):
-                raise BadRequest(f"{pattern!r} is no pattern: write one such as '*.pt' or 'logs'")
+        self._exclude, self._include = _patterns(exclude), _patterns(include)
+        self._matched: set[str] = set()
 
     def skips(self, name: str, *, is_named: bool = False) -> bool:
         """Return whether a file or folder is left out; `is_named` if the caller has listed it."""
         path = PurePosixPath(name)
-        if any(map(path.match, self._include)):
-            return False
-        if any(map(path.match, self._exclude)):
-            return True
+        matching = set(filter(path.match, self._exclude | self._include))
+        self._matched |= matching
+        if matching:
+            return matching.isdisjoint(self._include)
         if not is_named and any(map(path.match, OF_TOOLS)):
             log.warning("%r is left out, as it may have secrets; --include publishes it", name)
             return True
@@ -102,6 +99,27 @@ class Selection:
         """Return whether a file that the caller has listed, or one of its folders, is left out."""
         path = PurePosixPath(name)
         return any(self.skips(str(each), is_named=True) for each in (path, *path.parents[:-1]))
+
+    def warn_of_unmatched(self) -> None:
+        """Name the patterns that are paths and have matched nothing: they are easy to get wrong."""
+        for pattern in sorted((self._exclude | self._include) - self._matched):
+            if len(PurePosixPath(pattern).parts) > 1:
+                log.warning(
+                    "%r matches nothing: give a path within the published folder, and none within "
+                    "a folder that is left out",
+                    pattern,
+                )
+
+
+def _patterns(given: Iterable[str]) -> set[str]:
+    """Check patterns. All match at any depth, so ``**/`` at their beginning adds nothing."""
+    found = set()
+    for text in [given] if isinstance(given, str) else given:
+        path = PurePosixPath(pattern := text.removeprefix("**/"))
+        if not path.parts or path.is_absolute() or "**" in path.parts[:-1]:
+            raise BadRequest(f"{text!r} is no pattern: write one such as '*.pt' or 'logs'")
+        found.add(pattern)
+    return found
 
 
 def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
@@ -130,6 +148,7 @@ def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
                     "two of these files have the same name: give a folder or a mapping"
                 )
         found = {name: file for name, file in found.items() if not selection.skips_named(name)}
+    selection.warn_of_unmatched()
     if not found:
         raise BadRequest(f"there are no files in {files!r:.200}")
     for file in found.values():

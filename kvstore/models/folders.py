@@ -22,7 +22,7 @@ import sys
 import unicodedata
 import uuid
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -147,12 +147,10 @@ class Folder:
         self._new = self._beside(files_id[:8])
         self._remove_new(but=self._new)
         self._new.mkdir(exist_ok=True)
-        names: dict[str, str] = {}
-        for name in [*kept, *(info.name for info in infos)]:
-            folded = unicodedata.normalize("NFD", name.casefold())  # as macOS compares
-            if (other := names.setdefault(folded, name)) != name and ignores_case(self._new):
-                self._remove_new()
-                raise BadRequest(f"{other!r} and {name!r} would be one file on this disk")
+        clash = _differing_in_case([*kept, *(info.name for info in infos)])
+        if clash and ignores_case(self._new):
+            self._remove_new()
+            raise BadRequest(f"{clash[0]!r} and {clash[1]!r} would be one file on this disk")
         missing = [info for info in infos if not Copy(info, self._path).has_size()]
         return sum(max(0, info.size - Copy(info, self._new).size()) for info in missing)
 
@@ -366,6 +364,20 @@ def downloaded_files(folder: Path) -> list[Path]:
     """Return the files that downloads have put into a folder."""
     filled = read_list(list_of(folder.resolve())) or read_list(folder / _OWN) or Filled()
     return [folder / name for name in sorted(filled.files)]
+
+
+def _differing_in_case(files: Sequence[str]) -> tuple[str, str] | None:
+    """Find a file whose name macOS takes for that of another file, or of a folder."""
+
+    def folded(name: str) -> str:
+        return unicodedata.normalize("NFD", name.casefold())
+
+    folders = {str(parent) for file in files for parent in PurePosixPath(file).parents}
+    names = {folded(folder): folder for folder in folders}
+    for file in files:
+        if (other := names.setdefault(folded(file), file)) != file:
+            return other, file
+    return None
 
 
 def _is_mounted(path: Path) -> bool:

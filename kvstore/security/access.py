@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
 _NO_FAULTS: Final[Mapping[int, Failed]] = {}
 _MODEL_PARTS: Final = model_keys.PARTS.encode()
+_MODEL_LEASES: Final = model_keys.LEASES.encode()
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -139,13 +140,16 @@ def _may_write(access: Access, key: bytes) -> bool:
     """Whether a caller may write a key.
 
     A token for single models may need the prefix of all lists, for revisions of earlier releases.
-    That prefix does not let it change a list that is known to belong to another model.
+    That prefix does not let it change a list that is known to belong to another model. The
+    prefix of all leases holds for the models that the token may download.
     """
     if (owner := model_keys.owner_of_key(key)) is not None:
         owners, has_more = _models_of(access.write)
         if owner in owners:
             return True
-        if owners and not has_more:
+        readable, reads_more = _models_of(access.read)
+        is_download = key.startswith(_MODEL_LEASES) and (reads_more or owner in readable)
+        if owners and not has_more and not is_download:
             return False
     return key.startswith(access.write)
 

@@ -118,3 +118,23 @@ def test_a_complete_copy_is_used_without_the_store(models, db, tmp_path):
             alone.download("m", number, offline=True)
     with pytest.raises(BadRequest, match="give its number"):
         alone.download("m", "canary", offline=True)
+
+
+@pytest.mark.parametrize("name", ["1000-a1b2c3d4", "runs/1000-a1b2c3d4/lora"])
+def test_the_folder_of_a_model_is_not_taken_for_a_copy(models, name):
+    models.publish(name, {"weights": b"1"})
+    with models.hold(name, 1) as folder:
+        assert models.clean(limit=0) == []
+    assert models.download(name, 1, offline=True) == folder
+    assert models.clean(limit=0) == [folder]
+
+
+def test_no_copy_goes_for_a_download_that_does_not_fit_anyway(models, tmp_path, monkeypatch):
+    publish(models, 1)
+    models.download("m", 1)
+    models.publish("m", {"weights": bytes(2 * MIB)})
+    for module in ("cache", "folders"):
+        monkeypatch.setattr(f"kvstore.models.{module}.disk_usage", lambda _: (99 * MIB, 0))
+    with pytest.raises(OSError, match="no room"):
+        models.download("m", 2)
+    assert numbers(tmp_path / "cache") == [1]

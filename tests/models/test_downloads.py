@@ -294,3 +294,12 @@ def test_files_that_would_be_one_on_this_disk_are_refused(models, tmp_path, monk
     monkeypatch.setattr(folders, "ignores_case", lambda _: True)
     with pytest.raises(BadRequest, match=r"'A.txt' and 'a.txt' would be one file on this disk"):
         models.download("digits", revision.number)
+
+
+def test_a_file_and_a_folder_that_would_be_one_on_this_disk_are_refused(models, monkeypatch):
+    models.publish("m", {"LICENSE": b"1", "license/other": b"2"})
+    models.publish("m", {"Docs/a": b"1", "docs/b": b"2"})
+    monkeypatch.setattr(folders, "ignores_case", lambda _: True)
+    with pytest.raises(BadRequest, match="'license' and 'LICENSE' would be one file"):
+        models.download("m", 1)
+    assert len(content(models.download("m", 2))) == 2

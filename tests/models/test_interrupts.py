@@ -6,6 +6,7 @@ import threading
 import pytest
 
 from kvstore.models import Registry
+from tests.support.model_files import Watched
 from tests.support.waiting import WAIT_S
 
 
@@ -44,3 +45,14 @@ def test_ctrl_c_does_not_wait_for_the_network(models, db, tmp_path, transfer):
         silent.publish("m", {"f": b"2"}) if transfer == "publish" else silent.download("m", 1)
     network.ended.set()
     assert not network.waited_in_vain
+
+
+def test_a_program_that_publishes_after_ctrl_c_waits_for_the_clean_up(models, db):
+    models.publish("m", {"weights": b"1"})
+    threads = {}
+    watched = Watched(db, lambda call, *_: threads.update({call: threading.current_thread()}))
+    try:
+        raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        Registry(watched).publish("m", {"weights": b"2"}, keep=1)
+    assert threads["delete_many"] is threading.current_thread()

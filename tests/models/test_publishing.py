@@ -126,3 +126,14 @@ def test_a_tilde_is_the_home_directory(models, tmp_path, monkeypatch):
         number = models.publish("m", files).number
         assert models.download("m", number, to="~/copy") == tmp_path / "home/copy"
         assert content(tmp_path / "home/copy") == {"f": b"1"}
+
+
+def test_a_pattern_does_what_it_seems_to_or_says_that_it_does_not(models, tmp_path, caplog):
+    out = folder_with(tmp_path / "out", dict.fromkeys([".env", "a/b/.env", "logs/1", "w"], b""))
+    models.publish("m", out, exclude=["**/.env", "logs/**", "*.pt"])
+    assert (names(models, 1), caplog.text) == (["w"], "")
+    models.publish("m", out, exclude=["out/logs", "a"], include="a/b")
+    assert "'out/logs' matches nothing" in caplog.text
+    assert "'a/b' matches nothing" in caplog.text
+    with pytest.raises(BadRequest, match="is no pattern"):
+        models.publish("m", out, exclude="a/**/.env")

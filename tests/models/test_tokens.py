@@ -31,7 +31,8 @@ def rights_of(command):
 async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path):
     publisher, reader = map(rights_of, commands("security.md", "Tokens for one model"))
     wider = {right: [*publisher[right], b"model-files:{", b"model-users:"] for right in publisher}
-    rights = [{"read": [b"model"], "write": [b"model"]}, publisher, reader, wider]
+    tuner = {"read": [b"model"], "write": wider["write"]}
+    rights = [{"read": [b"model"], "write": [b"model"]}, publisher, reader, wider, tuner]
     async with running_cluster(
         tmp_path, "", security=lambda: NodeSecurity(certs / "node")
     ) as cluster:
@@ -40,12 +41,15 @@ async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path)
             tokens = [await make_token(record, f"t{n}", **each) for n, each in enumerate(rights)]
         guard = site.security.guard
         await until(lambda: isinstance(guard.admit(tokens[-1], "", "test"), Access), "it is known")
-        admin, writes, reads, also_older = (client(site, certs, token) for token in tokens)
-        async with admin, writes, reads, also_older:
+        admin, writes, reads, also_older, reads_all = (client(site, certs, t) for t in tokens)
+        async with admin, writes, reads, also_older, reads_all:
             own, read = AsyncRegistry(writes), AsyncRegistry(reads, cache=tmp_path / "cache")
             for data in (b"1", b"2", bytes(2_000_000)):
                 await own.publish("chat", {"weights": data, "same": b"0"}, keep=2)
             await own.promote("chat", 3)
+            await own.promote("chat", 2)
+            assert (await own.rollback("chat")).number == 3
+            assert await read.refusals("chat") == {}
             await own.clean()
             assert len([key async for key, _ in admin.scan("model-files:")]) == 2 * 2 + 3
             assert content(await read.download("chat")) == {"weights": data, "same": b"0"}
@@ -64,6 +68,10 @@ async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path)
                 for db in (writes, reads):
                     with pytest.raises(AuthError):
                         await db.get(key)
+
+            await reads_all.put(f"model-users:{{{theirs}}}/download", None)
+            with pytest.raises(AuthError):
+                await reads_all.put(f"model-files:{{{theirs}}}", b"other")
 
             await admin.put_many(OF_AN_EARLIER_RELEASE)
             older = next(key for key in OF_AN_EARLIER_RELEASE if key.startswith("model-files:"))

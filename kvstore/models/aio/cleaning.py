@@ -69,16 +69,17 @@ class AsyncCleaner:
         stay: a program may serve them without holding them.
         """
         copies = await asyncio.to_thread(self._cache.copies)
-        disk, free = await asyncio.to_thread(self._cache.disk_space)
+        free = await asyncio.to_thread(self._cache.free_bytes)
         excess = size + _SPARE_BYTES - free
         if self._limit is not None:
             excess = max(excess, size + await self._size(copies) - self._limit)
-        if excess <= 0 or size > disk:
+        if excess <= 0:
             return
         known = await self._with_indexes([copy for copy in copies if not copy.is_of(revision)])
         known.sort(key=lambda pair: not _is_removed(*pair))
         spare = [copy for copy, index in known if not any(map(copy.is_of, index.served()))]
-        await asyncio.to_thread(_free, spare, excess)
+        if size <= free + await self._size(spare):  # otherwise the download fails anyway
+            await asyncio.to_thread(_free, spare, excess)
 
     async def _size(self, copies: list[CachedCopy]) -> int:
         return sum([await asyncio.to_thread(copy.size) for copy in copies])

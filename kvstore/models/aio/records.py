@@ -38,7 +38,7 @@ import msgspec
 
 from kvstore import recipes
 from kvstore.errors import AuthError, CorruptValue
-from kvstore.model_keys import INDEXES, PARTS, owner_of_id, owner_of_name
+from kvstore.model_keys import INDEXES, LEASES, PARTS, owner_of_id, owner_of_name
 from kvstore.models.files import FileInfo, decode_list, encode_list, is_in_parts
 from kvstore.models.index import Index, Revision, check_name, decode_index
 from kvstore.models.parts import Layout, Part, decode_layout, parts_of_whole
@@ -238,4 +238,4 @@ def _layout_key(files_id: str) -> str:
 
 
 def _users(files_id: str) -> str:
-    return f"model-users:{{{files_id}}}/"
+    return f"{LEASES}{{{files_id}}}/"

@@ -19,7 +19,7 @@ from kvstore.models.aio.reader import AsyncReader
 from kvstore.models.aio.records import AsyncRecords, index_key
 from kvstore.models.aio.trials import AsyncTrials
 from kvstore.models.aio.uploads import AsyncUpload
-from kvstore.models.concurrency import async_clean_up
+from kvstore.models.concurrency import async_ending_with
 from kvstore.models.files import (
     FileInfo,
     Files,
@@ -126,15 +126,13 @@ class AsyncRegistry:
             with suppress(KVError):  # the next `publish` does it
                 await self._records.remove_garbage(name)
 
-        try:
+        async with async_ending_with(end):
             await user.acquire()
             await self._records.change(name, lambda index: index.begin(revision, keep))
             upload = AsyncUpload(self._client, name, revision.files_id, user)
             size = await upload.store(snapshot, progress)
             done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
             return await self._records.change(name, lambda index: index.publish(done, keep))
-        finally:
-            await async_clean_up(end)
 
     async def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.

@@ -69,16 +69,17 @@ class Cleaner:
         stay: a program may serve them without holding them.
         """
         copies = self._cache.copies()
-        disk, free = self._cache.disk_space()
+        free = self._cache.free_bytes()
         excess = size + _SPARE_BYTES - free
         if self._limit is not None:
             excess = max(excess, size + self._size(copies) - self._limit)
-        if excess <= 0 or size > disk:
+        if excess <= 0:
             return
         known = self._with_indexes([copy for copy in copies if not copy.is_of(revision)])
         known.sort(key=lambda pair: not _is_removed(*pair))
         spare = [copy for copy, index in known if not any(map(copy.is_of, index.served()))]
-        _free(spare, excess)
+        if size <= free + self._size(spare):  # otherwise the download fails anyway
+            _free(spare, excess)
 
     def _size(self, copies: list[CachedCopy]) -> int:
         return sum([copy.size() for copy in copies])

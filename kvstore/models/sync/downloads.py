@@ -20,7 +20,7 @@ from kvstore.errors import (
     ValueReplaced,
 )
 from kvstore.models.cache import Cache, HeldCopy
-from kvstore.models.concurrency import clean_up
+from kvstore.models.concurrency import ending_with
 from kvstore.models.files import FileInfo, Progress, Progressing, no_such_file
 from kvstore.models.folders import NO_LOCKS, Filled, Folder, downloaded_files
 from kvstore.models.index import Index, NoSuchRevision, Revision
@@ -84,22 +84,21 @@ class Downloads:
         revision = (self._records.index(name)).find(number)
         target = self._cache.folder_of(name, revision) if to is None else user_path(to)
         user = self._records.user_of(revision.files_id)
-        try:
+        with ending_with(user.release):
             with suppress(AuthError):  # a token that only reads cannot keep the files in the store
                 user.acquire()
             index = self._index_with(name, revision)
-            infos = self._records.files(revision)
-            if file is not None:
-                infos = [info for info in infos if info.name == file]
-                if not infos:
-                    raise no_such_file(file, name, revision.number)
-            wanted = _Wanted(name, index, revision, infos, file is None, to is None)
-            self._update(target, wanted, progress)
-        except (CorruptValue, ValueReplaced):
-            self._index_with(name, revision)
-            raise
-        finally:
-            clean_up(user.release)
+            try:
+                infos = self._records.files(revision)
+                if file is not None:
+                    infos = [info for info in infos if info.name == file]
+                    if not infos:
+                        raise no_such_file(file, name, revision.number)
+                wanted = _Wanted(name, index, revision, infos, file is None, to is None)
+                self._update(target, wanted, progress)
+            except (CorruptValue, ValueReplaced):
+                self._index_with(name, revision)
+                raise
         if to is None:
             with suppress(OSError):  # this user may only read the cache
                 os.utime(target)

@@ -14,7 +14,7 @@ import msgspec
 from kvstore.client import Entry, LargeValue
 from kvstore.errors import AuthError, BadRequest, CorruptValue, KVError
 from kvstore.model_keys import INDEXES, new_files_id
-from kvstore.models.concurrency import clean_up
+from kvstore.models.concurrency import ending_with
 from kvstore.models.files import (
     FileInfo,
     Files,
@@ -126,15 +126,13 @@ class Registry:
             with suppress(KVError):  # the next `publish` does it
                 self._records.remove_garbage(name)
 
-        try:
+        with ending_with(end):
             user.acquire()
             self._records.change(name, lambda index: index.begin(revision, keep))
             upload = Upload(self._client, name, revision.files_id, user)
             size = upload.store(snapshot, progress)
             done = msgspec.structs.replace(revision, size=size, created=datetime.now(UTC))
             return self._records.change(name, lambda index: index.publish(done, keep))
-        finally:
-            clean_up(end)
 
     def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.

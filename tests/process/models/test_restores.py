@@ -11,7 +11,7 @@ from kvstore.backup import restoring
 from kvstore.backup.copying import back_up
 from kvstore.backup.folder import LocalFolder
 from kvstore.client.address import parse_url
-from kvstore.errors import BadRequest, CorruptValue
+from kvstore.errors import AuthError, BadRequest, CorruptValue
 from kvstore.models import NoSuchRevision, Registry
 from kvstore.recipes import LeaseLost
 from tests.support.cluster_processes import running_cluster
@@ -57,6 +57,19 @@ def test_the_manual_brings_back_one_model(url, db, models, tmp_path):
     assert content(models.download("chat")) == {"weights": bytes(2_000_000), "notes": b"1"}
     assert list(db.scan("model-files:parts/other:")) == []
     assert models.publish("chat", {"notes": b"3"}).number == 3
+
+
+def test_a_restore_needs_no_right_to_read(url, db, models, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise AuthError("it may read no keys")
+
+    models.publish("m", {"weights": b"1"})
+    backup = take_backup(url, tmp_path / "saved")
+    db.delete_many([key for key, _ in db.scan()])
+    with monkeypatch.context() as patch:
+        patch.setattr(type(db), "get_entry", refuse)
+        restore(db, tmp_path / "saved", backup)
+    assert content(models.download("m", 1)) == {"weights": b"1"}
 
 
 def test_a_restore_writes_each_key_after_those_that_name_it(url, db, models, tmp_path, monkeypatch):
