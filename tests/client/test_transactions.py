@@ -148,6 +148,7 @@ def test_after_a_mistake_nothing_is_written(db):
         (lambda tx: (tx.put("a", 1), tx.put("b", 1)), "do not share a tag"),
         (lambda tx: kept[0].put("{s}a", 1), "is over"),
         (lambda tx: [tx.put(f"{{s}}{n}", n) for n in range(8_193)], "up to 8,192 keys"),
+        (lambda tx: tx.put("a", bytes(2**20 + 1)), "1 MiB, also if it is bytes"),
         (for_asyncio, "not an `async def`"),
         (lambda tx: (tx.put(key, 1) for key in ["a"]), "generator"),
     ]:
@@ -217,3 +218,36 @@ def test_an_unknown_outcome_is_settled_once(verdict, result):
         assert db.get("k") == 11
         with pytest.raises(BadRequest, match="not the id of a transaction"):
             db.transact(add, operation_id="1-1-")
+
+
+def test_a_key_that_came_and_went_around_one_read_is_noticed(db, monkeypatch):
+    """The coin is at `b`, except at the moment when `b` is read."""
+    exchange, moved = db._driver.transport.exchange, []
+
+    def move_away_and_back(sends, deadline):
+        if moved or getattr(sends[0].frame, "ops", None) != [Get(b"{s}b")]:
+            return exchange(sends, deadline)
+        moved.append(True)
+        db.batch({"{s}a": 1, "{s}b": 0})
+        answers = exchange(sends, deadline)
+        db.batch({"{s}b": 1}, deletes=["{s}a"])
+        return answers
+
+    db.put("{s}b", 1)
+    monkeypatch.setattr(db._driver.transport, "exchange", move_away_and_back)
+    assert db.transact(lambda tx: tx.get("{s}a", 0) + tx.get("{s}b", 0)) == 1
+    assert moved
+
+
+def test_keep_means_the_time_to_live_after_the_own_writes(db):
+    def write(tx):
+        tx.put("{s}new", 1, ttl=1_000)
+        tx.put("{s}for ever", 1)
+        tx.delete("{s}deleted")
+        for key in ("{s}new", "{s}for ever", "{s}deleted", "{s}kept", "{s}kept"):
+            tx.put(key, 2, ttl="keep")
+
+    db.put_many({"{s}for ever": 0, "{s}deleted": 0, "{s}kept": 0}, ttl=1_000)
+    db.transact(write)
+    expiring = [key for key, entry in db.scan_entries("{s}") if entry.expires_at]
+    assert expiring == ["{s}kept", "{s}new"]

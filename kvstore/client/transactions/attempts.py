@@ -13,13 +13,16 @@ know, from cheap to expensive:
    were there already at the point in time that is known.
 2. The keys are read again, and have the same versions. No version returns, so they had them all
    the time in between. A single new key needs no second read: it marks the point in time.
-3. An absent key may have come and gone between two reads. Then a batch of conditions decides.
+3. An absent key may have come and gone between two reads. Then a batch of conditions decides,
+   which names the new keys too: it marks the point in time.
 """
 
 from __future__ import annotations
 
 import threading
 from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from kvstore.client import flows
 from kvstore.client.core import Unsettled
@@ -28,13 +31,24 @@ from kvstore.client.large_values.downloads import fetch
 from kvstore.client.outcomes import Key, LargeValue, refuse, shown, text_key, value_of
 from kvstore.client.ranges import through_tag
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX
-from kvstore.cluster.operations import ABSENT, Atomic, Check, Conflict, Delete, Done, Get, Put
+from kvstore.cluster.operations import (
+    ABSENT,
+    KEEP_TTL_MS,
+    Atomic,
+    Check,
+    Conflict,
+    Delete,
+    Done,
+    Get,
+    Put,
+)
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import record_version
 from kvstore.errors import (
     BadRequest,
     Unavailable,
     ValueReplaced,
+    ValueTooLarge,
     VersionConflict,
 )
 from kvstore.values import check_key, unpack_value
@@ -79,8 +93,17 @@ class Attempt:
 
     def put(self, key: Key, value: Any, ttl: flows.Ttl, content_type: str) -> None:
         """Note a put for the commit."""
-        op = flows.put_operation(key, value, ttl, None, content_type, if_absent=False)
-        self.writes[self._admit(key)] = op
+        try:
+            op = flows.put_operation(key, value, ttl, None, content_type, if_absent=False)
+        except ValueTooLarge:
+            raise ValueTooLarge(
+                f"key {shown(key)}: a value in a transaction has up to 1 MiB, also if it is bytes: "
+                "split it over keys, or store it with `put` of the client"
+            ) from None
+        earlier = self.writes.get(self._admit(key))
+        if op.ttl_ms == KEEP_TTL_MS and earlier is not None:
+            op = replace(op, ttl_ms=earlier.ttl_ms if isinstance(earlier, Put) else 0)
+        self.writes[op.key] = op
 
     def delete(self, key: Key) -> None:
         """Note a delete for the commit."""
@@ -144,7 +167,8 @@ class Attempt:
         new = yield from self._records(unknown)
         versions = self._conditions(new).values()
         if not all(ABSENT < version <= self._newest for version in versions):
-            others = self.reads if len(new) == 1 else self.reads | new
+            marks_time = len(new) == 1 and None not in self.reads.values()
+            others = self.reads if marks_time else self.reads | new
             if others and not (yield from self._still_hold(self._conditions(others))):
                 raise self._conflict()
         self.reads |= new
