@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.operations import Atomic, Code, Delete, Failed
+from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed
 from kvstore.cluster.replication.messages import Chunk, Install, Pulled, Space
 from kvstore.cluster.replication.quorum import is_quorum
 
@@ -95,10 +95,10 @@ class Disks:
     def refusal(self, slot: Slot, op: Write) -> Failed | None:
         """Return why the primary cannot accept a write now, None if it can.
 
-        Deletes are always accepted.
+        Deletes are always accepted, and so are conditions, with which transactions read.
         """
         if isinstance(op, Delete) or (
-            isinstance(op, Atomic) and all(isinstance(write, Delete) for write in op.writes)
+            isinstance(op, Atomic) and all(isinstance(write, Delete | Check) for write in op.writes)
         ):
             return None
         if self._me in self.full:

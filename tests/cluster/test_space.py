@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from kvstore.cluster.operations import (
+    ABSENT,
     Atomic,
+    Check,
     Code,
     Delete,
     Deleted,
@@ -401,3 +403,12 @@ def test_a_damaged_record_for_a_full_member_stops_no_node() -> None:
     cluster.rot(1, b"a")
     cluster.calm_down()
     assert put.answer is None
+
+
+@pytest.mark.parametrize("deletes", [[], [Delete(b"a")]])
+def test_conditions_need_no_space(deletes):
+    cluster = cluster_with_keys()
+    set_full(cluster, *MEMBERS)
+    asked = cluster.ask(1, Atomic([Check(b"absent", ABSENT), *deletes]))
+    cluster.settle()
+    assert isinstance(asked.answer, Done)
