@@ -387,8 +387,8 @@ def _plain_key(key: Any, path: str, owner: type | None) -> Any:
 
 
 def is_pydantic(kind: Any) -> bool:
-    """Whether this is a model class or a dataclass of Pydantic."""
-    return isinstance(kind, type) and hasattr(kind, "__pydantic_fields__")
+    """Whether this is a model class or a dataclass of Pydantic, and not only inherits from one."""
+    return isinstance(kind, type) and "__pydantic_fields__" in vars(kind)
 
 
 def _fields(value: Any, path: str) -> Any:

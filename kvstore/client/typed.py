@@ -7,6 +7,7 @@ or Pydantic for its own classes. Pydantic is imported only when one of them is n
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -37,6 +38,8 @@ UNTYPED: Final[Any] = None
 
 _REASON_CHARACTERS_MAX: Final = 300
 
+_PYDANTIC_PACKAGES: Final = ("pydantic", "pydantic_core", "annotated_types")
+
 
 def converter(kind: Any) -> Converter | None:
     """Return the converter for a ``type=`` argument; None if there is no type.
@@ -59,8 +62,8 @@ def _converter(kind: Any) -> Converter:
         raise BadRequest(f"type is a class or an annotation such as list[int], not {name}")
     try:
         validate = _validator(kind)
-    except (TypeError, NameError) as error:
-        raise BadRequest(f"values cannot be read as {name}: {error}") from None
+    except (TypeError, NameError, RuntimeError) as error:
+        raise BadRequest(f"values cannot be read as {name}: {error!s:.300}") from None
 
     def convert(value: Any, key: Key) -> Any:
         if type(value) is LargeValue and kind in (bytes, object, Any):
@@ -85,15 +88,44 @@ def _validator(kind: Any) -> Callable[[Any], Any]:
     """Return a function that converts a plain value, or raises the error of its library."""
     if _names_pydantic(kind):
         adapter = import_module("pydantic").TypeAdapter(kind)
-        # Not strict, because a UUID or a date is stored as text. Fields are stored by their names.
-        return partial(adapter.validate_python, strict=False, by_name=True)
+        adapter.rebuild()  # refuses a class whose annotations are not all defined
+        # Fields are stored by their names, but Pydantic looks for their aliases first.
+        by_alias = False if _has_ambiguous_alias(adapter.core_schema) else None
+        # Not strict, because a UUID or a date is stored as text.
+        return partial(adapter.validate_python, strict=False, by_name=True, by_alias=by_alias)
     msgspec.msgpack.Decoder(kind)  # refuses a type that msgspec does not support
     # Without `builtin_types`, text would pass for bytes in base64.
     return partial(msgspec.convert, type=kind, dec_hook=_field, builtin_types=(bytes, bytearray))
 
 
-def _names_pydantic(kind: Any) -> bool:
-    return is_pydantic(kind) or any(map(_names_pydantic, get_args(kind)))
+def _names_pydantic(kind: Any, aliases: tuple[Any, ...] = ()) -> bool:
+    """Whether an annotation has a class or a constraint that only Pydantic understands."""
+    if not isinstance(kind, type) and hasattr(kind, "__value__") and not get_args(kind):
+        return kind not in aliases and _names_pydantic(kind.__value__, (*aliases, kind))
+    package = str(getattr(kind, "__module__", "")).partition(".")[0]
+    return (
+        is_pydantic(kind)
+        or (package in _PYDANTIC_PACKAGES and "pydantic" in sys.modules)
+        or any(_names_pydantic(part, aliases) for part in get_args(kind))
+    )
+
+
+def _has_ambiguous_alias(schema: Any) -> bool:
+    """Whether in a schema of Pydantic the alias of a field is the name of another one."""
+    if isinstance(schema, list | tuple):
+        return any(map(_has_ambiguous_alias, schema))
+    if not isinstance(schema, dict):
+        return False
+    if schema.get("type") in ("model-fields", "typed-dict", "dataclass-args"):
+        fields = schema["fields"]
+        named = fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
+        for name, field in named.items():
+            alias = field.get("validation_alias", name)
+            choices = alias if alias and isinstance(alias[0], list) else [alias]
+            firsts = {path if isinstance(path, str) else path[0] for path in choices}
+            if (firsts - {name}) & named.keys():
+                return True
+    return _has_ambiguous_alias([*schema.values()])
 
 
 _field_validator = lru_cache(256)(_validator)

@@ -14,6 +14,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 import kvstore
 from kvstore import BadRequest, PartialFailure, WrongType
@@ -81,6 +82,18 @@ class Mirror:
     url: pydantic.HttpUrl
 
 
+@dataclass
+class NearMirror(Mirror):
+    miles: int = 0
+
+
+class Swapped(pydantic.BaseModel):
+    """The alias of each field is the name of the other."""
+
+    source: str = pydantic.Field(alias="target")
+    target: str = pydantic.Field(alias="source")
+
+
 class Renamed(msgspec.Struct, tag=True, rename="camel"):
     user_id: int
     note: str | msgspec.UnsetType = msgspec.UNSET
@@ -121,6 +134,8 @@ def test_a_misfit_names_key_and_field(library):
         SITE,
         Sites(SITE, [SITE]),
         Mirror("https://example.org"),
+        Swapped(source="a", target="b"),
+        pydantic.RootModel[list[Swapped]]([Swapped(source="a", target="b")]),
         Private(3),
         Renamed(1),
         Row(Color.RED),
@@ -140,7 +155,33 @@ def test_annotations_are_types_too():
             read(value, kind)
 
 
-@pytest.mark.parametrize("kind", ["Flag", Flag(True), 3, Flag | Holder])
+def test_a_map_with_the_aliases_of_a_model_fits_too():
+    assert read(SITE.model_dump(mode="json", by_alias=True), Site) == SITE
+
+
+def test_a_dataclass_that_extends_one_of_pydantic_keeps_its_own_fields():
+    assert read(NearMirror("https://example.org", 5), dict)["miles"] == 5
+
+
+def test_the_annotations_of_pydantic_are_checked():
+    assert read("https://example.org/a", pydantic.HttpUrl) == SITE.url
+    assert read(SITE, TypeAliasType("Place", Site | Mirror)) == SITE
+    for kind in (pydantic.PositiveInt, Annotated[int, pydantic.Field(gt=0)]):
+        with pytest.raises(WrongType, match="greater than 0"):
+            read([-1], list[kind])
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "Flag",
+        Flag(True),
+        3,
+        Flag | Holder,
+        Site | Row,
+        pydantic.create_model("Unfinished", field=("Unknown", ...)),
+    ],
+)
 def test_what_is_no_usable_type_is_refused(kind):
     with pytest.raises(BadRequest) as caught:
         converter(kind)
