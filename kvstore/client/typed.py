@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
 
 import msgspec
+from msgspec.inspect import DataclassType, type_info
 
 from kvstore.client.outcomes import Entry, Key, LargeValue, shown
 from kvstore.client.scanning import UNREADABLE_MAX
@@ -94,8 +95,20 @@ def _validator(kind: Any) -> Callable[[Any], Any]:
         # Not strict, because a UUID or a date is stored as text.
         return partial(adapter.validate_python, strict=False, by_name=True, by_alias=by_alias)
     msgspec.msgpack.Decoder(kind)  # refuses a type that msgspec does not support
+    _refuse_collections_with_fields(type_info(kind), set())
     # Without `builtin_types`, text would pass for bytes in base64.
     return partial(msgspec.convert, type=kind, dec_hook=_field, builtin_types=(bytes, bytearray))
+
+
+def _refuse_collections_with_fields(info: Any, seen: set[int]) -> None:
+    """Refuse a dataclass that is also a dict or a set: msgspec's instances of it crash Python."""
+    if not isinstance(info, msgspec.Struct | tuple) or id(info) in seen:
+        return
+    seen.add(id(info))
+    if isinstance(info, DataclassType) and issubclass(get_origin(info.cls) or info.cls, dict | set):
+        raise TypeError(f"{info.cls.__name__} has fields and is a dict or a set too")
+    for part in info if isinstance(info, tuple) else msgspec.structs.astuple(info):
+        _refuse_collections_with_fields(part, seen)
 
 
 def _names_pydantic(kind: Any, aliases: tuple[Any, ...] = ()) -> bool:
