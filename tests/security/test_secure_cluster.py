@@ -59,6 +59,11 @@ CALLERS = ("nobody", "wrong", "expired", "revoked", "elsewhere", "reader", "writ
 READS = {"reader", "admin"}
 WRITES = {"writer", "admin"}
 
+
+async def _read_absent_keys(tx):
+    await tx.get_many(["a:{t}8", "a:{t}9"])
+
+
 OPERATIONS = {
     "get": (lambda db: db.get("a:1"), READS),
     "get_many": (lambda db: db.get_many(["a:1", "a:2"]), READS),
@@ -69,6 +74,8 @@ OPERATIONS = {
     "put": (lambda db: db.put("a:3", 1), WRITES),
     "put_many": (lambda db: db.put_many({"a:4": 1, "a:5": 2}), WRITES),
     "batch": (lambda db: db.batch({"a:{t}1": 1}, deletes=["a:{t}2"]), WRITES),
+    "condition": (lambda db: db.batch({"a:{t}1": 1}, if_absent=["a:{t}2"]), {"admin"}),
+    "reading transaction": (lambda db: db.transact(_read_absent_keys), READS),
     "touch": (lambda db: db.touch("a:1", 100), WRITES),
     "delete": (lambda db: db.delete("a:9"), WRITES),
     "incr": (lambda db: db.incr("a:n"), {"admin"}),
