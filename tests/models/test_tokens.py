@@ -77,6 +77,14 @@ async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path)
             older = next(key for key in OF_AN_EARLIER_RELEASE if key.startswith("model-files:"))
             await also_older.put(older, await also_older.get(older))
 
+            index = await admin.get("model:{chat}")
+            unreadable = {**index["revisions"][0], "number": 1, "files_id": older[13:45]}
+            index["revisions"].insert(0, unreadable)
+            await admin.put("model:{chat}", index)
+            (tmp_path / "mine").mkdir()
+            (tmp_path / "mine/notes").touch()
+            assert len(content(await read.download("chat", to=tmp_path / "mine"))) == 3
+
 
 @pytest.mark.long
 async def test_a_publisher_sends_what_it_may_not_read(certs, tmp_path):

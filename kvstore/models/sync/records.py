@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 
 from kvstore import recipes
-from kvstore.errors import AuthError, CorruptValue
+from kvstore.errors import AuthError, CorruptValue, PartialFailure
 from kvstore.model_keys import INDEXES, LEASES, PARTS, owner_of_id, owner_of_name
 from kvstore.models.files import FileInfo, decode_list, encode_list, is_in_parts
 from kvstore.models.index import Index, Revision, check_name, decode_index
@@ -87,8 +87,13 @@ class Records:
         return decode_list(self._client.get(files_key(revision.files_id)))
 
     def file_names(self, revisions: Iterable[Revision]) -> set[str]:
-        """Return the names of the files that any of these revisions has."""
-        lists = self._client.get_many([files_key(each.files_id) for each in revisions])
+        """Return the names of the files that any of these revisions has, as far as readable."""
+        try:
+            lists = self._client.get_many([files_key(each.files_id) for each in revisions])
+        except PartialFailure as failure:
+            if not all(isinstance(error, AuthError) for error in failure.errors.values()):
+                raise
+            lists = failure.results
         return {info.name for stored in lists.values() for info in decode_list(stored)}
 
     def layout(self, revision: Revision, infos: Iterable[FileInfo]) -> Layout:

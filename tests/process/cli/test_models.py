@@ -9,6 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from kvstore.models import Registry
+from kvstore.models.sync.trials import Trials
 from tests.support.cluster_processes import command, command_here
 from tests.support.waiting import wait_for
 
@@ -83,6 +84,13 @@ def test_processes_that_download_into_one_folder_leave_it_whole(cluster, db, tmp
         "config.json": b"{}",
     }
     assert sorted(path.name for path in tmp_path.iterdir()) == [".served.ringkv", "served"]
+
+
+def test_the_reason_of_an_engine_stays_text(cluster, db):
+    Registry(db).promote("red", Registry(db).publish("red", {"weights": b""}).number)
+    Trials(db, "red").refuse(1, "\x1b[31mno memory")
+    for name in ([], ["red"]):
+        assert r"\x1b[31mno memory" in command_here("models", "list", *name, url=cluster.url).stdout
 
 
 def test_what_is_left_out_is_said_and_tags_stay_text(cluster, tmp_path, monkeypatch):
