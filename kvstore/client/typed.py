@@ -53,31 +53,38 @@ def converter(kind: Any) -> Converter | None:
     try:
         return _converter(kind)
     except TypeError:  # the cache cannot hash it
-        return _converter.__wrapped__(kind)
+        return _Converter(kind)
 
 
-@lru_cache(256)
-def _converter(kind: Any) -> Converter:
-    name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.80}"
-    if not (isinstance(kind, type) or get_origin(kind) or _is_alias(kind)):
-        raise BadRequest(f"type is a class or an annotation such as list[int], not {name}")
-    try:
-        validate = _validator(kind)
-    except (TypeError, NameError, RuntimeError) as error:
-        raise BadRequest(f"values cannot be read as {name}: {error!s:.300}") from None
+class _Converter:
+    """The `Converter` for one type."""
 
-    def convert(value: Any, key: Key) -> Any:
-        if type(value) is LargeValue and kind in (bytes, object, Any):
+    def __init__(self, kind: Any) -> None:
+        self._kind = kind
+        self._name = name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.80}"
+        if not (isinstance(kind, type) or get_origin(kind) or _is_alias(kind)):
+            raise BadRequest(f"type is a class or an annotation such as list[int], not {name}")
+        try:
+            self._validate = _validator(kind)
+        except (TypeError, NameError, RuntimeError) as error:
+            raise BadRequest(f"values cannot be read as {name}: {error!s:.300}") from None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return converter, (self._kind,)
+
+    def __call__(self, value: Any, key: Key) -> Any:
+        if type(value) is LargeValue and self._kind in (bytes, bytes | None, object, Any):
             return value
         try:
-            return validate(value)
+            return self._validate(value)
         except (ValueError, msgspec.ValidationError) as error:
             raise WrongType(
-                f"key {shown(key)}: the value does not fit {name}: {_reason(error)}; "
+                f"key {shown(key)}: the value does not fit {self._name}: {_reason(error)}; "
                 "read it without type= to see it"
             ) from None
 
-    return convert
+
+_converter = lru_cache(256)(_Converter)
 
 
 def _is_alias(kind: Any) -> bool:

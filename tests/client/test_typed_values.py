@@ -1,6 +1,7 @@
 """Dataclasses, attrs classes, structs and models: stored as plain maps, read with ``type=``."""
 
 import enum
+import pickle
 import subprocess
 import sys
 from dataclasses import dataclass, field, make_dataclass
@@ -20,6 +21,7 @@ import kvstore
 from kvstore import BadRequest, PartialFailure, WrongType
 from kvstore.client.typed import converter
 from kvstore.values import pack_value, unpack_value
+from tests.support.fake_cluster import FakeCluster
 
 
 class Color(enum.Enum):
@@ -283,3 +285,11 @@ def test_a_mapping_converts_and_pops_no_misfit(tmp_path):
         with pytest.raises(WrongType, match="'flag:b'"):
             flags.pop("b")
         assert "b" in flags
+
+
+def test_a_typed_mapping_can_go_to_another_process():
+    with FakeCluster(1) as cluster, kvstore.connect(cluster.url, timeout=60) as db:
+        db.put("flag:dark", Flag(on=True))
+        copy = pickle.loads(pickle.dumps(db.mapping("flag:", type=Flag)))
+        with copy._store:
+            assert copy["dark"] == Flag(on=True)
