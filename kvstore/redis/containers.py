@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import secrets
 import struct
+from hashlib import blake2b
 from random import Random
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
@@ -79,14 +80,14 @@ class Container:
             self.tx.created.add(self._id)
         if not number:
             number = self._tick()
-        self._tick()
+        revision = _revision_of(node)
         if node.long_bytes > tree.PAGE_BYTES:
-            _check_length(self._clock, node)
-        self.tx.pages[self._id, number] = self._clock, node
-        return [number, self._clock, tree.count(node)]
+            _check_length(revision, node)
+        self.tx.pages[self._id, number] = revision, node
+        return [number, revision, tree.count(node)]
 
     def _tick(self) -> int:
-        """Return a new number. It is new even if the collection came back from a backup."""
+        """Return a number for a new page. The time avoids those given out since a backup."""
         self._clock = max(self._clock + 1, self.tx.begun_ms)
         return self._clock
 
@@ -279,6 +280,11 @@ class SortedSet(Container):
         at, there = tree.find(self, self.roots[0], member)
         at += there is not None
         return self.entries(at, at + number)
+
+
+def _revision_of(node: Node) -> int:
+    """Return a digest of a page. A counter would repeat itself when a backup is restored."""
+    return int.from_bytes(blake2b(encode(node), digest_size=8).digest())
 
 
 def _check_length(revision: int, node: Node) -> None:

@@ -93,12 +93,6 @@ class Database:
 
     async def all_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
         """Yield all keys, page by page. Those of a database in one slot are sorted."""
-        await self.flushes.wait()
-        async for names in self.stored_names(prefix):
-            yield names
-
-    async def stored_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
-        """Like `all_names`, but with the keys that a flush has not deleted yet."""
         cursor = b""
         while True:
             names, cursor = await self.page(cursor, PAGE_KEYS, prefix)

@@ -27,8 +27,6 @@ from kvstore.redis.records import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from kvstore.redis.missing import Missing
     from kvstore.redis.records import Node, PageId
     from kvstore.redis.store import Store
@@ -39,8 +37,6 @@ KNOWN_MAX: Final = 8_192
 
 KNOWN_BYTES_MAX: Final = 8_192
 """Longer strings and items are not remembered."""
-
-_KEYS_AT_ONCE: Final = 200
 
 
 class Memory:
@@ -65,8 +61,6 @@ class Memory:
     async def _read_records(self, known: Known, missing: Missing) -> None:
         for prefix in missing.prefixes:
             keys = await self._store.keys(self._tag + HEAD + prefix)
-            if known.flushed:
-                keys = [key async for key in self._newer(keys, known.flushed)]
             known.listings[prefix] = [key[len(self._tag + HEAD) :] for key in keys]
         names, pages = list(missing.names), list(missing.pages)
         heads = [self._tag + HEAD + name for name in names]
@@ -87,14 +81,6 @@ class Memory:
             if stored is not None:
                 known.held[page, stored[0]] = stored[1]
         _forget_oldest(self.pages)
-
-    async def _newer(self, keys: list[bytes], version: bytes) -> AsyncIterator[bytes]:
-        """Yield the keys that were written after a version."""
-        for at in range(0, len(keys), _KEYS_AT_ONCE):
-            part = keys[at : at + _KEYS_AT_ONCE]
-            for key, record in zip(part, await self._store.read(part), strict=True):
-                if record is not None and record.version > version:
-                    yield key
 
     def _keep(self, page: PageId, stored: tuple[int, Node] | None) -> None:
         self.pages.pop(page, None)

@@ -23,10 +23,8 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX
-from kvstore.cluster.operations import Delete, Put
+from kvstore.cluster.operations import Delete
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.log import get_logger
 from kvstore.redis import absences
@@ -37,7 +35,7 @@ from kvstore.redis.garbage import remove_draft, remove_pages
 from kvstore.redis.groups import GROUP_BYTES_MAX, Group
 from kvstore.redis.memory import Memory, batch_of, version_of
 from kvstore.redis.missing import Missing
-from kvstore.redis.records import FLUSH, NEWS, TURN, encode
+from kvstore.redis.records import NEWS, TURN
 from kvstore.redis.transaction import Known, Transaction
 from kvstore.redis.units import TIMED_OUT, Unit
 
@@ -65,8 +63,6 @@ RIVALS_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 1.0
 """How long blocked commands rest after a group has failed."""
 
-FLUSH_MARK_MS: Final = 1_000
-
 
 class Partition:
     """The commands on the keys with one tag.
@@ -93,10 +89,6 @@ class Partition:
         self._subscriptions = subscriptions
         self._cursors = cursors
         self._memory = Memory(store, tag)
-        self._flushed = b""
-        """See `Known.flushed`."""
-        self._writing = asyncio.Lock()
-        """Held by a group, so that it lies wholly before a flush or after it."""
         self._queue: deque[Unit] = deque()
         """Commands that wait for a group."""
         self._blocked: dict[Unit, None] = {}
@@ -166,19 +158,7 @@ class Partition:
 
     def _known(self, heads: dict[bytes, Head | None]) -> Known:
         memory = self._memory
-        known = Known(heads, memory.pages, self._subscriptions.count, memory.read, self._cursors)
-        known.flushed = self._flushed
-        return known
-
-    async def hide_all(self) -> None:
-        """Treat all keys as absent that were written until now (`kvstore.redis.flushes`)."""
-        async with self._writing:
-            mark = Put(self.tag + FLUSH, msgspec.Raw(encode(None)), "", FLUSH_MARK_MS)
-            self._flushed = await self._store.commit([mark]) or self._flushed
-
-    def show_all(self) -> None:
-        """End `hide_all`."""
-        self._flushed = b""
+        return Known(heads, memory.pages, self._subscriptions.count, memory.read, self._cursors)
 
     async def watch(self, names: Sequence[bytes]) -> list[Watched]:
         """Return what `Transaction.is_unchanged` compares these keys with."""
@@ -281,8 +261,7 @@ class Partition:
     async def _work(self) -> None:
         while self._queue or (self._filled and self._blocked):
             await self._gather()
-            async with self._writing:
-                await self._carry_out_group()
+            await self._carry_out_group()
         self._worker = None
         if (self._garbage or self._drafts) and self._cleaner is None:
             self._cleaner = asyncio.create_task(self._clean())

@@ -13,7 +13,6 @@ atomic batch can change any of them. A database is one partition; one that is op
 ``{redis:0}n``                the *news*: messages, and keys that have something to take again
 ``{redis:0}t``                never stored: gateways take turns at this key
 ``{redis:0}c``                expires soon: shows the nodes' clock
-``{redis:0}f``                expires soon: its version tells a flush which keys are older
 ============================  ===========================================================
 
 The head of a string is its bytes. The head of a collection is a `Collection`, which has the roots
@@ -42,7 +41,7 @@ NAME_BYTES_MAX: Final = KEY_BYTES_MAX - 32
 """The longest Redis key: the store's limit without the tag."""
 
 HEAD, PAGE, OWNER, DRAFT, ABSENCE, NEWS, TURN = b"k", b"p", b"o", b"d", b"a", b"n", b"t"
-CLOCK, FLUSH = b"c", b"f"
+CLOCK: Final = b"c"
 
 Ref = list[Any]
 """A child page: its number, its revision, and how many entries are below it."""
@@ -73,7 +72,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Collection(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The head of a list, hash, set or sorted set.
 
-    ``id`` is empty until there are pages. ``clock`` numbers pages and their revisions.
+    ``id`` is empty until there are pages. ``clock`` numbers them.
     """
 
     kind: str

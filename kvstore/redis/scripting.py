@@ -70,7 +70,7 @@ class Script:
         """Whether the last run has got all that it has asked for, as it was at one moment."""
         self._outcome: Outcome | None = None
         self._fault: RedisError | None = None
-        """Why its process has ended."""
+        """Why it has failed for good. It does not begin again when its transaction does."""
         self._running: asyncio.Task[None] | None = None
         """Waits for a run that takes longer."""
         self._tries_until = time.monotonic() + TRIES_SECONDS_MAX
@@ -170,9 +170,10 @@ class Script:
             return
         if time.monotonic() > self._tries_until:
             self._processes.end(process)
-            raise RedisError(
+            self._fault = RedisError(
                 "ERR others change what this script reads before it ends; it wrote nothing"
             )
+            return
         if waits:
             self._guesses = 0
         self._running = asyncio.create_task(self._wait_for(process, tx, reads=waits))
@@ -210,7 +211,6 @@ class Script:
     async def _read(self, tx: Transaction, needs: Needs) -> State:
         """Read records for a script that waits. No group relies on the heads that it gets."""
         known = Known({}, tx.known.pages)
-        known.flushed = tx.known.flushed
         assert tx.known.read is not None
         with suppress(KVError):  # the script lacks them, and its group gets the error
             await tx.known.read(known, Missing(needs.names, dict(needs.pages), needs.prefixes))

@@ -63,8 +63,6 @@ class Known:
     ) -> None:
         self.read: Final = read
         self.cursors: Final = cursors or Cursors()
-        self.flushed = b""
-        """Keys with an older version count as absent (`kvstore.redis.flushes`)."""
         self.heads: Final = heads
         self.pages: Final = pages
         self.listeners: Final = listeners
@@ -212,8 +210,6 @@ class Transaction:
         head = self.known.heads.get(name, UNKNOWN)
         if head is None or head is UNKNOWN:
             return head
-        if head.version < self.known.flushed:
-            return None
         if 0 < head.expires_at_ms <= self.now_ms:
             return head if name in self.known.fresh else UNKNOWN
         return head

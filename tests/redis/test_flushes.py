@@ -11,15 +11,16 @@ from tests.support.waiting import until
 
 
 class Hold:
-    """Lets a flush wait before it deletes anything."""
+    """Lets the first flush wait before it deletes anything."""
 
     def __init__(self, monkeypatch):
         self.reached, self.over = asyncio.Event(), asyncio.Event()
         delete = flushes._delete
 
         async def held(*arguments, **options):
-            self.reached.set()
-            await self.over.wait()
+            if not self.reached.is_set():
+                self.reached.set()
+                await self.over.wait()
             await delete(*arguments, **options)
 
         monkeypatch.setattr(flushes, "_delete", held)
@@ -44,13 +45,29 @@ async def test_a_flush_goes_on_without_its_client(gateways, db, hold):
     assert await (await gateways.client(await gateways.open())).dbsize() == 0
 
 
-async def test_async_answers_first_and_spares_later_writes(gateways, db, hold):
+async def test_async_answers_when_no_gateway_has_a_key(gateways, db, hold):
     other = await gateways.client(await gateways.open())
-    await db.flushdb(asynchronous=True)
-    assert await db.get(1) is None
-    assert await db.incr(2) == 1
-    assert await db.eval("return {redis.call('EXISTS', 4), redis.call('DBSIZE')}", 0) == [0, 1]
-    await other.set(3, "new")
+    flushing = asyncio.create_task(db.flushdb(asynchronous=True))
+    await hold.reached.wait()
+    await asyncio.wait([flushing], timeout=0.5)  # time for an answer that comes too early
+    assert not flushing.done()
     hold.over.set()
-    assert sorted(await db.keys()) == sorted(await other.keys()) == [b"2", b"3"]
-    assert await other.mget(1, 2, 3) == [None, b"1", b"new"]
+    await flushing
+    assert await other.dbsize() == 0
+
+
+async def test_a_flush_that_was_given_up_spares_what_follows_its_retry(gateways, db, hold):
+    first = asyncio.create_task(db.flushdb())
+    await hold.reached.wait()
+    first.cancel()
+
+    async def retry():
+        await db.flushdb()
+        await db.set(1, "new")
+
+    retrying = asyncio.create_task(retry())
+    await asyncio.wait([retrying], timeout=1)  # time to overtake the first
+    hold.over.set()
+    await retrying
+    await gateways.servers[0].close()
+    assert await (await gateways.client(await gateways.open())).get(1) == b"new"

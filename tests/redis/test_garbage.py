@@ -6,8 +6,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.operations import ABSENT, Put
-from kvstore.redis.records import HEAD, PAGE, decode_head, tag_of
-from tests.support.waiting import until
+from kvstore.redis.records import PAGE, tag_of
 
 TAG = tag_of(0)
 ITEMS = [b"%04d" % number * 20 for number in range(1_000)]
@@ -36,9 +35,6 @@ async def test_a_restore_over_collections_that_have_changed(gateways, db, replac
     await db.rpush("jobs", *ITEMS)
     await db.delete("gone")
     now = await other.lrange("jobs", 0, -1)
-    (head,) = await database.store.read([TAG + HEAD + b"jobs"])
-    newest = decode_head(head.value).clock  # revisions run ahead of the clock for a moment
-    await until(lambda: database.store.clock.now_ms() > newest, "the clock passes all revisions")
     await restore(database.store, saved, replace=replace)
 
     wanted = ITEMS if replace else now
@@ -54,3 +50,17 @@ async def test_a_restore_over_collections_that_have_changed(gateways, db, replac
     await db.rpush("jobs", *wanted, *ITEMS[::-1])
     await database.sweeper.sweep()
     assert len(pages) <= len(await database.store.keys(TAG + PAGE)) + 2
+
+
+async def test_a_page_from_before_a_restore_is_not_taken_for_a_later_one(gateways, db, monkeypatch):
+    other = await gateways.client(await gateways.open())
+    store = (await gateways.servers[0].gateway.realm()).database(0).store
+    await db.rpush("jobs", *ITEMS)
+    now_ms = store.clock.now_ms()
+    monkeypatch.setattr(store.clock, "now_ms", lambda: now_ms)  # as if all went very fast
+    saved = await backup(store)
+    await db.lset("jobs", 500, "before")
+    assert await other.lindex("jobs", 500) == b"before"
+    await restore(store, saved, replace=True)
+    await db.lset("jobs", 500, "behind")
+    assert await other.lindex("jobs", 500) == b"behind"

@@ -14,8 +14,6 @@ from kvstore.redis.replies import OK
 from kvstore.redis.session_commands.table import session_command
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from kvstore.redis.session import Session
 
 RANDOM_KEYS: Final = 1_000
@@ -43,29 +41,26 @@ async def keys(session: Session, pattern: bytes) -> Any:
 @session_command("randomkey", 1, in_multi="twin")
 async def randomkey(session: Session) -> Any:
     """RANDOMKEY; in a large database, one of its first keys."""
-    await session.database.flushes.wait()
     names, _ = await session.database.page(b"", RANDOM_KEYS)
     return random.choice(names) if names else None
 
 
 @session_command("flushdb", -1, in_multi="never")
-async def flushdb(session: Session, *how: bytes) -> Any:
+async def flushdb(session: Session, *_: bytes) -> Any:
     """FLUSHDB [ASYNC | SYNC]."""
-    await session.database.flushes.flush(waits=_waits(how))
+    await session.database.flushes.flush()
     return OK
 
 
 @session_command("flushall", -1, in_multi="never")
-async def flushall(session: Session, *how: bytes) -> Any:
+async def flushall(session: Session, *_: bytes) -> Any:
     """FLUSHALL [ASYNC | SYNC]."""
     assert session.realm is not None
-    waits = _waits(how)
-    await asyncio.gather(*[one.flushes.flush(waits=waits) for one in session.realm.all_databases()])
+    flushes = [one.flushes.flush() for one in session.realm.all_databases()]
+    for error in await asyncio.gather(*flushes, return_exceptions=True):  # all end before an answer
+        if error is not None:
+            raise error
     return OK
-
-
-def _waits(how: Sequence[bytes]) -> bool:
-    return [one.upper() for one in how] != [b"ASYNC"]
 
 
 @session_command("scan", -2, in_multi="twin")
@@ -80,7 +75,6 @@ async def scan(session: Session, cursor: bytes, *rest: bytes) -> Any:
             prefix = old
         else:  # the pattern has changed: the scan begins again, with all keys
             prefix = after = b""
-    await database.flushes.wait()
     names, after = await database.page(after, wanted.number, prefix)
     names = [*filter(matcher(wanted.pattern), names)]
     if wanted.kind is not None:

@@ -41,7 +41,6 @@ async def watch(session: Session, *names: bytes) -> Any:
     if session.queued is not None:
         raise RedisError("ERR WATCH inside MULTI is not allowed")
     partition = session.database.partition(names)
-    await session.database.flushes.wait()
     for name, watched in zip(names, await partition.watch(names), strict=True):
         session.watched.setdefault(name, (partition, watched))
     return OK
