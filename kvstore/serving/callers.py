@@ -6,7 +6,8 @@ never change, so it asks once for each key and model.
 
 A token can be revoked, though. So the gateway keeps a connection with each valid key, and checks
 the key again and again, whether it is in use or not. While the store is away, the gateway goes on
-with the keys that were valid until then. A key that has used nothing is forgotten instead.
+with the keys that were valid until then. A key that may read nothing that it has asked for, such as
+one for the metrics, is checked only when it is used: nodes audit each such check as refused.
 
 A key is a stranger's text. It goes into the handshake with a node, and never into an address, where
 ``@FILE`` would name a file.
@@ -40,6 +41,9 @@ _FRESH_S: Final = 5.0
 
 _RECHECK_S: Final = 2.0
 """The pause between two checks of a valid key."""
+
+_UNUSED_S: Final = 300.0
+"""A key that is checked only when it is used is forgotten after so long without use."""
 
 _TIMEOUT_S: Final = 2.0
 
@@ -88,6 +92,16 @@ class _ValidKey:
     def is_overdue(self) -> bool:
         """Whether its last check is too old, although the store answered it."""
         return not self._is_store_away and time.monotonic() - self._confirmed_at >= _FRESH_S
+
+    @property
+    def needs_rechecks(self) -> bool:
+        """Whether it is checked in the background. In an outage, no request waits for a check."""
+        return self._is_store_away or any(self.may_read.values())
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no request has had it checked for long."""
+        return time.monotonic() - self._confirmed_at >= _UNUSED_S
 
     async def check(self, *, if_overdue: bool = False) -> None:
         """Ask the store whether it is still valid. Without an answer, it stays valid.
@@ -230,11 +244,12 @@ class Callers:
             with suppress(_KeyRefused):
                 while True:
                     await asyncio.sleep(_RECHECK_S)
-                    if not any(valid.may_read.values()):  # nodes would audit each check as refused
+                    if valid.needs_rechecks:
+                        async with self._rechecking:
+                            await valid.check()
+                    elif valid.is_unused:
                         del self._valid[key]
                         return
-                    async with self._rechecking:
-                        await valid.check()
             del self._valid[key]
             self._refuse(key)
 

@@ -4,12 +4,18 @@ What was said becomes the last message of the request, and the engine is told to
 is right only if the rest of the answer depends on nothing but its text so far. It is not so with
 tools, a grammar, stop strings, a seed or penalties, and nobody knows all such fields of all
 engines. So a request is continued only if each of its fields is known to be harmless.
+
+Whitespace at the break would come twice: many chat templates strip it from a message, and two
+newlines are another token than each alone. So it is left out of the request, and the engine must
+write it again. If it writes something else, the answer ends with an error.
 """
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Raw
 
@@ -34,18 +40,27 @@ _NEUTRAL: Final[dict[str, object]] = {
 }
 """Values that clients send although they change nothing."""
 
+_ENDS_IN_WHITESPACE: Final = re.compile(r"[\W_]*\s")
+"""Such tokens have no letters, but may begin with punctuation."""
 
-class Continuation(NamedTuple):
+_DIFFERS: Final = b'{"error":{"code":409,"message":"the answer goes on differently"}}'
+"""An error event that is no fault of the replica."""
+
+
+@dataclass
+class Continuation:
     """The request for the rest of an answer.
 
     Attributes:
-        said: The tokens that the client has, taken to be one for each event.
+        said: The tokens of the answer in this request, taken to be one for each event.
+        overlap: What the client has beyond them, and the engine has yet to write again.
         identity: The fields that all events of the answer share.
         revision: The one that has begun the answer.
     """
 
     call: Call
     said: int
+    overlap: str
     identity: dict[str, Any]
     revision: str
 
@@ -55,8 +70,14 @@ class Continuation(NamedTuple):
             event = json.loads(data)
             event.update((name, value) for name, value in self.identity.items() if name in event)
             for choice in event.get("choices") or ():
-                has_role = choice["delta"].pop("role", None)
-                if has_role and not (any(choice["delta"].values()) or choice.get("finish_reason")):
+                delta, is_last = choice["delta"], choice.get("finish_reason")
+                is_edited = delta.pop("role", None) or self.overlap
+                if overlap := self.overlap:
+                    text = delta.get("content") or ""
+                    if not (text.startswith(overlap) or (overlap.startswith(text) and not is_last)):
+                        return _DIFFERS
+                    delta["content"], self.overlap = text[len(overlap) :], overlap[len(text) :]
+                if is_edited and not (any(delta.values()) or is_last):
                     return b""
             if usage := event.get("usage"):  # the engine counts what was said as prompt
                 usage["prompt_tokens"] -= self.said
@@ -72,8 +93,13 @@ def continuation_of(call: Call, transcript: Transcript, revision: str) -> Contin
         return None
     if any(call.get(name) not in (None, _NEUTRAL.get(name)) for name in {*call.fields} - _HARMLESS):
         return None
-    text, said = "".join(transcript.texts), len(transcript.texts)
-    if "<think>" in text or "\ufffd" in text:  # templates drop reasoning; half a character is lost
+    said = len(transcript.texts)
+    while said and _ENDS_IN_WHITESPACE.fullmatch(transcript.texts[said - 1]):
+        said -= 1
+    text, overlap = "".join(transcript.texts[:said]), "".join(transcript.texts[said:])
+    if not text:
+        return None
+    if "think>" in text or "\ufffd" in text:  # templates drop reasoning; half a character is lost
         return None
     match call.get("messages"):
         case [*_, {"role": "user" | "tool"}]:
@@ -85,7 +111,7 @@ def continuation_of(call: Call, transcript: Transcript, revision: str) -> Contin
     fields |= {"continue_final_message": raw(True), "add_generation_prompt": raw(False)}
     for name in MAX_TOKENS:
         if isinstance(most := call.get(name), int | float) and most > 0:
-            if most <= said:
+            if most <= len(transcript.texts):
                 return None
             fields[name] = raw(int(most) - said)
-    return Continuation(call._replace(fields=fields), said, transcript.identity, revision)
+    return Continuation(call._replace(fields=fields), said, overlap, transcript.identity, revision)

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
     """Sends events to the client, and the headers before the first ones."""
 
-_NOT_ASKED: Final = (401, 403, 429, 503, 504)
-"""The replica has no engine now, too much to do, or another secret than the gateway knows."""
+_NOT_ASKED: Final = (401, 429, 503, 504)
+"""The replica has no engine now, too much to do, or a wrong key for its engine."""
 
 _END_S: Final = 0.2
 """Time for a response to end after its last event. Only then can its connection be used again."""
@@ -125,7 +125,8 @@ class Attempt:
         self._http = http
         self._call = call
         self._limits = limits
-        self._begun_at = self._moved_at = time.monotonic()
+        self._moved_at = self._text_at = time.monotonic()
+        """When the last piece passed, and the last one with text."""
         self._is_sending = False
 
     async def run(
@@ -179,12 +180,11 @@ class Attempt:
             if now - self._moved_at > limits.silence:
                 raise ClientLeft
             return
-        has_text = self.transcript.has_text
-        usual = limits.silence if has_text else limits.first_text
+        usual = limits.silence if self.transcript.has_text else limits.first_text
         longest = max(usual, limits.whole) if self._call.is_stream else limits.whole
         if self._call.is_stream and now - max(self._moved_at, self.replica.answered_at) > usual:
             raise ReplicaFailed(f"the model was silent for {usual:g} s", had_request=True)
-        if now - (self._moved_at if has_text else self._begun_at) > longest:
+        if now - self._text_at > longest:
             raise ReplicaFailed(f"no text within {longest:g} s", had_request=True)
 
     def is_quiet(self) -> bool:
@@ -216,7 +216,7 @@ class Attempt:
         transcript, replica, headers = self.transcript, self.replica, self._headers(_STREAM_HEADERS)
         unsent = b""
         while not (transcript.is_done or transcript.error) and (piece := await content.readany()):
-            self._moved_at = time.monotonic()
+            self._moved_at, before = time.monotonic(), transcript.progress
             unsent += transcript.read(piece)
             if transcript.has_text and not transcript.is_done and unsent:
                 replica.answered_at = self._moved_at
@@ -227,6 +227,8 @@ class Attempt:
                 except ConnectionError as error:
                     raise ClientLeft from error
                 self._is_sending, self._moved_at, unsent = False, time.monotonic(), b""
+            if transcript.progress != before:
+                self._text_at = self._moved_at
         if transcript.is_done and not content.at_eof():
             with suppress(TimeoutError, aiohttp.ClientError):
                 async with asyncio.timeout(_END_S):
@@ -245,8 +247,11 @@ class Attempt:
     def _whole(self, status: int, body: bytes) -> Reply:
         if status >= HTTPStatus.MULTIPLE_CHOICES:
             return self._refusal(status, body)
+        passed = self.transcript.read_whole(body)
+        if not self.transcript.is_done:  # a server of HTTP/1.0 that dies just closes the connection
+            raise ReplicaFailed("its answer has no end", had_request=True)
         self.replica.answered_at = time.monotonic()
-        return Reply(status, self._headers(), self.transcript.read_whole(body))
+        return Reply(status, self._headers(), passed)
 
     def _refusal(self, status: int, body: bytes) -> Reply:
         """Return an error for the client, if it is the fault of the request.
@@ -255,7 +260,9 @@ class Attempt:
             ReplicaFailed: it is not.
         """
         text = body[:2_000].decode(errors="replace")
-        if status in _NOT_ASKED or status == HTTPStatus.BAD_GATEWAY:
+        # Without a revision it is not the engine's 403: the replica has a new secret.
+        has_other_secret = status == HTTPStatus.FORBIDDEN and not self.revision
+        if has_other_secret or status in _NOT_ASKED or status == HTTPStatus.BAD_GATEWAY:
             raise ReplicaFailed(text, had_request=status == HTTPStatus.BAD_GATEWAY)
         if not body.lstrip().startswith(b"{"):
             body = msgspec.json.encode({"error": {"message": text}})

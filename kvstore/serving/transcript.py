@@ -31,6 +31,9 @@ _LAST_EVENTS: Final = ("response.completed", "response.incomplete", "message_sto
 
 _TEXT: Final = re.compile(rb'"(?:content|text|arguments|reasoning)"\s*:\s*"((?:[^"\\]++|\\.)*+)')
 
+_NO_EMPTY_LINE: Final = re.compile(rb"}\n(?=data: ?(?:{|\[DONE))")
+"""Between two events of an engine that ends each one with a single newline."""
+
 
 class _Usage(msgspec.Struct):
     """The names of all endpoints."""
@@ -85,6 +88,7 @@ class Transcript:
 
     Attributes:
         has_text: Whether the first token has arrived.
+        progress: Grows with each event that has text.
         is_finished: Whether the last token has arrived.
         is_done: Whether the last event has arrived.
         error: What has ended the stream, if it is an error. It is not passed on.
@@ -96,6 +100,7 @@ class Transcript:
         self, call: Call, replica: str, edit: Callable[[bytes], bytes] | None = None
     ) -> None:
         self.has_text = self.is_finished = self.is_done = False
+        self.progress = 0
         self.error: ErrorEvent | None = None
         self.texts: list[str] | None = []
         self.identity: dict[str, Any] = {}
@@ -123,9 +128,11 @@ class Transcript:
         return self._call.prompt_tokens() if prompt is None else prompt, answer
 
     def read_whole(self, body: bytes) -> bytes:
-        """Read an answer that is not streamed, and return it for the client."""
+        """Read an answer that is not streamed, and return it for the client if it is complete."""
+        if (part := _part_of(body)) is None and _is_cut_off(body):
+            return b""
         self.has_text = self.is_finished = self.is_done = True
-        part = _part_of(body) or _Part()
+        part = part or _Part()
         if part.usage is not None:
             self._note_usage(part.usage)
         elif self._call.endpoint.generates:
@@ -143,6 +150,8 @@ class Transcript:
         text = self._rest + piece
         if b"\r" in text:
             text = text.replace(b"\r\n", b"\n")
+        if b"}\ndata:" in text:
+            text = _NO_EMPTY_LINE.sub(b"}\n\n", text)
         *events, self._rest = text.split(b"\n\n")
         passed = b""
         for event in events:
@@ -151,9 +160,13 @@ class Transcript:
         return passed
 
     def read_end(self) -> bytes:
-        """Read the end of a stream, whose last event may lack its empty line."""
-        data = data_of(self._rest)
+        """Read the end of a stream, whose last event may lack its empty line.
+
+        Its text does not join `texts`: if the stream broke, the client does not get it.
+        """
+        data, texts, self.texts = data_of(self._rest), self.texts, None
         passed = self.read(b"\n\n") if data.strip() == b"[DONE]" or _part_of(data) else b""
+        self.texts = texts
         lacks_done = self._call.endpoint.has_chunks and not self.is_done
         return passed + DONE if lacks_done else passed
 
@@ -168,6 +181,7 @@ class Transcript:
                 self.is_done = True
             elif data:
                 self.has_text, self.texts = True, None
+                self.progress += 1
             return event if data or self.has_text else b""
         if part.choices and not part.error:
             self._note_choices(part, part.choices)
@@ -193,6 +207,7 @@ class Transcript:
                 if value and field != "role":
                     self.has_text = True
                     self._estimate += 1
+                    self.progress += 1
                     if self.texts is not None and field == "content" and type(value) is str:
                         self.texts.append(value)
                     else:
@@ -206,6 +221,7 @@ class Transcript:
         elif kind.endswith("delta"):
             self.has_text = True
             self._estimate += 1
+            self.progress += 1
 
     def _note_usage(self, usage: _Usage) -> None:
         answer = usage.output_tokens if usage.completion_tokens is None else usage.completion_tokens
@@ -264,6 +280,15 @@ def _part_of(data: bytes) -> _Part | None:
         return msgspec.convert(json.loads(data.decode(errors="replace")), _Part)
     except (ValueError, RecursionError):
         return None
+
+
+def _is_cut_off(body: bytes) -> bool:
+    """Whether a body is empty, or only begins as JSON."""
+    try:
+        json.loads(body.decode(errors="replace"))
+    except (ValueError, RecursionError):
+        return body.lstrip()[:1] in (b"", b"{", b"[")
+    return False
 
 
 def _status_of(error: object) -> int:

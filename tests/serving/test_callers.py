@@ -76,6 +76,8 @@ async def test_keys_and_models_are_only_text(certs, tmp_path):
         file.write_text(store.ada)
         for key in (f"@{file}", f"@{file}.missing", f"{store.ada}@", "a.\udcff", "a." * 10**6):
             assert await status(store, key) == 401
+        for key in ("may not.x", "x.may not", ".", f"{store.ada.partition('.')[0]}."):
+            assert await status(store, key, "") == 401
         for model in ("may not", "chat}", "../chat", "chat?", "c" * 10_000):
             assert await status(store, "a.b", model) == 401
             assert await status(store, store.ada, model) == 404
@@ -146,11 +148,27 @@ async def test_a_stream_ends_when_its_key_is_revoked(certs, tmp_path):
         assert b"word" in sent[0]
 
 
-async def test_a_key_that_may_use_nothing_is_not_checked_again_and_again(certs, tmp_path):
+async def test_a_key_that_may_use_nothing_is_not_checked_again_and_again(
+    certs, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(module, "_UNUSED_S", 0.2, raising=False)
     async with store_with_keys(certs, tmp_path) as store:
         assert await status(store, store.ada, "other") == 404
         await until(lambda: store.ada not in store.callers._valid, "the gateway forgets it")
         assert await status(store, store.ada) == 200
+
+
+async def test_a_key_for_the_metrics_alone_works_in_an_outage(certs, tmp_path, monkeypatch):
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.prometheus, "") == 200
+        assert await status(store, store.bob) == 200
+        await store.revoke("bob")
+        await until(lambda: store.bob not in store.callers._valid, "keys were checked again")
+        monkeypatch.setattr(module, "_TIMEOUT_S", 0.1)
+        monkeypatch.setattr(module, "_FRESH_S", 0)
+        store.callers._valid[store.prometheus].db._driver.timeout = 0.1
+        await store.site.stop()
+        assert await status(store, store.prometheus, "") == 200
 
 
 async def test_a_valid_key_does_not_wait_behind_unknown_ones(certs, tmp_path, monkeypatch):

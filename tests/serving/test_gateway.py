@@ -133,6 +133,30 @@ async def test_a_bad_request_gets_the_engines_error_and_costs_nothing(service):
     assert service.counted("tokens", "kind") == service.counted("replica_failures", "replica") == {}
 
 
+async def test_a_request_that_the_engine_forbids_is_not_sent_again(service):
+    await service.start(Limits(), wait_s=0)
+    replica = await service.engine()
+    status, text = await service.ask("forbidden")
+    assert (status, json.loads(text)["error"]["message"]) == (403, "the filter refuses this")
+    assert not replica.rests
+
+
+async def test_half_of_a_whole_answer_is_a_failure(service):
+    await service.start(Limits())
+    await service.engine()
+    status, text = await service.ask("half")
+    assert (status, "its answer has no end" in text) == (502, True)
+    assert service.counted("tokens", "kind") == {}
+
+
+async def test_comments_do_not_keep_a_stream_alive_for_ever(service):
+    await service.start(Limits(), silence=2, whole=2)
+    await service.engine()
+    async with asyncio.timeout(20):
+        _, text = await service.ask("stall", stream=True)
+    assert "interrupted" in text
+
+
 async def test_another_replica_answers_for_an_engine_that_only_fails(service):
     await service.start(Limits())
     failing = await service.engine()

@@ -42,6 +42,24 @@ def test_a_stream_passes_as_it_is_but_for_the_name(size, newline):
     assert transcript.tokens() == (5, 9)
 
 
+@pytest.mark.parametrize("size", [1, 10_000])
+def test_events_without_empty_lines_are_told_apart(size):
+    events = [chunk(content="Good"), chunk(content=" day"), chunk("stop"), b"data: [DONE]\n\n"]
+    stream = b"".join(event[:-1] for event in events)
+    transcript = Transcript(call_of(), "one")
+    passed = b"".join(transcript.read(stream[at : at + size]) for at in range(0, len(stream), size))
+    expected = b"".join(events).replace(b'"model": "/m"', b'"model":"chat"')
+    assert passed + transcript.read_end() == expected
+
+
+def test_text_that_the_client_never_got_is_not_left_out_of_the_rest():
+    call = call_of()
+    transcript = Transcript(call, "one")
+    transcript.read(chunk(content="Good") + chunk(content=" day")[:-1])
+    transcript.read_end()
+    assert continuation_of(call, transcript, "1").call.get("messages")[-1]["content"] == "Good"
+
+
 def test_the_arguments_of_a_tool_keep_their_model():
     whole = {"content": [{"type": "tool_use", "input": {"model": "/m"}}], "model": "/m"}
     passed = Transcript(call_of(MESSAGES), "one").read_whole(json.dumps(whole).encode())
@@ -88,6 +106,23 @@ def test_plain_text_is_continued_as_one_answer():
 
 
 @pytest.mark.parametrize(
+    ("pieces", "added"),
+    [
+        ([".\n", "\n", "Bye"], "Bye"),
+        ([".", "\n\n\nBye"], "\nBye"),
+        ([".\n", "Bye"], None),
+        ([".\n"], None),
+    ],
+)
+def test_whitespace_at_the_break_comes_once(pieces, added):
+    rest = continuation(chunk(content=".\n"), chunk(content="\n"), max_tokens=10)
+    assert (rest.call.get("messages")[-1]["content"], rest.call.get("max_tokens")) == ("Good", 9)
+    transcript = Transcript(rest.call, "two", rest.edit)
+    transcript.read(b"".join([*(chunk(content=text) for text in pieces), chunk("stop")]))
+    assert (None if transcript.error else "".join(transcript.texts)) == added
+
+
+@pytest.mark.parametrize(
     "fields",
     [
         {"seed": 0},
@@ -111,6 +146,7 @@ def test_a_request_that_depends_on_more_than_text_is_not_continued(fields):
         chunk(tool_calls=[{"index": 0}]),
         chunk(reasoning_content="Hm"),
         chunk(content="<think>"),
+        chunk(content="</think>"),
         chunk(content="\ufffd"),
         chunk("stop"),
     ],

@@ -36,7 +36,7 @@ async function* events(response) {
     const lines = (rest + piece.value).split("\n");
     rest = lines.pop();
     for (const line of lines) {
-      if (line.startsWith("data: {")) yield JSON.parse(line.slice(6));
+      if (/^data: ?\{/.test(line)) yield JSON.parse(line.slice(5));
     }
   }
 }

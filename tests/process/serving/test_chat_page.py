@@ -17,7 +17,7 @@ SAID = (
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium on PATH")
 def test_an_answer_is_markdown_without_html(cluster, tmp_path):
     with kvstore.connect(cluster.url) as db:
-        publish(Registry(db), "writer", Tokyo=SAID)
+        publish(Registry(db), "writer", Tokyo=SAID, data="data:")
     with services(cluster.url, tmp_path) as run, running_browser() as browser:
         run.replica("writer")
         page = browser.new_page()

@@ -13,6 +13,7 @@ the file are settings:
 ``names``       it answers only to these names, as with ``--served-model-name``
 ``embeds``      it is an embedding model: it has /v1/embeddings and /v1/rerank, and no chat
 ``continues``   false: it refuses ``continue_final_message`` with 422, as transformers does
+``data``        how the lines of a stream begin; some engines write no space after ``data:``
 
 These prompts are faults:
 
@@ -20,6 +21,9 @@ These prompts are faults:
 ``fail``        the computing process dies: this request and all later ones get 500
 ``hang``        the request gets no answer
 ``wrong``       the request is refused with 400; in a stream, by an event after status 200
+``forbidden``   the request is refused with 403, as by a content filter
+``half``        the connection ends in the middle of an answer that is not streamed
+``stall``       a stream has only comments after its first word, for ever
 ``break``       a stream ends with an error event of code 500 after its first word
 ``tool``        a stream has only comments for 3 s, as while a parser holds back a tool call
 """
@@ -39,6 +43,8 @@ DELAY_S = FACTS.pop("delay_s", 0)
 NAMES = FACTS.pop("names", None)
 EMBEDS = FACTS.pop("embeds", False)
 CONTINUES = FACTS.pop("continues", True)
+DATA = FACTS.pop("data", "data: ")
+COMMENTS = {"tool": 30, "stall": sys.maxsize}
 HAS_FAILED = threading.Event()
 RESPONSES = set()
 """The ids that ``previous_response_id`` can name."""
@@ -88,6 +94,11 @@ class Handler(BaseHTTPRequestHandler):
             self.refuse(422, "Unexpected fields in the request")
         elif self.prompt == "wrong":
             self.refuse(400, "this schema is not supported", in_stream=body.get("stream"))
+        elif self.prompt == "forbidden":
+            self.refuse(403, "the filter refuses this")
+        elif self.prompt == "half":
+            self.head("application/json")
+            self.wfile.write(b'{"choices": [{"index": 0}')
         else:
             try:
                 answer(self)
@@ -187,8 +198,8 @@ class Handler(BaseHTTPRequestHandler):
         for word in self.words:
             time.sleep(DELAY_S)
             yield word
-            if self.prompt == "tool" and self.body.get("stream") and word is self.words[0]:
-                for _ in range(30):
+            if self.prompt in COMMENTS and self.body.get("stream") and word is self.words[0]:
+                for _ in range(COMMENTS[self.prompt]):
                     time.sleep(0.1)
                     self.wfile.write(b":\n\n")
 
@@ -203,6 +214,7 @@ class Handler(BaseHTTPRequestHandler):
     def head(self, kind, status=200):
         self.send_response(status)
         self.send_header("Content-Type", kind)
+        self.send_header("X-Revision", "1")  # for tests in which it stands in for a replica
         self.end_headers()
 
     def whole(self, document, status=200):
@@ -210,7 +222,7 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(document).encode())
 
     def event(self, document, before=""):
-        self.wfile.write(f"{before}data: {json.dumps(document)}\n\n".encode())
+        self.wfile.write(f"{before}{DATA}{json.dumps(document)}\n\n".encode())
 
     def named(self, kind, **fields):
         self.event({"type": kind, **fields}, f"event: {kind}\n")
