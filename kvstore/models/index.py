@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 
 from kvstore.errors import BadRequest, CorruptValue
+from kvstore.names import plain_name
 from kvstore.recipes import LeaseLost
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ class Index(msgspec.Struct, kw_only=True):
 
     def marked(self, alias: str | None) -> Revision | None:
         """Return the revision with an alias, or the current one for None; None if there is none."""
-        number = self.current if alias is None else self.aliases.get(alias)
+        number = self.current if alias is None else self.aliases.get(plain_name(alias))
         return next((r for r in self.revisions if r.number == number), None)
 
     def find(self, number: int | str | None) -> Revision:
@@ -89,7 +90,7 @@ class Index(msgspec.Struct, kw_only=True):
         Raises:
             NoSuchRevision: there is none.
         """
-        wanted = self.current if number is None else number
+        wanted = self.current if number is None else plain_name(number)
         if isinstance(wanted, str):
             wanted = int(wanted) if wanted.isdecimal() else self.aliases.get(wanted, wanted)
         for revision in self.revisions:
@@ -148,6 +149,7 @@ class Index(msgspec.Struct, kw_only=True):
         """Make a revision current, or give it an alias, which another one may have had."""
         revision = self.find(number)
         if alias is not None:
+            alias = plain_name(alias)
             check_alias(alias)
             self.aliases = {**self.aliases, alias: revision.number}
             return revision
@@ -158,7 +160,7 @@ class Index(msgspec.Struct, kw_only=True):
 
     def demote(self, alias: str) -> None:
         """Take an alias away."""
-        if self.aliases.pop(alias, None) is None:
+        if self.aliases.pop(plain_name(alias), None) is None:
             raise NoSuchRevision(f"no revision of this model is called {alias!r}")
 
     def roll_back(self, refusals: Mapping[int, str] | None = None) -> Revision:
@@ -222,9 +224,14 @@ class Index(msgspec.Struct, kw_only=True):
         self.earlier = [number for number in self.earlier if number not in numbers]
 
 
+def is_name(name: str) -> bool:
+    """Whether a model can have this name."""
+    return bool(_NAME.fullmatch(name))
+
+
 def check_name(name: str) -> None:
     """Refuse what cannot be the name of a model."""
-    if not _NAME.fullmatch(name):
+    if not is_name(name):
         raise BadRequest(f"{name!r:.200} is no name of a model: use letters, digits and . _ - /")
 
 

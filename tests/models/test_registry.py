@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import math
 import os
@@ -367,3 +368,21 @@ def test_only_a_download_needs_a_home_directory(db, monkeypatch):
     revision = models.publish("m", {"weights": b"1"})
     with pytest.raises(SetupError, match="XDG_CACHE_HOME"):
         models.download("m", revision.number)
+
+
+def test_another_key_below_the_index_of_a_model_is_no_model(models, db):
+    models.publish("chat", {"weights": b"1"})
+    for key in ("model:{chat}:note", "model:{chat}x}", "model:{chat"):
+        db.put(key, {"revisions": [1]})
+    assert models.names() == ["chat"]
+    models.clean()
+
+
+def test_an_alias_may_be_bytes_or_an_enum(models):
+    alias = enum.Enum("Alias", {"CANARY": "canary"}).CANARY
+    models.publish("chat", {"weights": b"1"})
+    models.promote("chat", 1, alias=b"canary")
+    assert models.aliases("chat") == {"canary": 1}
+    assert models.current("chat", alias).number == models.promote("chat", alias).number == 1
+    models.demote("chat", alias)
+    assert models.aliases("chat") == {}

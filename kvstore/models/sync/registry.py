@@ -24,7 +24,7 @@ from kvstore.models.files import (
     named_files,
     no_such_file,
 )
-from kvstore.models.index import Index, Revision, check_new_name, decode_index
+from kvstore.models.index import Index, Revision, check_new_name, decode_index, is_name
 from kvstore.models.safetensors import INDEX_SUFFIX, Tensor, find_shard, find_tensor, header_bytes
 from kvstore.models.soundness import check_files
 from kvstore.models.sync.downloads import Downloads
@@ -403,8 +403,9 @@ class Registry:
         """Return the names of all models, and whether they have revisions."""
         found = []
         for key, index in self._client.scan(f"{INDEXES}{{"):
-            has_revisions = isinstance(index, dict) and bool(index.get("revisions"))
-            found.append((str(key)[len(INDEXES) + 1 : -1], has_revisions))
+            name = str(key)[len(INDEXES) + 1 : -1]
+            if is_name(name) and key == index_key(name):  # a model's token can write longer keys
+                found.append((name, isinstance(index, dict) and bool(index.get("revisions"))))
         return sorted(found)
 
 
