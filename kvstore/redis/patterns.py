@@ -19,6 +19,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.errors import RedisError
+from kvstore.redis.records import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -110,5 +111,5 @@ def literal_prefix(pattern: bytes) -> bytes:
     >>> literal_prefix(b"user:*"), literal_prefix(b"*")
     (b'user:', b'')
     """
-    found = re.match(rb"[^*?\[\\]*", pattern)
+    found = re.match(rb"[^*?\[\\]*", pattern[:NAME_BYTES_MAX])  # the store takes no longer one
     return found.group() if found else b""

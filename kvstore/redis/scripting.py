@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import Later, RedisError
-from kvstore.redis.lua.jobs import GUESSING_SECONDS_MAX, CursorQuestion, Job, Needs, Outcome, State
+from kvstore.redis.lua.jobs import (
+    GUESSING_SECONDS_MAX,
+    CursorQuestion,
+    Guess,
+    Job,
+    Needs,
+    Outcome,
+    State,
+)
 from kvstore.redis.missing import Missing
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 
@@ -163,6 +171,8 @@ class Script:
                     return
                 if isinstance(message, CursorQuestion):
                     process.send(_cursor_answer(tx, message.about))
+                elif isinstance(message, Guess):
+                    self._note(message)
                 elif message is not None:
                     self._answer(process, message, self._look_up(tx, message))
         except (OSError, EOFError):
@@ -194,6 +204,8 @@ class Script:
                     continue
                 if isinstance(message, CursorQuestion):
                     process.send(_cursor_answer(tx, message.about))
+                elif isinstance(message, Guess):
+                    self._note(message)
                 else:
                     state = self._look_up(tx, message)
                     if reads and not any(self._lacks) and len(self._needs.names) <= NAMES_MAX:
@@ -225,6 +237,10 @@ class Script:
             self._lacks.add(lacks)
             self._is_sure = False
         process.send(state)
+
+    def _note(self, guess: Guess) -> None:
+        self._needs.names.update(guess.names)
+        self._lacks.names.update(guess.names)
 
     def _end(self, process: Process, outcome: Outcome) -> None:
         """Note the end of a run. It counts if keys that it has lacked do not exist."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
+from hashlib import sha1
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import AuthError, KVError
@@ -267,7 +268,7 @@ class Session(asyncio.Protocol):
         assert self.realm is not None
         source = None
         if text in ("evalsha", "evalsha_ro") and arguments:
-            source = self.realm.scripts.get(arguments[0].lower())
+            source = self._script_of(arguments[0].lower())
             if source is None and self.queued is None:
                 raise _no_script()
             text, arguments = text.replace("sha", ""), [source or b"", *arguments[1:]]
@@ -289,6 +290,17 @@ class Session(asyncio.Protocol):
             self.realm.keep_script(source)
             known = known._replace(run=Script(self.realm.processes, self.protocol))
         return known, arguments
+
+    def _script_of(self, name: bytes) -> bytes | None:
+        """Return a script that is kept, or whose ``SCRIPT LOAD`` is queued."""
+        assert self.realm is not None
+        if (source := self.realm.scripts.get(name)) is not None:
+            return source
+        for one, rest in self.queued or ():
+            loads = one.name == "script" and len(rest) == 2 and rest[0].upper() == b"LOAD"
+            if loads and sha1(rest[1]).hexdigest().encode() == name:
+                return rest[1]
+        return None
 
     async def run(
         self,

@@ -122,3 +122,13 @@ async def test_a_long_read_ends_while_another_gateway_writes(gateways, db):
         async with db.pipeline() as pipe:
             await pipe.hincrby("hash", MEMBERS[0], 1).hincrby("hash", MEMBERS[-1], -1).execute()
     assert sum(map(int, (await reading).values())) == 0
+
+
+async def test_a_script_does_not_wait_for_each_of_many_unknown_keys(db, cold, monkeypatch):
+    messages, send = [], Process.send
+    monkeypatch.setattr(Process, "send", lambda self, one: (messages.append(one), send(self, one)))
+    await db.mset(dict.fromkeys(range(100, 200), 1))
+    await cold.set(300, 1)
+    count = "local sum = 0 for at = 1, 300 do sum = sum + redis.call('EXISTS', at) end return sum"
+    assert await cold.eval(count, 0) == 101
+    assert len(messages) < 100

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import platform
 import shlex
+from hashlib import sha1
 from random import Random
 
 import pytest
@@ -127,3 +128,12 @@ async def test_loaded_scripts_share_a_limit(db, monkeypatch):
     monkeypatch.setattr(kept, "KEPT_BYTES_MAX", 2_500)
     names = [await db.script_load(f"return {number}".ljust(1_000)) for number in range(3)]
     assert await db.script_exists(*names) == [False, True, True]
+
+
+async def test_a_pattern_may_be_longer_than_a_key(db):
+    assert await db.scan(match="x" * 4_090 + "*") == (0, [])
+
+
+async def test_a_transaction_finds_a_script_that_it_has_loaded(db):
+    name = sha1(b"return 7").hexdigest()
+    assert await db.pipeline().script_load("return 7").evalsha(name, 0).execute() == [name, 7]

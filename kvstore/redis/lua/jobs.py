@@ -77,6 +77,12 @@ class Needs(NamedTuple):
         )
 
 
+class Guess(NamedTuple):
+    """Keys that a script takes for absent without waiting for an answer."""
+
+    names: set[bytes]
+
+
 class CursorQuestion(NamedTuple):
     """Asks for the place of a cursor's number, or for a number for a place."""
 

@@ -19,7 +19,7 @@ from kvstore.redis.errors import RedisError
 from kvstore.system import ALARM, HAS_ALARMS
 
 if TYPE_CHECKING:
-    from kvstore.redis.lua.jobs import CursorQuestion, Job, Needs, Outcome, State
+    from kvstore.redis.lua.jobs import CursorQuestion, Guess, Job, Needs, Outcome, State
 
 PROCESSES_MAX: Final = 4
 
@@ -49,7 +49,7 @@ class Process:
         """
         self._connection.send(message)
 
-    def receive(self, seconds: float) -> Needs | CursorQuestion | Outcome | None:
+    def receive(self, seconds: float) -> Needs | Guess | CursorQuestion | Outcome | None:
         """Wait until the script asks for something or ends; returns None if it goes on.
 
         Raises:

@@ -27,6 +27,7 @@ from kvstore.redis.lua.jobs import (
     GUESSING_SECONDS_MAX,
     MEMORY_BYTES_MAX,
     CursorQuestion,
+    Guess,
     Job,
     Needs,
     Outcome,
@@ -41,6 +42,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from kvstore.redis.records import PageId
+
+UNKNOWN_KEYS_MAX: Final = 16
+"""After so many keys that the gateway did not know, a run no longer waits to hear of the next."""
 
 IDLE_SECONDS_MAX: Final = 60.0
 """After so long without a script, the process ends."""
@@ -70,7 +74,7 @@ class Worker:
         self._interpreter = Interpreter(self._call)
         self._job: Job
         self._tx: Transaction
-        self._calls = 0
+        self._calls = self._unknown_keys = 0
         self._unweighed_bytes = 0
         """The arguments of commands since the script's changes were last found short enough."""
         self._lacking: set[tuple[PageId, int]] = set()
@@ -79,6 +83,7 @@ class Worker:
     def carry_out(self, job: Job) -> Outcome:
         """Run the script."""
         self._job, self._calls, self._lacking = job, 0, set()
+        self._unknown_keys = 0
         known = Known({}, {}, self._listeners, cursors=GatewayCursors(self._ask))
         self._tx = tx = Transaction(known, job.now_ms)
         self._learn(job.state)
@@ -152,8 +157,13 @@ class Worker:
         names = {name for name in missing.names if self._tx.peek(name) is UNKNOWN}
         needs = Needs(names, {*missing.pages.items()} - self._lacking, missing.prefixes, set())
         if any(needs):
-            state = self._ask(needs)
+            if self._unknown_keys < UNKNOWN_KEYS_MAX or needs.pages or needs.prefixes:
+                state = self._ask(needs)
+            else:
+                self._ask(Guess(names))
+                state = State({}, {}, {}, {})
             lacks = needs.without(state)
+            self._unknown_keys += len(lacks.names)
             state.heads.update(dict.fromkeys(lacks.names))
             state.listings.update({prefix: [] for prefix in lacks.prefixes})
             self._learn(state)
@@ -175,12 +185,12 @@ class Worker:
             counts.update(self._ask(Needs(set(), set(), set(), {channel})).listeners)
         return counts[channel]
 
-    def _ask(self, question: Needs | CursorQuestion) -> Any:
+    def _ask(self, question: Needs | Guess | CursorQuestion) -> Any:
         """Return the gateway's answer. The time until it comes is not the script's."""
         seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
         try:
             self._connection.send(question)
-            return self._connection.recv()
+            return None if isinstance(question, Guess) else self._connection.recv()
         finally:
             signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-6))
 
