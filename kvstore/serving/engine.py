@@ -18,7 +18,7 @@ from kvstore.errors import BadRequest
 from kvstore.log import get_logger
 from kvstore.models import HeldCopy
 from kvstore.serving.checks import Check, read_checks
-from kvstore.serving.engine_api import BUSY, PROBES, UNREACHABLE, Answer, EngineApi
+from kvstore.serving.engine_api import BUSY, PROBES, UNREACHABLE, WRITING, Answer, EngineApi
 from kvstore.serving.engine_process import EngineProcess
 
 if TYPE_CHECKING:
@@ -120,6 +120,11 @@ class Engine:
         self._is_suspect = asyncio.Event()
         self._watching: list[asyncio.Task[None]] = []
 
+    @property
+    def writes(self) -> bool:
+        """Whether its model writes text, unlike one for embeddings."""
+        return self._probe in WRITING
+
     @contextmanager
     def answering(self) -> Iterator[None]:
         """Note that it answers a request until the end of the block."""
@@ -136,26 +141,35 @@ class Engine:
         """Probe it soon, because a request has failed."""
         self._is_suspect.set()
 
-    async def start(self) -> None:
+    async def start(self, *, must_write: bool = False) -> None:
         """Start it, and return when it has answered all prompts that it is tried with.
+
+        Args:
+            must_write: A model that only embeds or ranks will not do.
 
         Raises:
             EngineFailed: it ended, took too long, or gave a wrong answer; it is stopped.
         """
         if self._process:
             await self._process.start()
-        trial = asyncio.create_task(self._try_out())
+        trial = asyncio.create_task(self._try_out(WRITING if must_write else tuple(PROBES)))
         ended = asyncio.create_task(self._ended())
         try:
             self._copy = HeldCopy(self._folder) if self._folder else None
             timeout_s = self._settings.start_s
             await asyncio.wait({ended, trial}, timeout=timeout_s, return_when="FIRST_COMPLETED")
+            if not ended.done():
+                if not trial.done():
+                    raise EngineFailed(f"the engine did not answer within {timeout_s:g} s")
+                trial.result()
+                # These have time limits of their own, and it serves without them.
+                if self._process and self._probe == "chat/completions":
+                    self.continues = await self.api.continues(self.name)
+                await self._learn_names()
             if self._process and ended.done():
                 said = await self._process.last_line()
                 raise EngineFailed(ended.result() + (said and f" ({said})"))
-            if not trial.done():
-                raise EngineFailed(f"the engine did not answer within {timeout_s:g} s")
-            trial.result()
+            self.seen_at = time.monotonic()
         except BaseException:
             await self.stop(0)
             raise
@@ -231,17 +245,13 @@ class Engine:
                 return answer
             await asyncio.sleep(_PROBE_S)
 
-    async def _try_out(self) -> None:
-        while not await self._find_probe():  # noqa: ASYNC110 - it has no way to tell
+    async def _try_out(self, probes: Sequence[str]) -> None:
+        while not await self._find_probe(probes):  # noqa: ASYNC110 - it has no way to tell
             await asyncio.sleep(_LOADING_S)
         if self._folder is not None:
             await self._check(self._folder)
-            if self._probe == "chat/completions":
-                self.continues = await self.api.continues(self.name)
-        await self._learn_names()
-        self.seen_at = time.monotonic()
 
-    async def _find_probe(self) -> bool:
+    async def _find_probe(self, probes: Sequence[str]) -> bool:
         """Find a name and a probe that it answers; return False while it is loading.
 
         Raises:
@@ -253,8 +263,8 @@ class Engine:
         refusals: list[str] = []
         for name in [self._settings.name] if self._settings.name else dict.fromkeys(names):
             statuses = []
-            for path, body in PROBES.items():
-                answer = await self.api.ask(path, body, name)
+            for path in probes:
+                answer = await self.api.ask(path, PROBES[path], name)
                 if answer.status == 200:
                     self.name, self._probe = name, path
                     return True
@@ -268,7 +278,7 @@ class Engine:
                 break
         if not listed and await self.api.names():  # it has begun to listen only just now
             return False
-        raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(PROBES) :]))
+        raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(probes) :]))
 
     async def _check(self, folder: Path) -> None:
         for check in await checks_of(folder):

@@ -27,6 +27,9 @@ PROBES: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 """The least work for each kind of model. An engine that does one of them serves."""
 
+WRITING: Final = ("chat/completions", "completions")
+"""The probes of models that write text."""
+
 _LIST_TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
 _CONTINUE_TIMEOUT: Final = aiohttp.ClientTimeout(total=30)
 

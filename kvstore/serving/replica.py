@@ -6,7 +6,8 @@ an engine of its own and must answer some prompts (`engine`) before it replaces 
 - With memory for two models, the old engine serves until the new one is ready, and then finishes
   what it has begun.
 - With memory for one, the replicas of a model take turns, so that the others serve meanwhile. Each
-  downloads the files before its turn, and stops its engine before it starts the new one.
+  downloads the files before its turn, and stops its engine before it starts the new one. Its turn
+  lasts until it serves again or has failed, also if another revision is promoted meanwhile.
 
 If a revision fails that has never run, it is *refused*: the replica goes on with the old one, and
 notes the reason in the store, so that others do not give up their engines, too. A revision that has
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import to_builtins
@@ -103,6 +104,9 @@ class Replica:
         self._grace_s = grace_s
         self._registry = AsyncRegistry(db, cache_limit=cache_limit)
         self._trials = AsyncTrials(db, model)
+        self._turn = recipes.lease(db, rollout_lock_key(model), ttl=2 * TTL_S)
+        self._has_written = False
+        """Whether an engine of this replica has written text. Then each later one must."""
         self._wanted: int | None = EXTERNAL if settings.url else None
         """The number of a revision; 0 for none, and None until that is known."""
         self._reason = ""
@@ -165,6 +169,7 @@ class Replica:
             name: A name that no other replica has.
         """
         self._url, self._name = url, name
+        self._turn.value = name
         key = replica_key(self.model, name)
         async with (
             recipes.announce(self._db, key, self._record(), ttl=TTL_S) as announcement,
@@ -175,6 +180,7 @@ class Replica:
             finally:
                 self._retire()
                 self._tell("the replica is ending")
+                await self._turn.release()
                 await self._all_retired()
 
     async def _keep_announcing(self, announcement: AsyncAnnouncement) -> None:
@@ -194,7 +200,7 @@ class Replica:
         while True:
             self._news.clear()
             try:
-                await self._until_news(self._serve_wanted())
+                await self._attempt()
             except (EngineFailed, KVError, OSError) as error:
                 log.error("revision not served", model=self.model, why=str(error))
                 if self._is_refused and not await self._is_still_refused():
@@ -207,6 +213,14 @@ class Replica:
             else:
                 await self._news.wait()
                 pause_s = PAUSE_S
+
+    async def _attempt(self) -> None:
+        """Try to serve the wanted revision. If news leave it without an engine, keep the turn."""
+        try:
+            await self._until_news(self._serve_wanted())
+        finally:
+            if self.engine is not None or not self._news.is_set():
+                await self._turn.release()
 
     async def _pause(self, pause_s: float) -> None:
         """Wait before the next attempt; less long if a refused revision is promoted again."""
@@ -240,6 +254,7 @@ class Replica:
             self._retire()
         if not wanted:
             self._retire()
+            self._has_written = False
         elif self.engine is not None and self.engine.revision == wanted:
             self._tell("")
         elif wanted == EXTERNAL:
@@ -261,27 +276,25 @@ class Replica:
 
     async def _try(self, wanted: int, folder: Path) -> None:
         """Wait for this replica's turn, and try a revision."""
-        needs_lock = self._room == 1 and self.engine is not None
-        if needs_lock:
+        if self._room == 1 and self.engine is not None:
             self._tell("waiting for its turn")
-        lock = recipes.lease(self._db, rollout_lock_key(self.model), self._name, ttl=2 * TTL_S)
-        async with lock if needs_lock else nullcontext():
-            has_run = await self._has_run(wanted)
-            self._tell("starting")
-            try:
-                await self._serve(wanted, folder)
-            except EngineFailed as error:
-                if not has_run:
-                    with suppress(KVError):
-                        await self._trials.refuse(wanted, f"{error}, on {self._name}")
-                        self._is_refused = True
-                    if self.engine is None and not self._alias:
-                        self._tell_failure(error)
-                        await self._serve_earlier(wanted)
-                raise
+            await self._turn.acquire()
+        has_run = await self._has_run(wanted)
+        self._tell("starting")
+        try:
+            await self._serve(wanted, folder)
+        except EngineFailed as error:
             if not has_run:
                 with suppress(KVError):
-                    await self._trials.accept(wanted)
+                    await self._trials.refuse(wanted, f"{error}, on {self._name}")
+                    self._is_refused = True
+                if self.engine is None and not self._alias:
+                    self._tell_failure(error)
+                    await self._serve_earlier(wanted)
+            raise
+        if not has_run:
+            with suppress(KVError):
+                await self._trials.accept(wanted)
 
     async def _has_run(self, revision: int) -> bool:
         """Return whether a revision has run on any replica.
@@ -320,7 +333,8 @@ class Replica:
             self._retire()
         await self._all_retired()
         engine = Engine(self._settings, self._http, self.model, number, folder)
-        await engine.start()
+        await engine.start(must_write=self._has_written and folder is not None)
+        self._has_written = engine.writes
         self._retire()
         self.engine = engine
         if folder is not None:

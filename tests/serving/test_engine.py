@@ -177,3 +177,16 @@ async def test_an_engine_gets_no_token_and_leaves_no_worker(tmp_path, monkeypatc
         worker = psutil.Process(pid)
     assert ("secret-1" in str(environment)) == ("secret-2" in str(environment)) == passes_token
     await until(lambda: not worker.is_running() or worker.status() == "zombie", "the worker ends")
+
+
+async def test_an_engine_that_answers_in_time_may_be_slow_to_continue(tmp_path, monkeypatch):
+    async def continues(*_):
+        monkeypatch.setattr(loop, "time", lambda: now() + EngineSettings.start_s)
+        await asyncio.sleep(0.01)
+        return False
+
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    monkeypatch.setattr(engine_module.EngineApi, "continues", continues)
+    async with running(tmp_path) as (_, ask):
+        assert (await ask("Hello"))[0] == 200

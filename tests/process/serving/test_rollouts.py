@@ -22,6 +22,16 @@ runpy.run_path(sys.argv[0])
 """
 """Runs the engine, but not while a file ``full`` lies among those of the revision."""
 
+UNLESS_HELD = """
+import os, runpy, sys, time
+while os.path.exists(sys.argv[2] + "/held"):
+    open(sys.argv[2] + "/begun", "w").close()
+    time.sleep(0.05)
+sys.argv = sys.argv[1:]
+runpy.run_path(sys.argv[0])
+"""
+"""Runs the engine when the file ``held`` is gone, and writes the file ``begun`` before."""
+
 
 class Service:
     """A model with a name of its own."""
@@ -97,6 +107,36 @@ def test_promoting_again_tries_again(service, tmp_path):
     done = service.run("rollback", "--wait")
     assert done.returncode != 0
     assert "failed: the engine ended with status 1 (out of memory)" in done.stderr
+
+
+def test_one_replica_serves_when_a_promotion_interrupts_another(service, tmp_path):
+    for _ in range(2):
+        service.services.replica(
+            service.name, engine=(sys.executable, "-c", UNLESS_HELD, *ENGINE[1:])
+        )
+    registry = Registry(service.db, cache=tmp_path / "ringkv/models")
+
+    def states():
+        records = replicas_of(service.db, service.name).values()
+        return sorted((record.revision, record.wanted, record.reason) for record in records)
+
+    for number in (service.add(), service.add()):
+        folder = registry.download(service.name, number)
+        (folder / "held").touch()
+        registry.promote(service.name, number)
+        wait_for((folder / "begun").exists, "an engine starts")
+        expected = [(0, number, "starting"), (1, number, "waiting for its turn")]
+        wait_for(lambda: states() == expected, "the other replica serves")  # noqa: B023
+    (folder / "held").unlink()
+    assert "2 replicas serve" in service.run("promote", 3, "--wait").stderr
+
+
+def test_an_embedding_model_does_not_replace_one_that_writes(service):
+    service.services.replica(service.name)
+    done = service.run("promote", service.add(embeds=True), "--wait")
+    assert done.returncode == 2
+    assert "answers no prompt" in done.stderr
+    service.wait_until_it_serves(1, 2)
 
 
 def test_waiting_fails_without_replicas(service):
