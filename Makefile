@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Each group of `make help`: its title, then its targets.
 HELP := Start: run models install python clean \
-  Test: test test-long test-all test-libraries test-lowest test-machines test-redis \
+  Test: test test-long test-all test-libraries test-lowest test-machines test-redis test-engine \
   Search: simulate plants nemesis fuzz fuzz-http routines \
   Develop: lint format lock bench screenshots \
   Release: check-compatibility check-release release
@@ -110,6 +110,13 @@ $(VENV)/installed-schemathesis: $(VENV)/installed
 	@$(PIP) install --quiet --no-compile --upgrade --target $(VENV)/schemathesis schemathesis==4.32.5
 	@touch $@
 
+# Clients of the model service, also apart, and two small models (350 MB) as llama.cpp reads them.
+$(VENV)/installed-engine: tests/support/programs/to_gguf.py $(VENV)/installed
+	@$(PIP) install --quiet --no-compile --upgrade --target $(VENV)/engine openai==3.76.1 anthropic==2.25.0 \
+	  openai-agents==0.28.0 langchain-openai==1.8.11 gguf==0.19.0 safetensors==0.8.0 huggingface_hub==2.8.0
+	@HF_HUB_DISABLE_TELEMETRY=1 PYTHONPATH="$(CURDIR)/$(VENV)/engine" $(BIN)/python $< $(VENV)/gguf
+	@touch $@
+
 .PHONY: models
 models: $(VENV)/installed-torch ## train, publish and serve a model, with faults
 	@$(BIN)/python -m examples.model_service.run $(ARGS)
@@ -144,6 +151,11 @@ test-torch: test-libraries
 .PHONY: test-machines
 test-machines: $(VENV)/installed-test ## follow the operators' pages on machines with systemd (needs root)
 	@$(BIN)/python -m pytest -q -m machines
+
+.PHONY: test-engine
+test-engine: $(VENV)/installed-engine $(VENV)/installed-test ## real models and client libraries through rollouts and kills (needs llama-server)
+	@GGUF_MODELS="$(CURDIR)/$(VENV)/gguf" PYTHONPATH="$(CURDIR)/$(VENV)/engine" \
+	  $(BIN)/python -m pytest -q -m engine tests/process/serving/test_real_engine.py $(ARGS)
 
 .PHONY: test-redis
 test-redis: $(VENV)/installed-test ## the suites of redis-py, Celery, RQ and others against the gateway

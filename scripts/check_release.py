@@ -11,6 +11,7 @@ import argparse
 import random
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -60,6 +61,7 @@ def only_known_failures(output: str) -> bool:
 
 NETWORKS: Final = Need("root and iproute2", network_namespaces.available)
 MACHINES: Final = Need("root, iproute2 and systemd", systemd_machines.available)
+LLAMA: Final = Need("llama-server of llama.cpp", lambda: bool(shutil.which("llama-server")))
 
 PARTS: Final = {
     "fuzz": Part(f"fuzz SEED={SEED}"),
@@ -71,6 +73,7 @@ PARTS: Final = {
     "routines": Part("routines", NETWORKS),
     "test-machines": Part("test-machines", MACHINES),
     "models": Part("models"),
+    "test-engine": Part("test-engine", LLAMA),
 }
 
 PASSED: Final = "passed"
