@@ -36,7 +36,9 @@ class Part:
 
     def engine(self):
         """Return the process that computes for a replica."""
-        (guard,) = psutil.Process(self.process.pid).children()
+        replica = psutil.Process(self.process.pid)
+        wait_for(lambda: len(replica.children()) == 1, "an engine that was replaced has ended")
+        (guard,) = replica.children()
         (engine,) = guard.children()
         return engine
 
