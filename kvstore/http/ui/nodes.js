@@ -54,7 +54,7 @@ function stateOf(node) {
   if (node.state === "dead") return element("span", { class: "problem" }, `${node.away ? "away" : "dead"} for ${since}`);
   if (node.state !== "alive") return element("span", { class: "warning" }, node.state);
   if (node.leaving) return element("span", { class: "warning" }, "leaving");
-  if (!node.figures.ready) return element("span", { class: "warning", title: node.figures.not_ready_reason }, "not ready");
+  if (node.figures && !node.figures.ready) return element("span", { class: "warning", title: node.figures.not_ready_reason }, "not ready");
   return element("span", { class: "good" }, "alive");
 }
 
