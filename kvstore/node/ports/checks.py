@@ -282,8 +282,10 @@ def _check_scan(op: Scan, slot_count: int) -> str | None:
         return f"slot {op.slot}; this cluster has 0 to {slot_count - 1}"
     if not 0 < op.keys_max <= SCAN_PAGE_KEYS_MAX:
         return f"a page of {op.keys_max} keys; it must be 1 to {SCAN_PAGE_KEYS_MAX}"
-    if max(len(op.prefix), len(op.after), len(op.start), len(op.stop)) > KEY_BYTES_MAX:
-        return f"a prefix, bound or cursor of over {KEY_BYTES_MAX} bytes"
+    if max(len(op.prefix), len(op.after)) > KEY_BYTES_MAX:
+        return f"a prefix or cursor of over {KEY_BYTES_MAX} bytes"
+    if max(len(op.start), len(op.stop)) > KEY_BYTES_MAX:
+        return f"a bound of over {KEY_BYTES_MAX} bytes"
     if op.slots and op.limit < 0:
         return "a search of a range; a range is in one slot"
     if len(op.slots) > 2 * slot_count:
