@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Each group of `make help`: its title, then its targets.
 HELP := Start: run models install python clean \
-  Test: test test-long test-all test-libraries test-lowest test-machines test-redis test-engine \
+  Test: test test-long test-all test-libraries test-lowest test-machines test-redis test-redis-jobs test-engine \
   Search: simulate plants nemesis fuzz fuzz-http routines \
   Develop: lint format lock bench screenshots \
   Release: check-compatibility check-release release

@@ -328,8 +328,10 @@ async def real_redis() -> AsyncIterator[Connection]:
         )
         try:
             connection = Connection(*await _connect(socket))
-            yield connection
-            await connection.close()
+            try:
+                yield connection
+            finally:
+                await connection.close()
         finally:
             server.terminate()
             await server.wait()

@@ -149,7 +149,8 @@ async def compare(gateways, kind, seed, longest):
                 await server.send([["FLUSHDB"], ["MULTI"], *spell(fill), ["EXEC"]])
             history = [f"{way.__name__}, sizes {sizes}"]
             for gateway in islice(cycle(turns), 4):
-                batch = [*islice(stream, 5)]
+                # With different scores, Redis answers ranges by name at random.
+                batch = [words for words in islice(stream, 5) if "LEX" not in " ".join(words)]
                 history += map(" ".join, batch)
                 found, wanted = [await way(one, spell(batch)) for one in (gateway, redis)]
                 assert short(found) == short(wanted), "\n".join(history)

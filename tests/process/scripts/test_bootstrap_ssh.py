@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import shlex
 import shutil
 import signal
@@ -112,6 +113,10 @@ def test_a_failed_login_names_each_machine(server, operator, client, advice):
     assert list(operator.directory.iterdir()) == []  # nothing that a later run would use
 
 
+@pytest.mark.skipif(
+    pwd.getpwuid(os.getuid()).pw_shell.endswith(("nologin", "false")),
+    reason="this user cannot log in",
+)
 def test_what_a_machine_lacks_is_named(server, operator):
     def failure(*options):
         failed = operator.run("--ssh", server.ssh, *options, "a.invalid")
