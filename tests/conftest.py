@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import asyncio
+import logging
 import os
 import signal
 from pathlib import Path
@@ -57,6 +58,18 @@ def pytest_runtest_makereport(item):
         with file.open("a") as lines:
             lines.write(f"{item.nodeid}\n")
     return report
+
+
+@pytest.fixture(autouse=True)
+def _logging_as_before():
+    """Commands that run in this process configure its logging. Undo that for later tests."""
+    root = logging.getLogger()
+    handlers = list(root.handlers)
+    levels = {log: log.level for log in (root, *map(logging.getLogger, ("kvstore", "cluster")))}
+    yield
+    root.handlers[:] = handlers
+    for log, level in levels.items():
+        log.setLevel(level)
 
 
 @pytest.fixture

@@ -274,6 +274,7 @@ async def test_a_peer_that_refuses_is_logged_with_its_reason_once(
 ) -> None:
     """Regression: only the debug log had the reason, and a node of another release seemed
     unreachable."""
+    caplog.set_level("WARNING", "kvstore")
     refused = 0
 
     async def refuse(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+T = TypeVar("T")
 
 WAIT_S = 100.0
 """For anything that must happen. Only a failing test waits so long."""
 
 
-def wait_for(condition: Callable[[], object], what: str, timeout_s: float = WAIT_S) -> None:
-    """Wait until a condition holds.
+def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float = WAIT_S) -> T:
+    """Wait until a condition holds, and return its value.
 
     The pauses grow with the time that has passed: many conditions ask nodes, which need the
     CPU themselves.
     """
     begun = time.monotonic()
-    while not condition():
+    while not (found := condition()):
         waited_s = time.monotonic() - begun
         assert waited_s < timeout_s, f"not within {timeout_s:g} s: {what}"
         time.sleep(min(0.2, 0.01 + waited_s / 10))
+    return found
 
 
 async def until(condition: Callable[[], object], what: str) -> None:

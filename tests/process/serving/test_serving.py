@@ -207,8 +207,7 @@ def test_limits_and_use(cluster, db, client):
         return None
 
     limit("--requests", "2")
-    wait_for(is_refused, "the gateway hears of the limit")
-    error = is_refused()
+    error = wait_for(is_refused, "the gateway hears of the limit")
     assert error.code == "rate_limit_exceeded"
     assert "2 requests a minute" in str(error)
     assert 0 < int(error.response.headers["Retry-After"]) <= 120
@@ -221,9 +220,9 @@ def test_limits_and_use(cluster, db, client):
 
     def use():
         shown = command_here("models", "usage", "-o", "json", url=cluster.url).stdout
-        (row,) = [row for row in json.loads(shown) if row["model"] == "chat"]
-        return row
+        return next((row for row in json.loads(shown) if row["model"] == "chat"), None)
 
+    wait_for(use, "the gateway has stored some usage")
     before = use()
     list(client.chat.completions.create(model="chat", messages=QUESTION, stream=True))
     wait_for(lambda: use()["requests"] > before["requests"], "it is counted")
