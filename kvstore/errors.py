@@ -258,7 +258,7 @@ def _refused_certificate(why: str) -> str:
     if "key usage" in why.lower() or "key identifier" in why.lower():
         return (
             f"its authority lacks what Python 3.13 and newer insist on ({why}): make the authority "
-            'again as in docs/security.md, "An authority of your own"'
+            'again as in docs/operate/security.md, "An authority of your own"'
         )
     return (
         f"its certificate is not trusted ({why or 'TLS gives no reason'}): use the ca.crt of its "

@@ -18,7 +18,7 @@ from kvstore.client import connect
 from scripts.common.browser import CHROMIUM, running_browser
 from scripts.common.cluster import new_cluster, running
 
-PICTURE = Path("docs/dashboard.png")
+PICTURE = Path("docs/operate/dashboard.png")
 LOAD_S = 60
 """The charts have a sample every five seconds."""
 

@@ -16,7 +16,8 @@ never taken for damage.
 
 *A damaged replica* (`Slot.damaged`, durable) applies and acknowledges nothing, does not become
 primary, and is not used as the source of a copy. It keeps its content until the whole copy has
-replaced it. It still promises ballots, with the position where it stopped (`docs/storage.md`).
+replaced it. It still promises ballots, with the position where it stopped
+(`docs/operate/storage.md`).
 
 Only a primary that is undamaged itself, and has compared the member, can condemn the member's copy.
 A damaged primary gives up its own copy only when an undamaged member has all operations in it. So

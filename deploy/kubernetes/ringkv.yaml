@@ -1,4 +1,4 @@
-# Three nodes with certificates: docs/containers.md says how to make these and the tokens.
+# Three nodes with certificates: docs/operate/containers.md says how to make these and the tokens.
 
 apiVersion: v1
 kind: Service

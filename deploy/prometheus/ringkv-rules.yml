@@ -1,4 +1,4 @@
-# What each alert means, and what to do: docs/monitoring.md
+# What each alert means, and what to do: docs/operate/monitoring.md
 #
 # Each cluster is a job of its own, whose name begins with "ringkv". Nodes that are cut off from the
 # others see a cluster that is down, so only what most nodes say pages somebody.

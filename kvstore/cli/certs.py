@@ -36,7 +36,7 @@ def certs() -> None:
     kvstore serve --certs certs/n1 ...        on the node's machine
 
     Keep ca.key where no node runs: it signs new certificates. Certificates of your company's own
-    authority work as well: docs/security.md says what they need.
+    authority work as well: docs/operate/security.md says what they need.
     """  # noqa: D301 - \b is for click
 
 

@@ -69,7 +69,7 @@ NODES_MIN: Final = 3
 """The smallest cluster that survives the loss of one node."""
 
 
-SECURITY: Final = "docs/security.md has the certificates and tokens"
+SECURITY: Final = "docs/operate/security.md has the certificates and tokens"
 """The advice if a node is not reached because of them."""
 
 

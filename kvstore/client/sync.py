@@ -132,7 +132,7 @@ class Client:
             key: 1 to 4,096 bytes.
             value: Anything that MessagePack can hold, a dataclass or a model, up to 1 MiB; see
                 `kvstore.values`. Or bytes of any length, an open binary file or an iterator of
-                bytes; see docs/large-values.md.
+                bytes; see docs/use/large-values.md.
             ttl: When the key expires: after so many seconds, after a `timedelta`, or at a
                 `datetime`. None: never, whatever the key had. "keep" leaves the time to live that
                 the key has.
@@ -740,7 +740,7 @@ class Client:
 
         You get every committed change once, through any failover, and the changes of a slot in
         commit order. If changes of a slot are no longer available, a "reset" event says so, and the
-        present state of the slot follows. `WatchEvent` and docs/watch.md have the details.
+        present state of the slot follows. `WatchEvent` and docs/use/watch.md have the details.
 
         Args:
             prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.

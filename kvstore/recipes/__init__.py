@@ -7,7 +7,7 @@ Each function takes a client, blocking or asyncio, and returns a recipe of the s
     with recipes.lock(db, "nightly-training") as lock:
         start_training(fence=lock.fence)
 
-A name is text; bytes and members of enums mean their text. docs/recipes.md has whole programs.
+A name is text; bytes and members of enums mean their text. docs/use/recipes.md has whole programs.
 """
 
 from __future__ import annotations

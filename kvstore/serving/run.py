@@ -86,7 +86,9 @@ async def run_gateway(
     """Run a gateway until SIGTERM or Ctrl-C."""
     callers = Callers(cluster)
     if private_metrics and callers.is_open:
-        raise SetupError("--private-metrics needs keys, and this cluster has none: see security.md")
+        raise SetupError(
+            "--private-metrics needs keys, and this cluster has none: see docs/operate/security.md"
+        )
     timeouts = aiohttp.ClientTimeout(total=None, sock_connect=times.connect)
     trust = parse_url(cluster).credentials.context or True  # replicas have the same authority
     async with (

@@ -9,7 +9,7 @@ Accepts and their acknowledgements are not delayed by this, unless they share a 
 messages. Large frames are not compressed, and values that cannot be compressed cost only a look at
 a sample. Whole copies of slots are not compressed, nor are messages that share a tick with them:
 there are many, and compressing them took a third of the time that users had to wait
-(`docs/membership.md`).
+(`docs/operate/membership.md`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ RELEASES: Final = ("8135979", "168cff4", "19ca2bc", "2328b7a")
 LAST_RELEASE: Final = RELEASES[-1]
 
 OLDEST_RELEASE: Final = "168cff4"
-"""The oldest one from which `docs/upgrading.md` promises an upgrade in one step."""
+"""The oldest one from which `docs/operate/upgrading.md` promises an upgrade in one step."""
 
 
 def unpack(release: str, directory: Path, *paths: str) -> Path:

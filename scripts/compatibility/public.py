@@ -27,7 +27,7 @@ _IMPORT: Final = re.compile(r"\bfrom (kvstore[\w.]*) import (\w+(?:, \w+)*)")
 def public_paths(tree: Path) -> list[str]:
     """Return the dotted paths of all public names of the release in this folder."""
     paths = [f"{module}.{name}" for module in EXPORTING for name in _exports(tree, module)]
-    pages = [tree / "README.md", *tree.glob("docs/*.md"), *tree.glob("examples/**/*.py")]
+    pages = [tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.py")]
     for page in sorted(pages):
         for module, names in _IMPORT.findall(page.read_text("utf-8")):
             paths += [f"{module}.{name}" for name in names.split(", ")]

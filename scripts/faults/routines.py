@@ -55,7 +55,7 @@ UNDER_WAY: Final = "an upgrade is under way"
 
 
 def restart_all(site: Site, release: Path | None = None) -> str:
-    """Restart one node after the other, as `docs/upgrading.md` says."""
+    """Restart one node after the other, as `docs/operate/upgrading.md` says."""
     said = ""
     for node in site.cluster.nodes:
         site.until("yes", "can-stop", node.name)

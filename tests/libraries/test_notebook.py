@@ -21,7 +21,7 @@ def test_each_cell_runs_twice(db, tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path / "ipython"))
-    notebook = nbformat.read(ROOT / "docs/notebook.ipynb", as_version=4)
+    notebook = nbformat.read(ROOT / "docs/start/notebook.ipynb", as_version=4)
     cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
     notebook.cells = [deepcopy(cell) for cell in cells for _ in range(2)]
     shown = results(notebook.cells)

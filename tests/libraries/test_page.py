@@ -1,4 +1,4 @@
-"""The lines of docs/libraries.md run as they are pasted."""
+"""The lines of docs/use/libraries.md run as they are pasted."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ pytestmark = [pytest.mark.libraries, pytest.mark.filterwarnings("default")]
 
 
 def test_every_block_runs(cluster, db):
-    blocks = list(BLOCK.finditer((ROOT / "docs/libraries.md").read_text()))
+    blocks = list(BLOCK.finditer((ROOT / "docs/use/libraries.md").read_text()))
     assert len(blocks) > 7
     run(blocks, cluster, {"__name__": "__main__"})

@@ -29,7 +29,7 @@ def rights_of(command):
 
 
 async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path):
-    publisher, reader = map(rights_of, commands("security.md", "Tokens for one model"))
+    publisher, reader = map(rights_of, commands("operate/security.md", "Tokens for one model"))
     wider = {right: [*publisher[right], b"model-files:{", b"model-users:"] for right in publisher}
     tuner = {"read": [b"model"], "write": wider["write"]}
     rights = [{"read": [b"model"], "write": [b"model"]}, publisher, reader, wider, tuner]

@@ -32,7 +32,7 @@ BIN = Path(sys.executable).parent
 NAME = "rkvc"
 SUBNET = "198.18.87"
 HOSTS = [f"{SUBNET}.{HOST_PART + number}" for number in (1, 2, 3, 4)]
-PAGE = (DEPLOY.parent / "docs/containers.md").read_text()
+PAGE = (DEPLOY.parent / "docs/operate/containers.md").read_text()
 SET_ZONES = re.search("`(kvstore rebalance --zone .*?)`", PAGE)[1]
 IN_CONTAINER = 'mount --bind "$1" /etc/hosts; shift; exec "$@"'
 
@@ -52,7 +52,7 @@ def in_compose(folder):
 
 
 def in_kubernetes(folder):
-    """Each pod of `ringkv.yaml`, with certificates as `docs/containers.md` makes them."""
+    """Each pod of `ringkv.yaml`, with certificates as `docs/operate/containers.md` makes them."""
     certs = folder / "certs"
     names = [f"ringkv-{number}" for number in range(4)]
     kvstore("certs", "init", "--certs", certs)

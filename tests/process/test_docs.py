@@ -24,12 +24,12 @@ from tests.support.paths import ROOT
 
 PAGES = (
     "README.md",
-    pytest.param("docs/python.md", marks=pytest.mark.long),
-    pytest.param("docs/cli.md", marks=pytest.mark.long),
-    pytest.param("docs/http.md", marks=pytest.mark.long),
-    pytest.param("docs/redis.md", marks=pytest.mark.long),
-    pytest.param("docs/backup.md", marks=pytest.mark.long),
-    pytest.param("docs/watch.md", marks=pytest.mark.long),
+    pytest.param("docs/use/python.md", marks=pytest.mark.long),
+    pytest.param("docs/use/cli.md", marks=pytest.mark.long),
+    pytest.param("docs/use/http.md", marks=pytest.mark.long),
+    pytest.param("docs/use/redis.md", marks=pytest.mark.long),
+    pytest.param("docs/operate/backup.md", marks=pytest.mark.long),
+    pytest.param("docs/use/watch.md", marks=pytest.mark.long),
 )
 
 CITIES = {
@@ -72,7 +72,7 @@ def test_alert_rules_name_metrics_that_exist(fresh):
     url = f"http://127.0.0.1:{fresh.nodes[0].http_port}/metrics"
     with urllib.request.urlopen(url, timeout=20) as answer:
         families = set(re.findall(r"^# TYPE (\w+)", answer.read().decode(), re.MULTILINE))
-    pages = (ROOT / "docs/monitoring.md", ROOT / "deploy/prometheus/ringkv-rules.yml")
+    pages = (ROOT / "docs/operate/monitoring.md", ROOT / "deploy/prometheus/ringkv-rules.yml")
     named = {name for page in pages for name in re.findall(r"\bkvstore_\w+", page.read_text())}
     named.remove("kvstore_certificate_expiry_seconds")  # only nodes with certificates have it
     assert {name.removesuffix("_bucket") for name in named} <= families

@@ -1,4 +1,4 @@
-"""The program of docs/fastapi.md and its tests, saved and started as the page says."""
+"""The program of docs/use/fastapi.md and its tests, saved and started as the page says."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 
 pytest.importorskip("fastapi")
-PAGE = ROOT / "docs/fastapi.md"
+PAGE = ROOT / "docs/use/fastapi.md"
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The steps of `docs/membership.md` for nodes with new addresses, and for restored disks."""
+"""The steps of `docs/operate/membership.md` for nodes with new addresses and restored disks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.long
 
-PAGE = ROOT / "docs/membership.md"
+PAGE = ROOT / "docs/operate/membership.md"
 NAMES = ("n1", "n2", "n3")
 
 

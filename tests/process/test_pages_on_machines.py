@@ -27,7 +27,7 @@ pytestmark = [
     pytest.mark.skipif(not systemd_machines.available(), reason="needs root, systemd and ip"),
 ]
 
-PRODUCTION = (ROOT / "docs/production.md").read_text()
+PRODUCTION = (ROOT / "docs/operate/production.md").read_text()
 INSTALL = BLOCK.search(PRODUCTION)["source"]
 ROUTINES = dict(re.findall(r"^\| \[?([^|\]]+).* \| `(.*)` \|$", PRODUCTION, re.MULTILINE))
 
@@ -79,14 +79,14 @@ def test_upgrading(tmp_path):
         old = old.removeprefix("/opt/ringkv-")
         assert releases() == [LAST_RELEASE] * 3
         with terminal.programs([]) as go_on:
-            for command in commands("upgrading.md", "With the script"):
+            for command in commands("operate/upgrading.md", "With the script"):
                 terminal.paste(command)
                 go_on()
             assert releases() == [newest] * 3
             terminal.paste("ssh 10.0.0.1 systemctl start ringkv-backup")
 
             for number, host in enumerate(machines.hosts, 1):
-                for command in commands("upgrading.md", "Going back"):
+                for command in commands("operate/upgrading.md", "Going back"):
                     terminal.paste(command, n1=f"n{number}", OLD=old, **{"10.0.0.1": host})
                     go_on()
             assert releases() == [LAST_RELEASE] * 3
@@ -101,7 +101,7 @@ def test_backup(tmp_path):
         terminal.paste("kvstore put greeting hello")
         terminal.paste("scripts/bootstrap_cluster.sh --backup /backups/ringkv")
 
-        make_token, nightly = commands("backup.md", "Every night")[-2:]
+        make_token, nightly = commands("operate/backup.md", "Every night")[-2:]
         names = ("KVSTORE_URL", "KVSTORE_TOKEN")
         as_administrator = " ".join(f"{name}={terminal.variables[name]}" for name in names)
         as_administrator += " KVSTORE_CERTS=/etc/ringkv/certs PATH=/opt/ringkv/bin:$PATH"
@@ -113,7 +113,7 @@ def test_backup(tmp_path):
 
         for host in machines.hosts:
             machines.replace(host)
-        for command in commands("backup.md", "When all machines are lost"):
+        for command in commands("operate/backup.md", "When all machines are lost"):
             terminal.paste(command)
         assert terminal.paste("kvstore get greeting; kvstore get farewell") == "hello\ngoodbye\n"
         assert " 2 keys" in terminal.paste("kvstore backup --check /backups/ringkv")

@@ -1,4 +1,4 @@
-"""Follow `docs/upgrading.md` by hand and back, while programs of both releases go on working."""
+"""Follow `docs/operate/upgrading.md` by hand and back, while programs of both releases work."""
 
 import json
 import shlex
@@ -53,7 +53,7 @@ def restart(cluster, node, prefix):
 def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
     old, new = prefix_for(before, tmp_path), prefix_for(after, tmp_path)
     cluster = cluster_with(old, tmp_path)
-    can_stop, status = commands("upgrading.md", "By hand")
+    can_stop, status = commands("operate/upgrading.md", "By hand")
     terminal = Terminal(tmp_path)
     terminal.variables["KVSTORE_URL"] = cluster.url
     with running(cluster), terminal.programs(old, new) as go_on:

@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 
-PAGE = (ROOT / "docs/security.md").read_text()
+PAGE = (ROOT / "docs/operate/security.md").read_text()
 AS_IN_THE_MANUAL = re.search(r"```bash\n(openssl req .*?)```", PAGE, re.DOTALL)[1]
 PLAIN = re.sub(r'-addext "keyUsage.*?"', "", AS_IN_THE_MANUAL)
 

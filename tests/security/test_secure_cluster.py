@@ -43,7 +43,7 @@ from tests.support.cluster_harness import running_cluster
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, until
 
-HTTP_PAGE = ROOT / "docs/http.md"
+HTTP_PAGE = ROOT / "docs/use/http.md"
 
 
 @asynccontextmanager
@@ -341,7 +341,7 @@ async def test_an_error_says_whether_certificates_are_the_reason(certs, tmp_path
         for one in (url, f"kv://{site.address}"):  # the second has no certificates at all
             arguments = ["--url", one, "--dir", str(tmp_path)]
             found = await asyncio.to_thread(CliRunner().invoke, doctor, arguments)
-            assert "docs/security.md has the certificates" in found.stdout
+            assert "docs/operate/security.md has the certificates" in found.stdout
 
 
 @pytest.mark.parametrize(
@@ -463,7 +463,7 @@ async def empty_page(_):
 @pytest.mark.long
 @pytest.mark.skipif(CHROMIUM is None, reason="there is no chromium on PATH")
 async def test_a_page_of_another_site_watches_with_a_token(certs, tmp_path):
-    """The program of docs/http.md, which also goes on where it was after its node was away."""
+    """The program of docs/use/http.md, which also goes on where it was after its node was away."""
     (program,) = re.findall(r"^```js\n(.*?)^```$", HTTP_PAGE.read_text(), re.M | re.S)
     secure = lambda: NodeSecurity(certs / "node")  # noqa: E731
     async with AsyncExitStack() as held:

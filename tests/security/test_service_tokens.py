@@ -58,7 +58,7 @@ async def test_the_documented_commands_work_on_a_secure_cluster(tmp_path, monkey
             return result.stdout
 
         made = {}
-        for page in ("monitoring.md", "backup.md"):
+        for page in ("operate/monitoring.md", "operate/backup.md"):
             command = documented(page, r"^# .*kvstore tokens (create .*) > .*$")
             made[page] = await run(tokens, command, KVSTORE_URL=url, KVSTORE_CERTS=str(certs))
         admin = await run(tokens, "create admin --admin")
@@ -72,7 +72,7 @@ async def test_the_documented_commands_work_on_a_secure_cluster(tmp_path, monkey
             await db.put_many({"a": 1, "large": large})
 
         runner = await start_http(App(site.node, Metrics(), HttpSettings()), "127.0.0.1", 0)
-        headers = {"Authorization": f"Bearer {made['monitoring.md'].strip()}"}
+        headers = {"Authorization": f"Bearer {made['operate/monitoring.md'].strip()}"}
         context = client_context(public)
         async with aiohttp.ClientSession(headers=headers) as session:
             for path, status in (("/metrics", 200), ("/v1/kv/a", 403), ("/v1/kv", 403)):
@@ -82,18 +82,20 @@ async def test_the_documented_commands_work_on_a_secure_cluster(tmp_path, monkey
         await runner.cleanup()
 
         token = tmp_path / "backup.token"
-        line = documented("backup.md", r"^0 3 \* \* \* +(.* KVSTORE_TOKEN=.*)$")
+        line = documented("operate/backup.md", r"^0 3 \* \* \* +(.* KVSTORE_TOKEN=.*)$")
         line = line.replace("/etc/ringkv/backup.token", str(token))
         environment = dict(re.findall(r"(KVSTORE_\w+)=(\S+)", line))
         environment |= {"KVSTORE_URL": url, "KVSTORE_CERTS": str(public)}
         command = line.partition("kvstore backup ")[2]
         command = command.replace("/backups/ringkv", str(tmp_path / "saved"))
-        token.write_text(made["monitoring.md"])
+        token.write_text(made["operate/monitoring.md"])
         with pytest.raises(AuthError, match="tokens create NAME --backup"):
             await run(backup, command, **environment)
-        token.write_text(made["backup.md"])
+        token.write_text(made["operate/backup.md"])
         assert "2 keys" in await run(backup, command, **environment)
-        async with kvstore.connect_async(f"kv://{made['backup.md'].strip()}@{site.address}") as db:
+        async with kvstore.connect_async(
+            f"kv://{made['operate/backup.md'].strip()}@{site.address}"
+        ) as db:
             with pytest.raises(AuthError):
                 await db.put("a", 2)
     with kvstore.open(tmp_path / "saved", read_only=True) as saved:

@@ -23,7 +23,7 @@ from tests.support.model_services import publish, services
 from tests.support.waiting import wait_for
 
 EVERY_PREFIX = (b"model", b"rate:")
-"""What replicas and gateways need, as docs/models.md says."""
+"""What replicas and gateways need, as docs/use/models.md says."""
 
 
 def ask(url, trusted, key="", path="chat/completions"):

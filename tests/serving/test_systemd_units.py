@@ -18,7 +18,7 @@ def arguments(unit, **variables):
 
 
 def test_the_units_start_what_the_manual_says():
-    blocks = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/serving.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/use/serving.md").read_text(), re.DOTALL)
     variables, of_gateway = (dict(re.findall("(.*?)=(.*)", block)) for block in blocks)
     command = arguments("ringkv-model@.service", **variables)
     assert command[:3] == ["/opt/ringkv/bin/kvstore", "models", "serve"]

@@ -1,7 +1,7 @@
 """A client that watches, and a check of what it must have heard in the end.
 
-An observer keeps a copy of every key from the events of a watch, as `docs/watch.md` shows it. Now
-and then it stops and continues with its token, like a program that is restarted. In the end
+An observer keeps a copy of every key from the events of a watch, as `docs/use/watch.md` shows it.
+Now and then it stops and continues with its token, like a program that is restarted. In the end
 
 - it heard each operation of a slot at most once, and in order;
 - it heard every acknowledged write of a key, unless a "reset" of the slot announced a gap;

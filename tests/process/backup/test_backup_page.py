@@ -1,4 +1,4 @@
-"""Follow `docs/backup.md` from the nightly backup to a lost cluster, on this machine.
+"""Follow `docs/operate/backup.md` from the nightly backup to a lost cluster, on this machine.
 
 `test_docs` runs the top of the page, and `test_pages_on_machines` the lines that need services.
 """
@@ -18,9 +18,9 @@ def keys_of(cluster):
 
 def test_the_way_back_after_two_disasters(fresh, tmp_path):
     terminal = Terminal(tmp_path, {"/backups": tmp_path, "/opt/ringkv/bin/": ""})
-    nightly = commands("backup.md", "Every night")[0]
-    move, *_, restore, _, status = commands("backup.md", "When all machines are lost")
-    dump, load = commands("backup.md", "When the cluster is lost")[-2:]
+    nightly = commands("operate/backup.md", "Every night")[0]
+    move, *_, restore, _, status = commands("operate/backup.md", "When all machines are lost")
+    dump, load = commands("operate/backup.md", "When the cluster is lost")[-2:]
     example = "kv://10.0.0.1:7401,10.0.0.2:7401"
 
     with kvstore.connect(fresh.url, timeout=60) as db:

@@ -51,7 +51,7 @@ def test_the_manual_brings_back_one_model(url, db, models, tmp_path):
         models.delete_model(name)
     terminal = Terminal(tmp_path, {"/backups": tmp_path})
     terminal.variables |= {"KVSTORE_URL": f"{url}/?timeout=60", "XDG_CACHE_HOME": str(tmp_path)}
-    for command in commands("backup.md", "Bring back a model"):
+    for command in commands("operate/backup.md", "Bring back a model"):
         terminal.paste(command)
     assert models.names() == ["chat"]
     assert content(models.download("chat")) == {"weights": bytes(2_000_000), "notes": b"1"}

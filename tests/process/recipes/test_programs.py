@@ -1,4 +1,4 @@
-"""Each program of docs/recipes.md runs by itself, and prints what stands below it."""
+"""Each program of docs/use/recipes.md runs by itself, and prints what stands below it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.paths import ROOT
 
 PROGRAMS = [
     block
-    for block in BLOCK.finditer((ROOT / "docs/recipes.md").read_text())
+    for block in BLOCK.finditer((ROOT / "docs/use/recipes.md").read_text())
     if block["kind"] == "python"
 ]
 

@@ -24,7 +24,7 @@ from tests.support.model_services import files_of, publish, services
 from tests.support.paths import ROOT
 from tests.support.waiting import until, wait_for
 
-MANUAL = (ROOT / "docs/serving.md").read_text().replace("\\\n", "")
+MANUAL = (ROOT / "docs/use/serving.md").read_text().replace("\\\n", "")
 NGINX = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
 
 

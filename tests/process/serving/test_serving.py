@@ -80,7 +80,7 @@ def test_an_unknown_model_is_not_found(client):
     assert found.value.code == "model_not_found"
 
 
-@pytest.mark.parametrize("page", ["models.md", "serving.md"])
+@pytest.mark.parametrize("page", ["use/models.md", "use/serving.md"])
 def test_the_program_of_the_manual(gateway, monkeypatch, page):
     monkeypatch.delenv("SSL_CERT_FILE")
     sources = [block["source"] for block in BLOCK.finditer((ROOT / "docs" / page).read_text())]
