@@ -50,10 +50,10 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 """The format of the directory; the store in `db/` has its own (`kvstore.storage.keyspace`)."""
 
-_OLDER_FORMATS = (2, 3)
+_OLDER_FORMATS = (2, 3, 4)
 """Releases that know only these must not open a directory of the newest format."""
 
 _IDENTITY = "IDENTITY"

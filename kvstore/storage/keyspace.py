@@ -32,12 +32,13 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.storage.engine import Batch, Engine
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 """Increased when a release writes data that the previous one cannot read."""
 
-_OLDER_FORMATS = (2, 3)
+_OLDER_FORMATS = (2, 3, 4)
 """Format 2 lacks the table `CONTENT`; opening the store adds that. Format 3 has the content of all
-large values in this table, and none in files."""
+large values in this table, and none in files. Format 4 has no index of expiry times, and no key log
+of more than the usual length."""
 
 _FORMAT_UNMARKED = 2
 """The format of stores that do not name one."""

@@ -55,14 +55,22 @@ UNDER_WAY: Final = "an upgrade is under way"
 
 
 def restart_all(site: Site, release: Path | None = None) -> str:
-    """Restart one node after the other, as `docs/operate/upgrading.md` says."""
+    """Restart one node after the other, as `docs/operate/upgrading.md` says.
+
+    An earlier ``release`` has an older data format, so its nodes come back with empty disks.
+    """
     said = ""
     for node in site.cluster.nodes:
         site.until("yes", "can-stop", node.name)
         node.signal(signal.SIGTERM)
+        if release is not None:
+            node.stop()
+            shutil.rmtree(node.directory)
         site.install(node, release)
         restart(site.cluster, node)
         site.cluster.wait_ready(READY_TIMEOUT_S)
+        if release is not None:
+            site.kvstore("rebalance", "--wait")
         if UNDER_WAY in site.until("no problems", "status"):
             said = UNDER_WAY
     return said

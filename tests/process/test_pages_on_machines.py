@@ -66,7 +66,7 @@ def test_production(tmp_path):
 
 
 def test_upgrading(tmp_path):
-    with new_site(tmp_path) as (machines, terminal):
+    with new_site(tmp_path) as (_, terminal):
 
         def releases():
             rows = terminal.paste("kvstore status --output wide")
@@ -85,12 +85,12 @@ def test_upgrading(tmp_path):
             assert releases() == [newest] * 3
             terminal.paste("ssh 10.0.0.1 systemctl start ringkv-backup")
 
-            for number, host in enumerate(machines.hosts, 1):
-                for command in commands("operate/upgrading.md", "Going back"):
-                    terminal.paste(command, n1=f"n{number}", OLD=old, **{"10.0.0.1": host})
-                    go_on()
-            assert releases() == [LAST_RELEASE] * 3
-            terminal.paste("ssh 10.0.0.1 systemctl start ringkv-backup")
+            # The link leads back to the last release, which refuses the newer data format.
+            _, switch, _ = commands("operate/upgrading.md", "Going back")
+            terminal.paste(switch, OLD=old)
+            log = "ssh 10.0.0.1 journalctl -u ringkv"
+            wait_for(lambda: "written by a newer release" in terminal.paste(log), "a refusal")
+            go_on()
 
 
 def test_backup(tmp_path):

@@ -2,6 +2,9 @@
 
 import json
 import shlex
+import shutil
+import subprocess
+import sys
 from contextlib import closing
 from http.client import HTTPConnection
 from urllib.parse import urlencode
@@ -41,6 +44,30 @@ def restart(cluster, node, prefix):
     cluster.wait_ready(WAIT_S)
 
 
+def go_back(cluster, node, prefix):
+    """Let a node come back with an earlier release, which needs an empty disk."""
+    node.stop()
+    shutil.rmtree(node.directory)
+    restart(cluster, node, prefix)
+    assert command_here("rebalance", "--wait", url=cluster.url).returncode == 0
+
+
+def test_the_last_release_refuses_a_directory_of_this_one_and_changes_nothing(tmp_path):
+    directory = tmp_path / "data"
+    with kvstore.open(directory, timeout=WAIT_S) as db:
+        db.put("k", 1, ttl=3_600)
+
+    def files():
+        return {file: file.read_bytes() for file in directory.rglob("*") if file.is_file()}
+
+    before = files()
+    program = "import sys, kvstore; kvstore.open(sys.argv[1])"
+    command = [*prefix_for("2328b7a", tmp_path), sys.executable, "-c", program, directory]
+    refused = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=False)
+    assert "this release knows format 4: it was written by a newer release" in refused.stderr
+    assert files() == before
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -64,7 +91,7 @@ def test_the_page_leads_to_another_release_under_load(before, after, tmp_path):
                 assert refused.stderr == f"kvstore: {OTHER_RELEASE}\n"
                 where = shlex.join(old)
             terminal.paste(f"{where} {can_stop}", n1=node.name)
-            restart(cluster, node, new)
+            (go_back if after else restart)(cluster, node, new)
             is_last = node is cluster.nodes[-1]
             assert (UNDER_WAY in terminal.paste(status)) != is_last
             go_on()
@@ -94,7 +121,7 @@ def test_primaries_move_into_a_zone_when_all_nodes_are_upgraded_and_the_way_back
         wait_for(lambda: leads(n1).get("n1", 0) >= 16, "n1 leads them again")
         assert rebalance("--primary-zone", "").returncode == 0
         wait_for(lambda: 5 <= leads(n1).get("n1", 0) <= 7, "n1 leads its share")
-        restart(cluster, n3, old)
+        go_back(cluster, n3, old)
         n1.stop()
         assert db.incr("k") == 2
 
@@ -150,6 +177,6 @@ def test_earlier_nodes_keep_copies_of_batches_that_they_would_refuse(tmp_path):
         assert "1 to 1024" in refusals[0]
         upgraded.stop()
         assert dict(db.scan()) == stored
-        restart(cluster, upgraded, old)
+        go_back(cluster, upgraded, old)
         cluster.nodes[1].stop()
         assert dict(db.scan()) == stored

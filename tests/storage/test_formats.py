@@ -24,7 +24,7 @@ SMALL = {
 }
 
 
-@pytest.mark.parametrize("name", ["format-2", "format-3", "format-4", "primary-zone"])
+@pytest.mark.parametrize("name", [*(f"format-{n}" for n in range(2, 6)), "primary-zone"])
 def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
         archive.extractall(tmp_path, **AS_DATA)
@@ -46,5 +46,5 @@ def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
             assert text.expires_at is not None
             db.put("new", LARGE)
             assert db.delete("new")
-    assert json.loads((directory / "IDENTITY").read_text())["format"] == 4
+    assert json.loads((directory / "IDENTITY").read_text())["format"] == 5
     assert len(LARGE) > PART_BYTES
