@@ -30,6 +30,7 @@ import msgspec
 
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.operations import Absent, Found, Page, Result
+from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import is_expired
 from kvstore.cluster.replication import gets
 from kvstore.cluster.replication.gets import Held, confirms
@@ -215,8 +216,6 @@ class Reads:
             all of their slots, or a record is large, is damaged and must be repaired, or has
             expired and must be deleted.
         """
-        if len(keys) > 1 and len(keys) * self.record_bytes > TOGETHER_BYTES_MAX:
-            return False
         found = look_up(self._slots, self._slot_count, keys)
         if found is None:
             return False
@@ -227,28 +226,52 @@ class Reads:
             for config in configs:
                 if not is_quorum(self.ctx.reachable, config):
                     return False
-        records: Records = []
-        at, end, taken_bytes = 0, READ_FIRST, 0
-        while at < len(rows):
-            try:
-                more = self.ctx.store.read_many(rows[at:end])
-            except Damage:
-                return False
-            size = live_bytes(more, TOGETHER_BYTES_MAX, unix_ms)
-            if size < 0:
-                self.record_bytes = max(sum(map(len, filter(None, more))) // len(more), 1)
-                return False
-            self.record_bytes = size // len(more) or 1
-            taken_bytes += size
-            records += more
-            at, end = end, end + READ_AT_ONCE
-        self.taken_bytes += taken_bytes
+        records = self._read_rows(rows, unix_ms)
+        if records is None:
+            return False
         read = Read(ticket, records, held, configs, numbers, rounds, seen)
         if votes and votes == rounds and _is_enough(voter, configs, self.ctx.me):
             self._answer(read)
         else:
             self.next.append(read)
         return True
+
+    def read_eventual(self, keys: list[bytes], unix_ms: int) -> Records | None:
+        """Read many keys from this node's copies, without a confirmation or a commit.
+
+        Returns:
+            None if the keys must be read one by one: this node has no valid copy of a slot, or a
+            record is large, is damaged or has expired.
+        """
+        rows = []
+        for number, key in zip(slots_of(keys, self._slot_count), keys, strict=True):
+            slot = self._slots[number]
+            if slot is None or not slot.holds_state or slot.damaged:
+                return None
+            rows.append(slot.prefix + key)
+        return self._read_rows(rows, unix_ms)
+
+    def _read_rows(self, rows: list[bytes], unix_ms: int) -> Records | None:
+        """Read records together; None if they are large, or one is damaged or has expired."""
+        if len(rows) > 1 and len(rows) * self.record_bytes > TOGETHER_BYTES_MAX:
+            return None
+        records: Records = []
+        at, end, taken_bytes = 0, READ_FIRST, 0
+        while at < len(rows):
+            try:
+                more = self.ctx.store.read_many(rows[at:end])
+            except Damage:
+                return None
+            size = live_bytes(more, TOGETHER_BYTES_MAX, unix_ms)
+            if size < 0:
+                self.record_bytes = max(sum(map(len, filter(None, more))) // len(more), 1)
+                return None
+            self.record_bytes = size // len(more) or 1
+            taken_bytes += size
+            records += more
+            at, end = end, end + READ_AT_ONCE
+        self.taken_bytes += taken_bytes
+        return records
 
     def join_search(self, search: Scan, ticket: Ticket) -> bool:
         """Answer which of many slots have no key with a prefix.

@@ -11,7 +11,7 @@ import msgpack
 import msgspec
 import pytest
 
-from kvstore.cluster.operations import Put
+from kvstore.cluster.operations import Get, Put, results_of
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import decode_record
 from kvstore.cluster.replication import gets, reads
@@ -236,6 +236,27 @@ def test_gets_that_wait_for_a_commit_are_returned_if_the_primary_is_lost(cluster
     cluster.settle()
     cluster.calm_down()
     assert found(cluster) in ([("gets", None)], [("gets", ["new"])])
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_eventual_gets_are_read_together_from_any_valid_copy(cluster, node):
+    table = cluster.nodes[node].table
+    one_by_one = [
+        table.read_replica(n, Get(key, True)) for n, key in zip(NUMBERS, KEYS, strict=True)
+    ]
+    assert results_of(table.reads.read_eventual(KEYS, cluster.unix_ms)) == one_by_one
+    assert not table.reads.next, "they join no question"
+
+    put(cluster, 1, 2, ttl_ms=1_000)
+    cluster.settle()
+    assert table.reads.read_eventual(KEYS[1:2], cluster.unix_ms)
+    assert table.reads.read_eventual(KEYS[1:2], cluster.unix_ms + 2_000) is None, "it has expired"
+    cluster.rot(node, KEYS[4])
+    assert table.reads.read_eventual(KEYS[4:5], cluster.unix_ms) is None, "the record is damaged"
+    table.slots[NUMBERS[2]].damaged = True
+    assert table.reads.read_eventual(KEYS[2:3], cluster.unix_ms) is None, "the copy is damaged"
+    table.slots[NUMBERS[2]] = None
+    assert table.reads.read_eventual(KEYS[2:3], cluster.unix_ms) is None, "there is no copy"
 
 
 def test_some_keys_must_be_read_one_by_one(cluster):

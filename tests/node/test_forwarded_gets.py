@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from kvstore.cluster.operations import Code, Failed, Found, Get, Put
+from kvstore.cluster.operations import Absent, Code, Failed, Found, Get, Put
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.node.routing.pending_request import LocalCall
 from kvstore.security.access import EVERYTHING, Access
 from kvstore.wire.protocol import Request
 from tests.support.cluster_harness import running_cluster
@@ -31,6 +33,21 @@ async def test_a_forwarded_get_asks_no_third_node(tmp_path: Path) -> None:
         assert reads._number == before, "no question was asked"
         await ask(other, Get(key))
         assert reads._number > before
+
+
+async def test_an_eventual_get_needs_neither_the_router_nor_another_node(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        await wait_balanced(cluster)
+        one, other, _ = cluster.sites
+        key = key_led_by(other)
+        await ask(other, Put(key, RAW))
+        for site, kinds in ((other, {Found}), (one, {Found, Absent})):
+            call = LocalCall(asyncio.get_running_loop())
+            request = Request(1, 7, 1, False, 5_000, 0, [Get(key, eventual=True)], [])
+            assert site.node.gets.take(call, [request])
+            assert type(call.response.result().results[0]) in kinds, "it was answered at once"
+        mixed = Request(1, 7, 1, False, 5_000, 0, [Get(key, eventual=True), Get(key)], [])
+        assert not other.node.gets.take(LocalCall(asyncio.get_running_loop()), [mixed])
 
 
 async def test_a_node_that_has_stopped_serving_answers_no_forwarded_get(tmp_path: Path) -> None:

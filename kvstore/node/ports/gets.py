@@ -7,7 +7,7 @@ whose records are large, damaged or about to expire.
 
 A node asks one question at a time. Gets that arrive meanwhile wait for the answer, and then share
 the next question. So the more gets there are, the less each of them costs. If the answer takes
-long, they wait no longer.
+long, they wait no longer. Eventual gets need no question: any node with a copy answers at once.
 """
 
 from __future__ import annotations
@@ -90,6 +90,7 @@ class Arrived(NamedTuple):
     keys: list[bytes]
     begun: float
     """For the metrics."""
+    are_eventual: bool = False
 
     @property
     def requests(self) -> Sequence[Request]:
@@ -175,7 +176,7 @@ class Gets:
         if arrived is None:
             return False
         votes = requests[0].confirmed
-        if not votes:
+        if not votes or arrived.are_eventual:
             return self._begin(arrived)
         assert not isinstance(caller, LocalCall)  # another node has forwarded and confirmed them
         if not self._join([arrived], caller.node, votes):
@@ -200,11 +201,12 @@ class Gets:
         """Return gets that need no router, as far as one can see before they are read."""
         if self.is_closed or any(map(_SYSTEM, requests)):
             return None
-        keys = _keys_of([op for request in requests for op in request.ops])
-        access = caller.access
+        ops = [op for request in requests for op in request.ops]
+        keys, access = _keys_of(ops), caller.access
         if keys is None or not (access is EVERYTHING or access.may_read(keys)):
             return None
-        return Arrived(caller, requests, [*map(_ID, requests)], keys, perf_counter())
+        numbers = [*map(_ID, requests)]
+        return Arrived(caller, requests, numbers, keys, perf_counter(), _EVENTUAL(ops[0]))
 
     def serve(self, connection: Connection) -> None:
         """Let C read the frames of this connection that belong to gets, if it is there."""
@@ -235,6 +237,8 @@ class Gets:
             arrived: The gets.
             asks: False if more gets follow for the same question.
         """
+        if arrived.are_eventual:
+            return self._answer_eventual(arrived)
         if self.is_closed or self._keys > KEYS_MAX or self._held_bytes > HELD_BYTES_MAX:
             return False
         if asks and not self._readings:
@@ -247,6 +251,15 @@ class Gets:
         if not self._is_timed and self._readings:
             self._is_timed = True
             self._loop.call_later(WAIT_S, self._on_timeout)
+        return True
+
+    def _answer_eventual(self, arrived: Arrived) -> bool:
+        records = self._reads.read_eventual(arrived.keys, self._unix_ms())
+        if records is None:
+            return False
+        self._router.reads_total += len(records)
+        self._has_taken = True
+        self._send(arrived, records)
         return True
 
     def _on_timeout(self) -> None:
@@ -390,11 +403,11 @@ class Gets:
 
 
 def _keys_of(ops: Sequence[Operation]) -> list[bytes] | None:
-    """Return the keys of plain gets; None if an operation is anything else."""
+    """Return the keys of plain gets of one consistency; None if there is anything else."""
     if (
         {*map(type, ops)} != {Get}
         or len(ops) > AT_ONCE_KEYS_MAX
-        or any(map(_EVENTUAL, ops))
+        or len({*map(_EVENTUAL, ops)}) > 1
         or any(map(_TURN_MS, ops))
     ):
         return None
