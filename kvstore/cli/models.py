@@ -19,7 +19,7 @@ from kvstore.cli.output import (
     print_json,
     print_rows,
 )
-from kvstore.cli.rollouts import Served, end_share, served, wait_for_replicas, wait_options
+from kvstore.cli.rollouts import Served, served, share_of_canary, wait_for_replicas, wait_options
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.errors import BadRequest, SetupError
@@ -210,12 +210,14 @@ def rollback(url: str, timeout: float, name: str, wait: bool, wait_timeout: floa
 
     It passes over revisions that replicas have refused.
     """
-    with _registry(url, timeout) as registry:
-        left, canary = registry.current(name), registry.current(name, "canary")
-        number = registry.rollback(name).number
-    click.echo(number)
-    if canary == left:
-        end_share(url, timeout, name)
+    from kvstore.models import Registry
+
+    with connect(url, timeout) as db:
+        share = share_of_canary(db, name)
+        number = Registry(db).rollback(name).number
+        click.echo(number)
+        if share and share_of_canary(db, name) == 0:
+            click.echo(f"the canary of {name} is the revision left: its share is now 0", err=True)
     if wait:
         wait_for_replicas(url, timeout, name, number, None, wait_timeout)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from kvstore.cli.output import Duration, connect
-from kvstore.errors import AuthError
+from kvstore.errors import AuthError, KVError
 
 if TYPE_CHECKING:
     from kvstore import Client
@@ -41,13 +41,13 @@ def wait_for_replicas(
     click.echo(f"{replicas} revision {number} of {name}", err=True)
 
 
-def end_share(url: str, timeout: float, name: str) -> None:
-    """Give the canary of a model no more conversations, and say so."""
-    from kvstore.serving.records import canary_key
+def share_of_canary(db: Client, name: str) -> object:
+    """Return the share of the conversations that the canary gets; None if that is not known."""
+    from kvstore.models.aio.trials import canary_key
 
-    with connect(url, timeout) as db, suppress(AuthError):
-        if db.delete(canary_key(name)):
-            click.echo(f"the canary of {name} has this revision, too: its share is now 0", err=True)
+    with suppress(KVError):
+        return db.get(canary_key(name)) or 0
+    return None
 
 
 class Served(NamedTuple):

@@ -55,7 +55,7 @@ def canary(url: str, timeout: float, name: str, percent: float) -> None:
 
     Some replicas must serve it: kvstore models serve NAME --alias canary -- ENGINE...
     """
-    from kvstore.serving.records import canary_key
+    from kvstore.models.aio.trials import canary_key
 
     with connect(url, timeout) as db:
         db.put(canary_key(name), percent / 100)
@@ -104,7 +104,7 @@ def limit(
 def usage(url: str, timeout: float, output: str, days: int) -> None:
     """Show what each key has used of each model: requests, and tokens of text.
 
-    FIRST-TEXT is how long its clients have waited for the first text of a stream, on average.
+    FIRST-TEXT is the time to the first token of a stream, on average.
     """
     from kvstore.serving.records import USAGE
 

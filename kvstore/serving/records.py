@@ -27,9 +27,6 @@ import msgspec
 PREFIX: Final = "model-service:{all}:"
 USAGE: Final = "model-usage:"
 
-CANARY: Final = "canary"
-"""The alias of the revision that gets a share of the conversations."""
-
 EXTERNAL: Final = -1
 """In place of a revision, for an engine that somebody else starts: its files are not known."""
 
@@ -47,10 +44,12 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         alias: "canary", if the replica follows another revision than the current one.
         wanted: The revision that it should serve; 0 for none. None if the replica does not know
             yet, or is of a release that does not tell.
+        index_version: The version of the model's record that it has acted on, if any.
         reason: Why it does not serve the wanted revision.
         failures: How many of its attempts to serve a revision have failed since it began.
         names: Further names that its engine answers to, such as those of LoRA adapters.
         continues: Whether its engine can continue a chat answer that another one has begun.
+        engine_model: What an external engine calls the model. It stands in for the revision.
     """
 
     model: str
@@ -59,10 +58,12 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     revision: int = 0
     alias: str = ""
     wanted: int | None = None
+    index_version: str = ""
     reason: str = ""
     failures: int = 0
     names: tuple[str, ...] = ()
     continues: bool = False
+    engine_model: str = ""
 
     @property
     def has_failed(self) -> bool:
@@ -91,11 +92,6 @@ def replica_key(model: str, replica: str) -> str:
 def gateway_key(gateway: str) -> str:
     """Return the key of a gateway's record."""
     return f"{PREFIX}gateway:{gateway}"
-
-
-def canary_key(model: str) -> str:
-    """Return the key of the share that the canary of a model gets."""
-    return f"{PREFIX}canary:{model}"
 
 
 def limits_key(token: str) -> str:

@@ -30,17 +30,12 @@ from kvstore import recipes
 from kvstore.errors import BadRequest, KVError, Unavailable
 from kvstore.log import get_logger
 from kvstore.models import AsyncRegistry, HeldCopy
-from kvstore.models.aio.records import AsyncRecords, index_key
-from kvstore.models.aio.trials import AsyncTrials
+from kvstore.models.aio.records import index_key
+from kvstore.models.aio.trials import CANARY, AsyncTrials
+from kvstore.models.index import decode_index
 from kvstore.serving.engine import Engine, EngineFailed, EngineSettings, checks_of
 from kvstore.serving.ports import background
-from kvstore.serving.records import (
-    CANARY,
-    EXTERNAL,
-    ReplicaRecord,
-    replica_key,
-    rollout_lock_key,
-)
+from kvstore.serving.records import EXTERNAL, ReplicaRecord, replica_key, rollout_lock_key
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -109,6 +104,8 @@ class Replica:
         """Whether an engine of this replica has written text. Then each later one must."""
         self._wanted: int | None = EXTERNAL if settings.url else None
         """The number of a revision; 0 for none, and None until that is known."""
+        self._index_version = ""
+        """The version of the model's record from which it knows that."""
         self._reason = ""
         """What keeps it from serving the wanted revision."""
         self._failures = 0
@@ -125,20 +122,25 @@ class Replica:
 
     async def follow(self) -> None:
         """Learn which revision is wanted, until cancelled."""
-        key, records = index_key(self.model), AsyncRecords(self._db)
         if self._settings.url:
             await asyncio.Future()
         while True:
             try:
-                async with self._db.watch(key) as events:
-                    self._want(await records.index(self.model))
+                async with self._db.watch(index_key(self.model)) as events:
+                    await self._read_index()
                     async for _ in events:
-                        self._want(await records.index(self.model))
+                        await self._read_index()
             except BadRequest:  # the name can never be that of a model
                 raise
             except KVError as error:
                 log.error("cannot follow the model, will retry", why=str(error))
             await asyncio.sleep(PAUSE_S)
+
+    async def _read_index(self) -> None:
+        entry = await self._db.get_entry(index_key(self.model))
+        self._want(decode_index(self.model, entry.value if entry else None))
+        self._index_version = entry.version if entry else ""
+        self._has_changed.set()
 
     def _want(self, index: Index) -> None:
         marked = index.marked(self._alias or None)
@@ -199,6 +201,7 @@ class Replica:
         pause_s = PAUSE_S
         while True:
             self._news.clear()
+            self._has_changed.set()
             try:
                 await self._attempt()
             except (EngineFailed, KVError, OSError) as error:
@@ -381,9 +384,12 @@ class Replica:
             revision=engine.revision if engine else 0,
             alias=self._alias,
             wanted=self._wanted,
+            # Until it has taken the news, it may yet stop its engine for an earlier promotion.
+            index_version="" if self._news.is_set() else self._index_version,
             reason=self._reason,
             failures=self._failures,
             names=engine.names if engine else (),
             continues=engine is not None and engine.continues,
+            engine_model=engine.name if engine and self._settings.url else "",
         )
         return dict(to_builtins(record))

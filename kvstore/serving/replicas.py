@@ -13,8 +13,9 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.hash_ring import HashRing
+from kvstore.models.aio.trials import CANARY
 from kvstore.serving.conversations import CALLS_FREE, Conversation, Conversations
-from kvstore.serving.records import CANARY, EXTERNAL, PREFIX, ReplicaRecord, read
+from kvstore.serving.records import EXTERNAL, PREFIX, ReplicaRecord, read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection

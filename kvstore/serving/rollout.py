@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import SetupError
 from kvstore.models import Registry
-from kvstore.serving.records import CANARY, EXTERNAL, ReplicaRecord, read, replica_key
+from kvstore.models.aio.records import index_key
+from kvstore.models.aio.trials import CANARY
+from kvstore.serving.records import EXTERNAL, ReplicaRecord, read, replica_key
 
 if TYPE_CHECKING:
     from kvstore import Client
@@ -49,12 +51,17 @@ def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s
     failures: dict[str, int] = {}  # by secret: those before the promotion do not count
     seen_at = begun
     while True:
+        version = entry.version if (entry := db.get_entry(index_key(model))) else ""
         replicas = {
             name: record
             for name, record in replicas_of(db, model).items()
             if record.alias == alias and record.wanted != EXTERNAL
         }
-        behind = {name: record for name, record in replicas.items() if record.revision != number}
+        behind = {
+            name: record
+            for name, record in replicas.items()
+            if not _keeps_serving(record, number, version)
+        }
         if replicas and not behind:
             return len(replicas)
         why = _obstacle(registry, model, number, alias)
@@ -72,6 +79,12 @@ def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s
         if why:
             raise RolloutFailed(f"revision {number} of {model} is not served: {why}")
         time.sleep(_LOOK_S)
+
+
+def _keeps_serving(record: ReplicaRecord, number: int, index_version: str) -> bool:
+    """Return whether a replica serves a revision, and no earlier promotion can make it stop."""
+    is_up_to_date = record.wanted == number and record.index_version == index_version
+    return record.revision == number and (is_up_to_date or record.wanted is None)
 
 
 def _obstacle(registry: Registry, model: str, number: int, alias: str) -> str:

@@ -7,8 +7,9 @@ from collections import Counter, deque
 import msgspec
 import pytest
 
+from kvstore.models.aio.trials import canary_key
 from kvstore.serving.conversations import conversation_of
-from kvstore.serving.records import EXTERNAL, ReplicaRecord, canary_key, replica_key
+from kvstore.serving.records import EXTERNAL, ReplicaRecord, replica_key
 from kvstore.serving.replicas import Replicas
 
 RULES = {"role": "system", "content": "Be kind. " * 2_300}

@@ -17,7 +17,7 @@ from kvstore.model_keys import INDEXES, new_files_id
 from kvstore.models.aio.downloads import AsyncDownloads
 from kvstore.models.aio.reader import AsyncReader
 from kvstore.models.aio.records import AsyncRecords, index_key
-from kvstore.models.aio.trials import AsyncTrials
+from kvstore.models.aio.trials import CANARY, AsyncTrials, canary_key
 from kvstore.models.aio.uploads import AsyncUpload
 from kvstore.models.concurrency import async_ending_with
 from kvstore.models.files import (
@@ -187,13 +187,19 @@ class AsyncRegistry:
     async def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
-        It passes over revisions that the replicas of a service have refused.
+        It passes over revisions that the replicas of a service have refused. If the revision that
+        it leaves is also the canary, it deletes the canary's share of the conversations, provided
+        that the caller may.
 
         Raises:
             NoSuchRevision: no other revision was current before.
         """
         name = await self._stored_name(name)
-        refusals = await self.refusals(name)
+        refusals, index = await self.refusals(name), await self._records.index(name)
+        if index.aliases.get(CANARY, 0) == index.current:
+            index.roll_back(refusals)  # only to raise its error before anything is changed
+            with suppress(KVError):  # the rollback matters more
+                await self._client.delete(canary_key(name))
         return await self._records.change(name, lambda index: index.roll_back(refusals))
 
     async def refusals(self, name: Name) -> dict[int, str]:

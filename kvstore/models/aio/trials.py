@@ -5,7 +5,8 @@
     model-trial:{NAME}:REVISION            True if it has run; or, for a day, why it has failed
     model-trial:{NAME}:REVISION:refused    why it has failed, until it is promoted again
 
-That a revision has run somewhere counts more than a failure.
+That a revision has run somewhere counts more than a failure. A revision with the alias `CANARY` is
+tried on a share of the conversations (`canary_key`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from kvstore.client import AsyncClient
+
+CANARY: Final = "canary"
 
 FAILED_S: Final = 86_400.0
 """So long no replica gives up a good engine to try a revision that has failed."""
@@ -83,3 +86,8 @@ class AsyncTrials:
 def trial_key(name: str, number: int) -> str:
     """Return the key that says whether a revision runs."""
     return f"model-trial:{{{name}}}:{number}"
+
+
+def canary_key(name: str) -> str:
+    """Return the key of the share that the canary gets, among the records that gateways follow."""
+    return f"model-service:{{all}}:canary:{name}"

@@ -30,7 +30,7 @@ from kvstore.models.soundness import check_files
 from kvstore.models.sync.downloads import Downloads
 from kvstore.models.sync.reader import Reader
 from kvstore.models.sync.records import Records, index_key
-from kvstore.models.sync.trials import Trials
+from kvstore.models.sync.trials import CANARY, Trials, canary_key
 from kvstore.models.sync.uploads import Upload
 from kvstore.names import former_text, name_text, plain_name
 
@@ -187,13 +187,19 @@ class Registry:
     def rollback(self, name: Name) -> Revision:
         """Return to the revision that was current before. Called again, it goes back further.
 
-        It passes over revisions that the replicas of a service have refused.
+        It passes over revisions that the replicas of a service have refused. If the revision that
+        it leaves is also the canary, it deletes the canary's share of the conversations, provided
+        that the caller may.
 
         Raises:
             NoSuchRevision: no other revision was current before.
         """
         name = self._stored_name(name)
-        refusals = self.refusals(name)
+        refusals, index = self.refusals(name), self._records.index(name)
+        if index.aliases.get(CANARY, 0) == index.current:
+            index.roll_back(refusals)  # only to raise its error before anything is changed
+            with suppress(KVError):  # the rollback matters more
+                self._client.delete(canary_key(name))
         return self._records.change(name, lambda index: index.roll_back(refusals))
 
     def refusals(self, name: Name) -> dict[int, str]:

@@ -3,11 +3,12 @@
 import json
 import sys
 
+import psutil
 import pytest
 
 import kvstore
-from kvstore.models import Registry
-from kvstore.serving.records import canary_key
+from kvstore.models import NoSuchRevision, Registry
+from kvstore.models.aio.trials import canary_key
 from kvstore.serving.rollout import replicas_of
 from tests.support.cluster_processes import command_here
 from tests.support.model_services import ENGINE, files_of, publish, services
@@ -137,6 +138,32 @@ def test_an_embedding_model_does_not_replace_one_that_writes(service):
     assert done.returncode == 2
     assert "answers no prompt" in done.stderr
     service.wait_until_it_serves(1, 2)
+
+
+def test_waiting_does_not_end_before_a_replica_has_heard_of_the_promotion(service):
+    replica = psutil.Process(service.services.replica(service.name).process.pid)
+    service.wait_until_it_serves(1, 1)
+    second = service.add()
+    replica.suspend()
+    try:
+        service.registry.promote(service.name, second)
+        done = service.run("rollback", "--wait", "--wait-timeout", "0.3s")
+    finally:
+        replica.resume()
+    assert (done.returncode, done.stdout) == (2, "1\n")
+    assert service.run("promote", 1, "--wait").returncode == 0
+
+
+def test_a_rollback_ends_the_share_of_a_canary_only_if_it_leaves_that(service):
+    name, registry, key = service.name, service.registry, canary_key(service.name)
+    service.run("canary", 30)
+    registry.promote(name, 1, alias="canary")
+    with pytest.raises(NoSuchRevision):
+        registry.rollback(name)
+    registry.promote(name, service.add(), alias="canary")
+    for number, share in ((service.add(), 0.3), (2, None)):
+        registry.promote(name, number)
+        assert (registry.rollback(name).number, service.db.get(key)) == (1, share)
 
 
 def test_waiting_fails_without_replicas(service):

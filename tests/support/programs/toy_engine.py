@@ -4,8 +4,8 @@
 
     python toy_engine.py FOLDER PORT [LOG]
 
-A model is the file ``facts.json``: texts, each with what is known about it. The answer is about the
-first text that the prompt contains. LOG says that a client left before the end. These entries of
+A model is the file ``facts.json``: names, each with what is known about it. The answer is about the
+first name that the prompt contains. LOG says that a client left before the end. These entries of
 the file are settings:
 
 ``delay_s``     the pause before each word
