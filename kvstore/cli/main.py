@@ -32,36 +32,56 @@ from kvstore.text_files import decode_text
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-_COMMANDS: Final = {
-    "serve": ("kvstore.cli.serve", "run one node"),
-    "up": ("kvstore.cli.local.up", "run a local cluster in this terminal, to try it out"),
-    "put": ("kvstore.cli.data", "store a value"),
-    "get": ("kvstore.cli.data", "read a value"),
-    "delete": ("kvstore.cli.data", "delete keys"),
-    "incr": ("kvstore.cli.data", "add to a number"),
-    "touch": ("kvstore.cli.data", "set or remove a key's time to live"),
-    "scan": ("kvstore.cli.data", "list keys by prefix, or a range of them"),
-    "watch": ("kvstore.cli.watch", "print changes to keys as they happen"),
-    "cp": ("kvstore.cli.files.copy", "copy files and folders to keys, and back"),
-    "load": ("kvstore.cli.files.load", "import a file of many keys"),
-    "dump": ("kvstore.cli.files.dump", "export many keys to a file"),
-    "backup": ("kvstore.cli.backup", "save a point-in-time snapshot of all keys"),
-    "restore": ("kvstore.cli.backup", "bring back the keys of a backup"),
-    "redis": ("kvstore.cli.redis", "serve programs for Redis, such as Celery and Django"),
-    "models": ("kvstore.cli.models", "publish, promote and fetch revisions of trained models"),
-    "status": ("kvstore.cli.cluster", "show the cluster on one screen"),
-    "members": ("kvstore.cli.cluster", "list the nodes and their states"),
-    "slots": ("kvstore.cli.cluster", "show which nodes store a key"),
-    "join": ("kvstore.cli.serve", "run one node that joins a cluster"),
-    "leave": ("kvstore.cli.membership", "move a node's data away and remove the node"),
-    "replace": ("kvstore.cli.serve", "run one node that takes another node's place"),
-    "rebalance": ("kvstore.cli.membership", "show or change where slots move, and how fast"),
-    "can-stop": ("kvstore.cli.membership", "check whether a node can be stopped now"),
-    "accept-loss": ("kvstore.cli.lost_nodes", "go on with the copies that lost nodes have left"),
-    "certs": ("kvstore.cli.certs", "make the certificates of a cluster"),
-    "tokens": ("kvstore.cli.tokens", "make and list access tokens"),
-    "doctor": ("kvstore.cli.doctor", "find problems, and say how to solve them"),
+COMMAND_GROUPS: Final = {
+    "Read and write keys": {
+        "put": ("kvstore.cli.data", "store a value"),
+        "get": ("kvstore.cli.data", "read a value"),
+        "delete": ("kvstore.cli.data", "delete keys"),
+        "incr": ("kvstore.cli.data", "add to a number"),
+        "touch": ("kvstore.cli.data", "set or remove a key's time to live"),
+        "scan": ("kvstore.cli.data", "list keys by prefix, or a range of them"),
+        "watch": ("kvstore.cli.watch", "print changes to keys as they happen"),
+    },
+    "Import, export and back up": {
+        "cp": ("kvstore.cli.files.copy", "copy files and folders to keys, and back"),
+        "load": ("kvstore.cli.files.load", "import a file of many keys"),
+        "dump": ("kvstore.cli.files.dump", "export many keys to a file"),
+        "backup": ("kvstore.cli.backup", "save a point-in-time snapshot of all keys"),
+        "restore": ("kvstore.cli.backup", "bring back the keys of a backup"),
+    },
+    "Run nodes": {
+        "up": ("kvstore.cli.local.up", "run a local cluster in this terminal, to try it out"),
+        "serve": ("kvstore.cli.serve", "run one node"),
+        "join": ("kvstore.cli.serve", "run one node that joins a cluster"),
+        "replace": ("kvstore.cli.serve", "run one node that takes another node's place"),
+    },
+    "Inspect the cluster": {
+        "status": ("kvstore.cli.cluster", "show the cluster on one screen"),
+        "members": ("kvstore.cli.cluster", "list the nodes and their states"),
+        "slots": ("kvstore.cli.cluster", "show which nodes store a key"),
+        "doctor": ("kvstore.cli.doctor", "find problems, and say how to solve them"),
+        "can-stop": ("kvstore.cli.membership", "check whether a node can be stopped now"),
+    },
+    "Change the cluster": {
+        "leave": ("kvstore.cli.membership", "move a node's data away and remove the node"),
+        "rebalance": ("kvstore.cli.membership", "show or change where slots move, and how fast"),
+        "accept-loss": (
+            "kvstore.cli.lost_nodes",
+            "go on with the copies that lost nodes have left",
+        ),
+    },
+    "Security": {
+        "certs": ("kvstore.cli.certs", "make the certificates of a cluster"),
+        "tokens": ("kvstore.cli.tokens", "make and list access tokens"),
+    },
+    "Services on the store": {
+        "models": ("kvstore.cli.models", "publish, promote and fetch revisions of trained models"),
+        "redis": ("kvstore.cli.redis", "serve programs for Redis, such as Celery and Django"),
+    },
 }
+"""The groups of the help text. Each command has its module and its description."""
+
+_COMMANDS: Final = {name: row for group in COMMAND_GROUPS.values() for name, row in group.items()}
 
 _DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
@@ -99,8 +119,10 @@ class Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command list of the help text without importing the commands."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in _COMMANDS.items()])
+        width = max(map(len, _COMMANDS))
+        for title, group in COMMAND_GROUPS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, (_, text) in group.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
