@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 HELP := Start: run models install python clean \
   Test: test test-long test-all test-libraries test-lowest test-machines test-redis test-redis-jobs test-engine \
   Search: simulate plants nemesis fuzz fuzz-http routines \
-  Develop: lint format lock bench screenshots \
+  Develop: lint format docs lock bench screenshots \
   Release: check-compatibility check-release release
 
 .PHONY: help
@@ -72,7 +72,7 @@ $(VENV)/installed: locks/build.lock pyproject.toml cluster/replication/gets.c $(
 	@$(PIP) install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
-# What only some targets need: test, lint, bench.
+# What only some targets need: test, lint, docs, bench.
 $(VENV)/installed-%: locks/%.lock $(VENV)/installed
 	@echo 'installing what make $* needs ...'
 	@$(install_lock) $<
@@ -183,11 +183,19 @@ lint: $(VENV)/installed-lint ## ruff, strict types, and the rule that cluster/ i
 	@$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 kvstore --exclude '^kvstore/redis/lua/worker'
 	@$(BIN)/lint-imports
 	@$(BIN)/python scripts/generate_sync_client.py --check
+	@$(BIN)/python -m scripts.reference --check
 
 .PHONY: format
-format: $(VENV)/installed-lint ## put the source into its standard form
+format: $(VENV)/installed-lint ## put the source into its standard form, and renew docs/reference/
 	@$(BIN)/ruff check --fix-only --quiet .
 	@$(BIN)/ruff format --quiet .
+	@$(BIN)/python -m scripts.reference
+
+.PHONY: docs
+docs: $(VENV)/installed-docs ## build the manual as a site with a search, in build/site
+	@$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site
+	@cp build/site/README.html build/site/index.html
+	@echo 'open build/site/index.html'
 
 .PHONY: routines
 routines: $(VENV)/installed-test ## all that operators do, and faults, under load (needs root)
@@ -264,7 +272,7 @@ LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hash
 lock: ## renew the lock files after a change of pyproject.toml (needs uv)
 	@$(LOCK) --extra redis -o requirements.lock pyproject.toml
 	@$(LOCK) --extra demo --group build -c requirements.lock -o locks/build.lock pyproject.toml
-	@for group in test lint bench libraries models; do $(LOCK) --group $$group -c requirements.lock -c locks/build.lock -o locks/$$group.lock || exit; done
+	@for group in test lint docs bench libraries models; do $(LOCK) --group $$group -c requirements.lock -c locks/build.lock -o locks/$$group.lock || exit; done
 
 .PHONY: clean
 clean: ## remove what was built (not the data under var/)

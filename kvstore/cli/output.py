@@ -83,12 +83,19 @@ class ExitStatus(IntEnum):
     """The exit statuses of all commands."""
 
     OK = 0
+    """Done."""
     NOT_FOUND = 1
+    """There is no such key."""
     USAGE = 2
+    """Wrong usage, settings or credentials; or `load` or `dump` left something out."""
     UNAVAILABLE = 3
+    """The cluster could not serve the call; nothing was written."""
     OUTCOME_UNKNOWN = 4
+    """The write may have happened; the message has the option that settles it."""
     CONFLICT = 5
+    """The condition (`--if-version`, `--if-absent`) was not met."""
     NO_MEMBER = 6
+    """The node was taken out of its cluster and does not start."""
 
 
 _WORST_FIRST: Final = (

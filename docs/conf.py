@@ -1,0 +1,41 @@
+"""The settings of Sphinx for `make docs`.
+
+The site is built from the root of the repository, so the links that work there work in the site.
+Its navigation is the table of pages at the end of the README.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+project = html_title = "ringkv"
+extensions = ["myst_parser"]
+root_doc = "README"
+include_patterns = ["*.md", "docs/**.md"]
+exclude_patterns = [".*", "build", "dist", "var"]
+myst_heading_anchors = 4
+highlight_language = "text"
+suppress_warnings = ["misc.highlighting_failure"]  # Pygments fails on quotes over several lines
+html_theme = "furo"
+html_show_copyright = False
+html_use_index = False
+
+
+def add_navigation(_app: Any, page: str, source: list[str]) -> None:
+    """Give the README a section for each row of its table, and the benchmarks their pages."""
+    sections = []
+    if page == root_doc:
+        table = source[0].partition("\n## Documentation\n")[2]
+        for title, links in re.findall(r"^\| \*\*(.+?)\*\* \|(.*)", table, re.MULTILINE):
+            pages = re.findall(r"\[([^]]+)\]\(([^)#]+)\.md\)", links)
+            sections.append([f":caption: {title}", *(f"{text} <{path}>" for text, path in pages)])
+    elif page == "docs/benchmarks":
+        sections.append([":glob:", "benchmarks/*"])
+    for lines in sections:
+        source[0] += "\n".join(["", "```{toctree}", ":hidden:", *lines, "```", ""])
+
+
+def setup(app: Any) -> None:
+    """Sphinx calls this."""
+    app.connect("source-read", add_navigation)

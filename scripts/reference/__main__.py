@@ -1,0 +1,53 @@
+"""Write the reference pages, or with ``--check`` fail if one is out of date."""
+
+from __future__ import annotations
+
+import gc
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from scripts.reference import commands, errors, interface, metrics, settings
+from scripts.reference.source import ROOT
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+PAGES: Final = {
+    "api.md": interface.page,
+    "commands.md": commands.page,
+    "settings.md": settings.page,
+    "metrics.md": metrics.page,
+    "errors.md": errors.page,
+}
+
+NOTICE: Final = (
+    "<!-- Generated from the code by `make format` (scripts/reference). Do not edit. -->"
+)
+
+
+@click.command()
+@click.option("--check", is_flag=True, help="Write nothing; fail if a page is out of date.")
+def main(check: bool) -> None:
+    """Write the pages of docs/reference/ that are generated from the code."""
+    gc.disable()  # griffe makes many objects, and keeps them all
+    update(ROOT / "docs/reference", check=check)
+
+
+def update(folder: Path, *, check: bool) -> None:
+    """Write the pages that differ from the code, or with ``check`` raise an error for them."""
+    outdated = []
+    for name, blocks in PAGES.items():
+        file, text = folder / name, "\n\n".join(filter(None, [NOTICE, *blocks()])) + "\n"
+        if not file.exists() or file.read_text("utf-8") != text:
+            outdated.append(name)
+            if not check:
+                file.write_text(text, "utf-8", newline="\n")
+    if check and outdated:
+        raise click.ClickException(
+            f"out of date in {folder}: {', '.join(outdated)}; run `make format`"
+        )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,49 @@
+"""Markdown from docstrings and help texts. A page is a sequence of blocks."""
+
+from __future__ import annotations
+
+import re
+from textwrap import dedent
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+_CODE_SPAN: Final = re.compile(r"(`+[^`]+`+)")
+
+
+def code(text: str, language: str = "text") -> str:
+    """Return a block of code."""
+    return f"```{language}\n{text}\n```"
+
+
+def escape(text: str) -> str:
+    r"""Keep Markdown from interpreting plain text. Spans of code stay as they are.
+
+    >>> print(escape("<name> or `<name>`, *.log"))
+    \<name> or `<name>`, \*.log
+    """
+    pieces = _CODE_SPAN.split(text)
+    pieces[::2] = [re.sub(r"([<\\]|\*(?!\w)(?<!\w\*))", r"\\\1", plain) for plain in pieces[::2]]
+    return "".join(pieces)
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table, or nothing if there are no rows."""
+    lines = [_row(row) for row in rows]
+    return "\n".join([_row(header), _row(["---"] * len(header)), *lines]) if lines else ""
+
+
+def _row(cells: Sequence[str]) -> str:
+    return "| " + " | ".join(" ".join(cell.split()).replace("|", r"\|") for cell in cells) + " |"
+
+
+def prose(text: str) -> Iterator[str]:
+    """Convert paragraphs. Indented ones, doctests and click's unwrapped ones become code."""
+    for block in re.split(r"\n\n(?! )|(?<=:)\n\n", text.strip("\n")):
+        if block.startswith(">>>"):
+            yield code(block, "pycon")
+        elif block.startswith((" ", "\b")):
+            yield code(dedent(block.replace("\b\n", "")))
+        elif block != "::":
+            yield escape(re.sub("::$", ":", block))

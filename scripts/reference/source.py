@@ -1,0 +1,22 @@
+"""The package as griffe reads it: without imports, so PyTorch and fsspec need not be installed."""
+
+from __future__ import annotations
+
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import griffe
+
+ROOT: Final = Path(__file__).parents[2]
+
+
+def find(path: str) -> Any:
+    """Return the object at a dotted path such as ``kvstore.Client``, following imports."""
+    found = _package().modules_collection[path]
+    return found.final_target if found.is_alias else found
+
+
+@cache
+def _package() -> Any:
+    return griffe.load("kvstore", search_paths=[ROOT], allow_inspection=False)
