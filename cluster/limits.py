@@ -94,21 +94,18 @@ node keeps no Accept that it has sent."""
 SLOT_OPERATIONS_IN_FLIGHT_MAX = 16_384
 """Uncommitted operations of one slot at its primary. New ones beyond it are refused as overload."""
 
-EXPIRY_SLOT_KEYS_MIN = 16
-"""The search for expired keys counts a slot as this many records at least, because to read a slot
-costs as much as a dozen of them. So one tick searches at most 32 slots."""
-
 EXPIRY_TICK_KEYS_MAX = 512
-"""Records that the search for expired keys reads, and at most deletes, in one tick: about a
-millisecond, 10,000 a second."""
+"""Expired keys that one operation deletes, and the work of one step of `scheduling.expiry` on a
+node without writes: a few milliseconds. The unit of work is a small key."""
 
-EXPIRY_TICK_BYTES_MAX = 262_144
-"""Bytes that the search for expired keys reads in one tick (exceeded by at most one record), so
-that large values cost 5 MiB/s of disk."""
+EXPIRY_WORK_MAX = 32 * EXPIRY_TICK_KEYS_MAX
+"""The most work that recent writes add to a step."""
 
-EXPIRY_SLOT_IN_FLIGHT_MAX = 256
-"""The search skips slots with this many uncommitted operations: they are busy, or have no
-quorum."""
+EXPIRY_SLOT_KEYS_MIN = 8
+"""A slot counts as so much work at least, for its look at the index and its operation."""
+
+EXPIRY_KEY_BYTES = 8_192
+"""To read so many bytes of an expired value counts as one more key."""
 
 KEY_LOG_ENTRIES_MAX = 256
 """Entries of a slot's key log. More entries recognise older retries and catch up older replicas,
@@ -198,7 +195,6 @@ assert 3 * NAME_BYTES_MAX + 2 * ADDRESS_BYTES_MAX < HANDSHAKE_BYTES_MAX
 assert ATOMIC_WRITES_MAX <= REQUEST_OPERATIONS_MAX
 assert SCAN_PAGE_KEYS_MAX <= REQUEST_OPERATIONS_MAX, "a page's keys can be asked for in one request"
 assert 2 * EXPIRY_TICK_KEYS_MAX <= ATOMIC_WRITES_MAX, "one operation deletes a scan's"
-assert EXPIRY_SLOT_IN_FLIGHT_MAX < SLOT_OPERATIONS_IN_FLIGHT_MAX, "clients come before expiry"
 assert REQUEST_OPERATIONS_MAX <= SLOT_OPERATIONS_IN_FLIGHT_MAX
 
 # Percent-encoding trebles a key.

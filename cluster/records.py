@@ -24,6 +24,7 @@ from typing import NamedTuple
 from isal.isal_zlib import crc32
 
 from kvstore.cluster.ballot import ERA_ROUNDS, Ballot, Position
+from kvstore.cluster.limits import EXPIRY_KEY_BYTES
 
 RECORD_FORMAT = 1
 """The format byte of an ordinary record. Records of unknown formats are refused."""
@@ -156,6 +157,11 @@ def expires_at_ms(record: bytes) -> int:
     if not record[FLAGS_AT] & EXPIRES:
         return 0
     return int.from_bytes(record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + 8], "big")
+
+
+def expiry_work(record: bytes) -> int:
+    """Return the work of deleting this record when it has expired; that of a small one is 1."""
+    return 1 + len(record) // EXPIRY_KEY_BYTES
 
 
 def value_at(record: bytes) -> int:

@@ -396,6 +396,8 @@ class SlotTable:
             self.reads.leads_changed()
         if self.takeovers.orphans:
             self.takeovers.start()
+        if self._expiry.is_behind:
+            self._expiry.resume(ctx)
         if self.reads.uncommitted:
             self.reads.answer_committed()
         if self.reads.next:

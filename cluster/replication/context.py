@@ -26,6 +26,7 @@ class Context:
     __slots__ = (
         "disks",
         "expiries",
+        "expiry_work",
         "leaders",
         "log_lookups",
         "me",
@@ -61,6 +62,8 @@ class Context:
         self.expiries: dict[int, int] = {}
         """For `scheduling.expiry`: slot that this node leads -> when its next record may expire, in
         Unix ms; 0 if unknown (R7)."""
+        self.expiry_work = 0
+        """For `scheduling.expiry`: the work that its recent writes will cause when they expire."""
         self.throttle = Throttle(COPIES_PER_SECOND_BYTES_DEFAULT)
         """For `scheduling.moves`: limits how fast learners receive their copies (R13)."""
         self.repaired_total = 0

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 from kvstore.cluster.records import is_intact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
 Prefix = bytes
 
@@ -86,6 +86,23 @@ class Store(Protocol):
 
         It leaves out the rest after ``used_max`` others, or if it would take long to find out.
         """
+
+    def expiring(self, prefix: Prefix) -> Iterator[tuple[int, bytes]]:
+        """Yield expiry times and user keys from the index, the earliest first.
+
+        Each record with a time to live is among them, if `has_expiry_index`. So may be keys that
+        were since overwritten without one. Nothing may be written during the iteration.
+        """
+
+    def move_expiry(self, record_key: bytes, from_ms: int, to_ms: int) -> None:
+        """Let `expiring` yield ``prefix + key`` at another time, or not at all (0)."""
+
+    @property
+    def has_expiry_index(self) -> bool:
+        """Whether the index is complete. It is not while it lacks records of an older release."""
+
+    def build_expiry_index(self) -> set[int]:
+        """Add some of the records that the index lacks; return the numbers of their slots."""
 
     def apply(
         self,

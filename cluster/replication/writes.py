@@ -33,6 +33,7 @@ from kvstore.cluster.records import (
     FLAGS_AT,
     VERSION_BYTES,
     expires_at_ms,
+    expiry_work,
     pack_version,
     unpack_version,
 )
@@ -191,6 +192,7 @@ def propose(
         keys.append(key)
         if record is not None and record[FLAGS_AT] and (at_ms := expires_at_ms(record)):
             note_expiry(slot.number, at_ms, ctx)
+            ctx.expiry_work += expiry_work(record)
     logged = LogEntry(round_, node, client, number, keys, result)
     entry = encode_entry(logged)
     if ctx.log_lookups and slot.number in ctx.log_lookups:

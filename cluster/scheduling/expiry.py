@@ -1,45 +1,53 @@
-"""Delete expired keys in the background, at a bounded rate (rule 7).
+"""Delete expired keys in the background, as fast as they were written (rule 7).
 
 Expired keys are deleted when they are read. This task finds those that no client reads. For each
-slot that this node leads, `Context.expiries` says when its next record expires. The primary updates
-it with every write that has a time to live, so slots without such records cost nothing. When the
-time comes, the task reads the slot, deletes what has expired as a read would, by an operation that
-every replica applies, and notes when the next record expires. Keys of one slot that expire together
-share one operation, so that they use up little of the key log (rule 5).
+slot that this node leads, `Context.expiries` says when its next record may expire. When the time
+comes, the task asks the store's index which keys are due (`Store.expiring`), and reads only their
+records. It deletes what has expired as a read would, by an operation that every replica applies.
+Keys of one slot that expire together share one operation, so that they use up little of the key
+log (rule 5). The index is only a hint: the record decides.
 
-A new primary does not know its records, so it reads the slot once.
-
-The records and bytes of a tick are bounded (`cluster.limits`), so a tick stays short however much
-has expired.
+The work is done in *steps* of a few milliseconds, in which the due slots take turns. The timer
+begins a step, and if more is due, the next one follows as soon as its deletes have committed. So
+an idle node is not held back by the timer, and the replicas are not overrun. Under load, ticks are
+long and steps are rare, so a step may also do twice the work that recent writes will cause.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 
-from kvstore.cluster.limits import (
-    EXPIRY_SLOT_IN_FLIGHT_MAX,
-    EXPIRY_SLOT_KEYS_MIN,
-    EXPIRY_TICK_BYTES_MAX,
-    EXPIRY_TICK_KEYS_MAX,
-)
-from kvstore.cluster.records import FLAGS_AT, expires_at_ms, is_intact
+from kvstore.cluster.limits import EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX, EXPIRY_WORK_MAX
+from kvstore.cluster.records import expires_at_ms, expiry_work
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.store import Damage, check_intact
 from kvstore.cluster.replication.writes import delete_expired, note_expiry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from kvstore.cluster.ballot import Position
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Slot
 
 DAMAGE_RETRY_MS = 10_000
-"""A slot that cannot be read is tried again after this time; the scrub repairs it meanwhile."""
+"""What cannot be read is tried again after this time; the scrub repairs it meanwhile."""
+
+
+class _Due(NamedTuple):
+    """What a step has found in one slot."""
+
+    slot: Slot
+    primary: Primary
+    expired: list[bytes]
+    misplaced: list[tuple[bytes, int, int]]
+    """Keys that are due but stay: key, the time at which it is listed, and its new time or 0."""
 
 
 class Expiry:
-    """Searches the slots of one node for expired keys.
+    """Deletes the expired keys in the slots that one node leads.
 
     Args:
         slots: By number; None where this node holds nothing.
@@ -47,69 +55,106 @@ class Expiry:
 
     def __init__(self, slots: Sequence[Slot | None]) -> None:
         self._slots = slots
-        self._unfinished: int | None = None
-        """The slot whose search continues in the next tick."""
-        self._begin = b""
-        """The key at which the search of `_unfinished` continues."""
+        self._turns: deque[int] = deque()
+        """Due slots that have not had their turn in this round."""
+        self._proposed: dict[int, Position] = {}
+        """Slot -> the position of its last deletes."""
+        self._awaited: int | None = None
+        """The slot whose deletes have to commit before the next step, if more is due."""
         self.is_behind = False
-        """Whether the last tick left slots that are due."""
+        """Whether the last step has left work."""
 
     def tick(self, ctx: Context) -> None:
-        """Search the slots that are due, as far as the limits of a tick allow (R7)."""
-        expiries = ctx.expiries
-        if self._unfinished is None and not expiries:
-            self.is_behind = False
-            return
-        due = [number for number, at_ms in expiries.items() if at_ms <= ctx.unix_ms]
-        if self._unfinished is not None:
-            due.insert(0, self._unfinished)
-        rows, size = EXPIRY_TICK_KEYS_MAX, EXPIRY_TICK_BYTES_MAX
-        for number in due:
-            self.is_behind = rows <= 0 or size <= 0
-            if self.is_behind:
-                return
+        """Do a step, and complete the index of an older store a little further (R7)."""
+        if not ctx.store.has_expiry_index and ctx.me not in ctx.disks.without_reserve:
+            with suppress(Damage):
+                for number in ctx.store.build_expiry_index():
+                    note_expiry(number, 0, ctx)
+        self._step(ctx)
+
+    def resume(self, ctx: Context) -> None:
+        """Do the next step if the last one has left work, and its deletes have committed."""
+        if self._awaited is not None and not self._is_in_flight(self._awaited):
+            self._step(ctx)
+
+    def _step(self, ctx: Context) -> None:
+        if not self._turns and _is_any_due(ctx):
+            self._turns.extend(n for n, at_ms in ctx.expiries.items() if at_ms <= ctx.unix_ms)
+        credit = min(2 * ctx.expiry_work, EXPIRY_WORK_MAX)
+        found, left = self._find(EXPIRY_TICK_KEYS_MAX + credit, ctx)
+        self._awaited = None
+        for due in found:  # only now: a read of the index after a write costs a batch of its own
+            self._carry_out(due, ctx)
+        is_due = bool(self._turns) or _is_any_due(ctx)
+        ctx.expiry_work = max(min(credit, left), 0) // 2 if is_due else 0
+        if not is_due:
+            self._awaited = None
+        self.is_behind = is_due or not ctx.store.has_expiry_index
+
+    def _find(self, work: int, ctx: Context) -> tuple[list[_Due], int]:
+        """Give slots their turn; return what is due in them, and how much work is left."""
+        found: list[_Due] = []
+        while self._turns and work > 0:
+            number = self._turns.popleft()
             slot = self._slots[number]
             primary = slot.role if slot is not None else None
             if slot is None or not isinstance(primary, Primary):
-                expiries.pop(number, None)  # the next primary searches it
-                self._forget(number)
-            elif (
-                primary.serving
-                and primary.handing_to is None
-                and slot.sequence - primary.committed < EXPIRY_SLOT_IN_FLIGHT_MAX
-            ):  # otherwise it is overloaded or has no quorum, and stays due
-                rows, size = self._search(slot, primary, rows, size, ctx)
-        self.is_behind = self._unfinished is not None
+                ctx.expiries.pop(number, None)  # the next primary looks at it
+            elif primary.serving and primary.handing_to is None and not self._is_in_flight(number):
+                found.append(due := _Due(slot, primary, [], []))
+                work -= max(_read_due(due, work, ctx), EXPIRY_SLOT_KEYS_MIN)
+        return found, work
 
-    def _forget(self, number: int) -> None:
-        if number == self._unfinished:
-            self._unfinished, self._begin = None, b""
+    def _carry_out(self, due: _Due, ctx: Context) -> None:
+        slot, primary, expired, misplaced = due
+        for key, from_ms, to_ms in misplaced:
+            ctx.store.move_expiry(slot.prefix + key, from_ms, to_ms)
+            if to_ms:
+                note_expiry(slot.number, to_ms, ctx)
+        for first in range(0, len(expired), EXPIRY_TICK_KEYS_MAX):
+            delete_expired(slot, primary, expired[first : first + EXPIRY_TICK_KEYS_MAX], ctx)
+            self._proposed[slot.number] = slot.position
+            self._awaited = slot.number
 
-    def _search(
-        self, slot: Slot, primary: Primary, rows: int, size: int, ctx: Context
-    ) -> tuple[int, int]:
-        """Read on in one slot; return how many rows and bytes are left for this tick."""
-        number, now_ms = slot.number, ctx.unix_ms
-        begin = self._begin if number == self._unfinished else b""
-        if not begin:  # writes from now on note their expiry again
-            ctx.expiries.pop(number, None)
-        self._forget(number)
-        try:
-            found = ctx.store.scan(slot.prefix, begin, rows, size)
-        except Damage:
-            note_expiry(number, now_ms + DAMAGE_RETRY_MS, ctx)
-            return rows, size
-        dated = [(key, record) for key, record in found if record[FLAGS_AT]]
-        expired: list[bytes] = []
-        for key, record in dated:
-            at_ms = expires_at_ms(record)
-            if at_ms > now_ms:
-                note_expiry(number, at_ms, ctx)
-            elif at_ms and is_intact(record):
-                expired.append(key)
-        read = sum([len(slot.prefix) + len(key) + len(record) for key, record in found])
-        if len(found) == rows or read >= size:
-            self._unfinished, self._begin = number, found[-1][0] + b"\0"
-        if expired:
-            delete_expired(slot, primary, expired, ctx)
-        return rows - max(len(found), EXPIRY_SLOT_KEYS_MIN), size - read
+    def _is_in_flight(self, number: int) -> bool:
+        """Return whether the last deletes in a slot still wait for a quorum."""
+        slot, last = self._slots[number], self._proposed.get(number)
+        if slot is None or last is None or not isinstance(slot.role, Primary):
+            return False
+        return slot.role.ballot == last.established and slot.role.committed < last.sequence
+
+
+def _is_any_due(ctx: Context) -> bool:
+    return bool(ctx.expiries) and min(ctx.expiries.values()) <= ctx.unix_ms
+
+
+def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
+    """Fill in what is due in a slot, note when it is due next, and return the work done."""
+    number, prefix, now_ms, work = due.slot.number, due.slot.prefix, ctx.unix_ms, 0
+    ctx.expiries.pop(number, None)
+    try:
+        for listed_ms, key in ctx.store.expiring(prefix):
+            if listed_ms > now_ms or work >= work_max:
+                note_expiry(number, listed_ms, ctx)
+                break
+            at_ms, record = _read_expiry(prefix, key, ctx)
+            work += expiry_work(record)
+            if 0 < at_ms <= now_ms and at_ms == listed_ms:
+                due.expired.append(key)
+            else:
+                due.misplaced.append((key, listed_ms, at_ms))
+    except Damage:
+        note_expiry(number, now_ms + DAMAGE_RETRY_MS, ctx)
+    return work
+
+
+def _read_expiry(prefix: bytes, key: bytes, ctx: Context) -> tuple[int, bytes]:
+    """Return when a key expires (0: never), and its record. A damaged one has not expired."""
+    try:
+        record = ctx.store.read(prefix + key)
+        if record is None:
+            return 0, b""
+        check_intact(key, record)
+    except Damage:
+        return ctx.unix_ms + DAMAGE_RETRY_MS, b""
+    return expires_at_ms(record), record

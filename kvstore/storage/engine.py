@@ -1,4 +1,4 @@
-"""What a storage engine has to provide: an ordered byte store with four tables.
+"""What a storage engine has to provide: an ordered byte store with five tables.
 
 The interface is narrow on purpose. The engine in use has a single maintainer and may have to be
 replaced (`docs/internals/decisions.md`), and the memory engine has to behave exactly like it. So
@@ -40,7 +40,7 @@ class EngineSyncError(EngineError):
 
 
 class Table(IntEnum):
-    """The four tables. Each has its own keys; a batch covers all of them."""
+    """The five tables. Each has its own keys; a batch covers all of them."""
 
     RECORDS = 0
     """The users' records, by slot, generation and key."""
@@ -53,6 +53,9 @@ class Table(IntEnum):
 
     CONTENT = 3
     """The content of large values, keyed as records are (`cluster.large_values`)."""
+
+    EXPIRY = 4
+    """The index of expiry times, by slot and generation (`kvstore.storage.expiry_index`)."""
 
 
 class EngineStats(NamedTuple):

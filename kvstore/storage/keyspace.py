@@ -1,4 +1,4 @@
-"""The layout of keys in the four tables.
+"""The layout of keys in the five tables.
 
 ::
 
@@ -8,10 +8,12 @@
     META      "s" slot u16                                  -> a slot's row
     META      "p" slot u16 | generation u32 | key of a part -> number of its file, or nothing
     CONTENT   slot u16 | generation u32 | hidden key        -> record
+    EXPIRY    slot u16 | generation u32 | "t" expiry u64 | user key -> nothing
+    EXPIRY    slot u16 | generation u32 | "k" user key      -> expiry u64
 
 Numbers are big-endian, so bytes sort like the numbers. The records of a slot are one contiguous
 range in the order of the user keys, and its log is one in the order of sequences. A *prefix* is the
-first six bytes of a key in RECORDS, LOG and CONTENT: the slot and its generation. To replace the
+first six bytes of a key in each table but META: the slot and its generation. To replace the
 whole content of a slot, the node writes a new generation, switches to it, and drops the old prefix
 (rule 11).
 
@@ -114,6 +116,8 @@ TOKENS = meta_node_key("tokens")
 BACKUP = meta_node_key("backup")
 """When the newest complete backup was taken: Unix milliseconds in 8 bytes. Earlier releases ignore
 this row."""
+INDEXED_UP_TO = meta_node_key("indexed up to")
+"""The records below this key are in the index of expiry times; `ABOVE_ALL` once it is complete."""
 STARTS = meta_node_key("starts")
 OTHERS_STARTS = meta_node_key("others' starts")
 OLD_COPY = meta_node_key("old copy")
@@ -142,6 +146,14 @@ def prefix_end(prefix: bytes) -> bytes:
     kept = prefix.rstrip(b"\xff")
     assert kept, "nothing is above a prefix of 0xff bytes only, and no table has such keys"
     return kept[:-1] + bytes([kept[-1] + 1])
+
+
+def may_have_rows(engine: Engine, table: Table) -> bool:
+    """Return whether a table has any row; also true if it cannot be read."""
+    try:
+        return bool(engine.scan(table, b"", ABOVE_ALL, limit=1))
+    except EngineError:
+        return True
 
 
 def drop_log(batch: Batch, prefix: bytes, first: int, end: int) -> None:

@@ -1,6 +1,6 @@
 """RocksDB behind the `Engine` protocol, through `rocksdict`.
 
-One database has four column families and one write-ahead log (WAL) for all of them: a batch is
+One database has five column families and one write-ahead log (WAL) for all of them: a batch is
 atomic across tables, and one fsync covers everything. Properties of `rocksdict` 0.3.29 that matter
 here, each observed in a run:
 
@@ -81,8 +81,9 @@ _FAMILIES = {
     Table.LOG: "log",
     Table.META: "meta",
     Table.CONTENT: "content",
+    Table.EXPIRY: "expiry",
 }
-_WRITTEN = (Table.RECORDS, Table.LOG, Table.CONTENT)
+_WRITTEN = (Table.RECORDS, Table.LOG, Table.CONTENT, Table.EXPIRY)
 """The tables that grow with the writes of users."""
 
 _FAILED_SYNC = re.compile("While f(data)?sync")
@@ -308,6 +309,7 @@ class RocksEngine:
             log_name: make_options(*sizes, table=log_name),
             _FAMILIES[Table.META]: make_options(*sizes),
             _FAMILIES[Table.CONTENT]: content_options(*sizes),
+            _FAMILIES[Table.EXPIRY]: make_options(*sizes),
         }
         kind = rocksdict.AccessType.read_write()
         if access is not OpenMode.WRITE:
@@ -316,7 +318,7 @@ class RocksEngine:
                 set_for_reading(each, damaged=damaged)
             kind = rocksdict.AccessType.read_only(False)
         try:
-            if access is not OpenMode.WRITE:  # a store of format 2 lacks a table
+            if access is not OpenMode.WRITE:  # a store of an older format lacks tables
                 there = rocksdict.Rdict.list_cf(str(path))
                 named = {name: named[name] for name in named if name in there}
             self._db = rocksdict.Rdict(str(path), options, named, kind)

@@ -7,6 +7,9 @@ written before it. The core scans before it changes anything, so this never spli
 Hidden records (`cluster.large_values`) have a table and a dictionary of their own. A store without
 large values is never asked for them. The content of a part may be on the disk already
 (`storage.content_files`): then its row refers to the file.
+
+Every record enters the batch through `_add_records`, which keeps the index of expiry times in step
+(`storage.expiry_index`).
 """
 
 from __future__ import annotations
@@ -19,10 +22,11 @@ from kvstore.cluster.replication.store import Damage
 from kvstore.storage import keyspace
 from kvstore.storage.content_files import make_reference
 from kvstore.storage.engine import EngineError, Table
-from kvstore.storage.keyspace import ABOVE_ALL, PART_ROW, PREFIX_BYTES
+from kvstore.storage.expiry_index import ExpiryIndex
+from kvstore.storage.keyspace import PART_ROW, PREFIX_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from kvstore.storage.engine import Batch, Engine
 
@@ -43,6 +47,7 @@ class TickStore:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._batch = engine.batch()
+        self._expiries = ExpiryIndex(engine, self._batch)
         self._records: dict[bytes, bytes | None] = {}
         """Records that are not in the batch yet."""
         self._hidden: dict[bytes, bytes | None] = {}
@@ -55,7 +60,7 @@ class TickStore:
         """Row of a part -> its file, and the size of its content. For all parts in this batch."""
         self._unused_files: list[bytes] = []
         """Files whose rows were removed."""
-        self.has_content = _has_content(engine)
+        self.has_content = keyspace.may_have_rows(engine, _CONTENT)
         """Whether there may be hidden records."""
         self.parts_removed_total = 0
         """Parts of large values that were deleted one by one."""
@@ -200,6 +205,33 @@ class TickStore:
         except EngineError as error:
             raise Damage(str(error)) from error
 
+    def expiring(self, prefix: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield expiry times and keys, the earliest first; see `Store.expiring`."""
+        self.flush()
+        try:
+            yield from self._expiries.listed(prefix)
+        except EngineError as error:
+            raise Damage(str(error)) from error
+
+    def move_expiry(self, record_key: bytes, from_ms: int, to_ms: int) -> None:
+        """List a key at another time, or not at all (0)."""
+        self.is_written = True
+        self._expiries.move(self._batch, record_key, from_ms, to_ms)
+
+    @property
+    def has_expiry_index(self) -> bool:
+        """Whether the index of expiry times is complete."""
+        return self._expiries.is_complete
+
+    def build_expiry_index(self) -> set[int]:
+        """List some more records of an older store; return their slots."""
+        self.flush()
+        self.is_written = True
+        try:
+            return self._expiries.build(self._batch)
+        except EngineError as error:
+            raise Damage(str(error)) from error
+
     def part_keys(self, prefix: bytes, after: bytes, limit: int) -> list[bytes]:
         """Return keys of parts of large values, in order behind a key; the parts are not read."""
         self.flush()
@@ -287,11 +319,7 @@ class TickStore:
         (98 records, 64 a tick).
         """
         self.is_written = True
-        self._batch.change(
-            _RECORDS, self._records.items()
-        )  # first, so that the ranges remove them too
-        self.written_total += len(self._records)
-        self._records = {}
+        self._add_records()  # first, so that the ranges remove them too
         self._add_entries()
         if self._hidden:
             self._take_hidden(self._batch)
@@ -302,6 +330,7 @@ class TickStore:
             self._batch.delete_range(table, prefix, end)
         if self.has_content:
             self._batch.delete_range(Table.META, PART_ROW + prefix, PART_ROW + end)
+        self._expiries.drop(self._batch, prefix)
         self._dropped = True
 
     def set_slot(self, slot: int, row: bytes) -> None:
@@ -316,18 +345,24 @@ class TickStore:
 
     def take(self) -> Batch:
         """Return the batch of this tick; later writes belong to the next one."""
-        self.is_written = False
+        self.is_written = self._dropped = False
+        if self._records:
+            self._add_records()
+        self._expiries.end_batch()
         batch, self._batch = self._batch, self._engine.batch()
-        records, self._records, self._dropped = self._records, {}, False
-        batch.change(_RECORDS, records.items())
         if self._entries:
             entries, self._entries = self._entries, []
             batch.change(_LOG, entries)
-        self.written_total += len(records)
         if self._hidden:
             self._take_hidden(batch)
         self._references = {}
         return batch
+
+    def _add_records(self) -> None:
+        records, self._records = self._records, {}
+        self._batch.change(_RECORDS, records.items())
+        self._expiries.update(self._batch, records.items())
+        self.written_total += len(records)
 
     def _add_entries(self) -> None:
         entries, self._entries = self._entries, []
@@ -358,14 +393,6 @@ class TickStore:
             self._unused_files += [number for _, number in rows if number]
         for key in [key for key in self._references if key.startswith(prefix)]:
             self._unused_files.append(self._references.pop(key)[0])
-
-
-def _has_content(engine: Engine) -> bool:
-    """Return whether there may be hidden records; also true if the table cannot be read."""
-    try:
-        return bool(engine.scan(_CONTENT, b"", ABOVE_ALL, limit=1))
-    except EngineError:
-        return True
 
 
 _ROWS_MAX = 1_000_000

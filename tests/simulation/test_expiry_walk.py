@@ -14,6 +14,8 @@ import pytest
 from kvstore.cluster.operations import Put
 from kvstore.cluster.records import expires_at_ms
 from kvstore.cluster.slot_table import SlotTable
+from kvstore.storage.engine import Table
+from kvstore.storage.tick_store import TickStore
 from tests.simulation import walk
 from tests.simulation.process_loop import Violation
 from tests.simulation.seeds import chunks
@@ -77,6 +79,20 @@ def test_replicas_agree_and_nothing_stays_whatever_the_clocks_say(seeds):
 def test_the_walk_notices_a_background_that_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.cluster.scheduling.expiry.Expiry.tick", lambda expiry, ctx: None)
     with pytest.raises(Violation, match="keeps what has expired"):
+        walk_seeds(range(20))
+
+
+def test_the_walk_notices_an_index_that_misses_copied_records(monkeypatch) -> None:
+    fill = TickStore.fill
+
+    def bad(store, prefix, changes, entries):
+        store._add_records()
+        fill(store, prefix, changes, entries)
+        records, store._records = store._records, {}
+        store._batch.change(Table.RECORDS, records.items())
+
+    monkeypatch.setattr(TickStore, "fill", bad)
+    with pytest.raises(Violation, match="index of expiry times"):
         walk_seeds(range(20))
 
 

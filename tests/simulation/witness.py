@@ -26,6 +26,7 @@ from kvstore.cluster.replication.slot import Primary, Slot, decode_row, encode_r
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
 from kvstore.storage.tick_store import TickStore
+from tests.simulation.expiry_index import check_expiry_index
 from tests.simulation.process_loop import Violation
 from tests.support.core_harness import each_ack
 
@@ -146,6 +147,7 @@ class Witness:
         newest = store.log_entries(slot.prefix, max(slot.sequence - 1, 0))
         if [at for at, _ in newest] != [slot.sequence] * (slot.sequence > 0):
             raise Violation(f"slot {slot.number}: {me} has another log than {slot.sequence}")
+        check_expiry_index(life.engine, slot.prefix)
 
     def _look_at_primary(self, life: Life, slot: Slot, role: Primary) -> None:
         me, number = life.node, slot.number

@@ -10,8 +10,11 @@ import pytest
 
 import kvstore
 from kvstore.cluster.large_values import PART_BYTES
+from kvstore.storage.engine import Table
+from kvstore.storage.keyspace import ABOVE_ALL, PREFIX_BYTES
 from kvstore.storage.opening import read_store
 from tests.support.archives import AS_DATA
+from tests.support.waiting import wait_for
 
 STORES = Path(__file__).parent / "stores"
 LARGE = bytes(range(256)) * 4_200
@@ -24,6 +27,13 @@ SMALL = {
 }
 
 
+def listed(db: kvstore.Client) -> list[bytes]:
+    """Return the keys in the index of expiry times."""
+    node = db._driver.transport._node
+    rows = node.engine.scan(Table.EXPIRY, b"", ABOVE_ALL, limit=100)
+    return [row[PREFIX_BYTES + 1 :] for row, expiry in rows if expiry]
+
+
 @pytest.mark.parametrize("name", [*(f"format-{n}" for n in range(2, 6)), "primary-zone"])
 def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
     with tarfile.open(STORES / f"{name}.tar.xz") as archive:
@@ -33,6 +43,7 @@ def test_a_store_of_each_format_opens_whole(tmp_path: Path, name: str) -> None:
         pass
     for _ in range(2):  # the second time it has this release's format
         with kvstore.open(directory, timeout=60) as db:
+            wait_for(lambda: listed(db) == [b"text"], "one key is left to expire")
             found = dict(db.scan())
             large = found.pop("large", None)
             assert found == SMALL

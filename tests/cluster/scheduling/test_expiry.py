@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 import msgspec
+import pytest
 
 from kvstore.cluster.limits import EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX
 from kvstore.cluster.operations import (
@@ -27,10 +26,6 @@ from kvstore.cluster.replication import scan
 from kvstore.cluster.replication.messages import Accept
 from kvstore.cluster.scheduling import expiry
 from tests.support.core_harness import SLOT, Cluster
-
-if TYPE_CHECKING:
-    import pytest
-
 
 TICK_MS = 50
 
@@ -119,7 +114,7 @@ def test_without_a_quorum_the_removal_stops_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(expiry, "EXPIRY_TICK_KEYS_MAX", 2)
-    monkeypatch.setattr(expiry, "EXPIRY_SLOT_IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(expiry, "EXPIRY_WORK_MAX", 0)
     c = Cluster()
     fill(c, 20)
     for other in (2, 3):
@@ -127,7 +122,7 @@ def test_without_a_quorum_the_removal_stops_early(
     for _ in range(50):
         c.pass_time(1_000, nodes=(1,))
         c.sync(1)
-    assert c.slot(1).sequence - c.primary(1).committed == 3
+    assert c.slot(1).sequence - c.primary(1).committed == 1
     for other in (2, 3):
         c.release(1, other)
     c.settle()
@@ -135,68 +130,86 @@ def test_without_a_quorum_the_removal_stops_early(
     assert keys(c, 1) == keys(c, 3) == []
 
 
-def test_a_tick_reads_and_deletes_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRY_TICK_KEYS_MAX", 3)
-    c = Cluster()
-    fill(c, 8, ttl_ms=2_000)
-    c.pass_time(2_000, nodes=())
-    left = []
-    for _ in range(5):
-        c.pass_time(TICK_MS, nodes=(1,))
-        left.append(len(keys(c, 1)))
-    assert left[:3] == [5, 2, 0]
-    assert [len(accept.changes) for accept in c.sent(1, 2, Accept)] == [3, 3, 2]
+def deletes(c: Cluster) -> list[int]:
+    """Return the number of keys in each operation that node 1 has sent and node 2 not received."""
+    return [len(accept.changes) for accept in c.sent(1, 2, Accept)]
 
 
-def test_a_tick_reads_a_limited_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "EXPIRY_TICK_BYTES_MAX", 1_500)
-    c = Cluster()
-    for number in range(4):
-        c.put(1, b"%d" % number, b"x" * 1_000, ttl_ms=100)
-    c.settle()
-    c.pass_time(1_000, nodes=(1,))
-    assert len(keys(c, 1)) == 2
-
-
-def test_a_new_primary_reads_every_slot_once_and_then_only_slots_that_are_due(
+def test_steps_are_bounded_and_follow_each_other_without_the_timer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    c = Cluster(owners=((1, 2, 3),) * 100)
-    ticks(c, 10)
-    reads: list[bytes] = []
-    scan_store = c.nodes[1].store.scan
-
-    def counted(prefix: bytes, *args: Any) -> list[tuple[bytes, bytes]]:
-        reads.append(prefix)
-        return scan_store(prefix, *args)
-
-    monkeypatch.setattr(c.nodes[1].store, "scan", counted)
-    c.put(1, b"stays", 1)
-    c.settle()
-    ticks(c, 10)
-    assert not reads
-    for slot in (3, 30, 99):
-        operation = c.put(1, b"k", 1, ttl_ms=100).operation
-        c.submit(1, c.new(operation, slot=slot))
-        c.nodes[1].end_tick()
-    c.settle()
+    monkeypatch.setattr(expiry, "EXPIRY_TICK_KEYS_MAX", 3)
+    c = Cluster()
+    fill(c, 8, ttl_ms=1_000)
+    ticks(c, 1)
     c.pass_time(1_000, nodes=(1,))
-    assert {accept.slot for accept in c.sent(1, 2, Accept)} == {0, 3, 30, 99}
-    assert len(reads) == 4
+    c.nodes[1].end_tick()
+    assert deletes(c) == [3]
+    c.settle()
+    assert keys(c, 1) == keys(c, 3) == []
+
+
+def test_a_step_reads_a_limited_number_of_bytes() -> None:
+    c = Cluster()
+    for number in range(8):
+        c.put(1, b"%d" % number, b"x" * 900_000, ttl_ms=1_000)
+    ticks(c, 1)
+    c.pass_time(1_000, nodes=(1,))
+    assert deletes(c) == [5]
+
+
+@pytest.mark.parametrize(("count", "size"), [(300, 1), (20, 100_000)])
+def test_expiry_keeps_up_with_a_slot_that_is_never_at_rest(
+    monkeypatch: pytest.MonkeyPatch, count: int, size: int
+) -> None:
+    monkeypatch.setattr(expiry, "EXPIRY_TICK_KEYS_MAX", 4)
+    monkeypatch.setattr(expiry.Expiry, "resume", lambda *_: None)  # a busy node has few ticks
+    c = Cluster()
+    for tick in range(8):
+        for number in range(count):
+            c.put(1, b"%d-%d" % (tick, number), b"x" * size, ttl_ms=2 * TICK_MS)
+        ticks(c, 1)
+        assert len(keys(c, 1)) <= 2 * count
+
+
+def test_only_the_records_that_expire_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    c = Cluster(owners=((1, 2, 3),) * 10)
+    fill(c, 20, ttl_ms=0)
+    c.put(1, b"later", 1, ttl_ms=3_600_000)
+    c.put(1, b"soon", 1, ttl_ms=1_000)
+    ticks(c, 3)
+    store, reads, looks = c.nodes[1].store, [], []
+    read, expiring = store.read, store.expiring
+    c.nodes[1].table.scrub.bytes_per_s = 0
+    with monkeypatch.context() as patch:
+        patch.setattr(store, "scan", None)
+        patch.setattr(store, "read", lambda key: reads.append(key) or read(key))
+        patch.setattr(store, "expiring", lambda prefix: looks.append(prefix) or expiring(prefix))
+        ticks(c, 40)
+    assert (looks, reads) == ([c.slot(1).prefix], [c.slot(1).prefix + b"soon"])
+    assert len(keys(c, 2)) == 21
+
+
+def test_a_key_that_lost_its_time_to_live_stays_and_leaves_the_index() -> None:
+    c = Cluster()
+    fill(c, 2)
+    c.put(1, b"0000", "for ever")
+    ticks(c, 3)
+    assert keys(c, 1) == keys(c, 2) == [b"0000"]
+    assert not list(c.nodes[1].store.expiring(c.slot(1).prefix))
 
 
 def test_many_slots_take_turns() -> None:
     c = Cluster(owners=((1, 2, 3),) * 100)
-    ticks(c, 10)
-    for slot in range(100):
-        c.submit(1, c.new(Put(b"k", msgspec.Raw(b"\x01"), ttl_ms=100), slot=slot))
+    fill(c, 2 * EXPIRY_TICK_KEYS_MAX, ttl_ms=1_000)
+    for slot in range(1, 100):
+        c.submit(1, c.new(Put(b"k", msgspec.Raw(b"\x01"), ttl_ms=1_000), slot=slot))
     c.nodes[1].end_tick()
-    c.settle()
+    ticks(c, 10)
     c.pass_time(1_000, nodes=(1,))
-    assert len(c.sent(1, 2, Accept)) == EXPIRY_TICK_KEYS_MAX // EXPIRY_SLOT_KEYS_MIN
-    for _ in range(3):
+    for _ in range(100 * EXPIRY_SLOT_KEYS_MIN // EXPIRY_TICK_KEYS_MAX + 1):
         c.pass_time(TICK_MS, nodes=(1,))
-    assert len(c.sent(1, 2, Accept)) == 100
+    assert sorted(deletes(c)) == [1] * 99 + [EXPIRY_TICK_KEYS_MAX]
 
 
 def test_a_clock_that_jumps_back_delays_and_breaks_nothing() -> None:

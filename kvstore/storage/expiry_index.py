@@ -1,0 +1,167 @@
+"""The index of expiry times: which records of a slot expire next, without reading the slot.
+
+A record with a time to live has two rows in `Table.EXPIRY` (`keyspace` shows them). One is sorted
+by time. The other is found by the key and names that time, so that a later write can remove the
+first without reading the old value. Both are written in the batch of the record, on every replica,
+so they are right after a crash, and a new primary has them.
+
+Every record with a time to live is listed at its time. The reverse does not hold: a put without a
+time to live does not look at the index, so that it costs nothing, and the rows of the record that
+it replaces stay. They go with the key's next delete or time to live, or when a primary finds them
+due. So a key has at most one pair of rows, and only its record says whether it has expired.
+
+A store of an older format has records that are not listed. `ExpiryIndex.build` adds them in small
+steps while the node serves, and stores with each step where the next one begins.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from kvstore.cluster.records import EXPIRES, FLAGS_AT, RECORD_HEAD_BYTES, expires_at_ms
+from kvstore.storage import keyspace
+from kvstore.storage.engine import EngineCorruption, EngineError, Table
+from kvstore.storage.keyspace import ABOVE_ALL, INDEXED_UP_TO, PREFIX_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from kvstore.storage.engine import Batch, Engine
+
+BUILD_ROWS: Final = 2_048
+BUILD_BYTES: Final = 2 * 1_048_576
+"""One step of `ExpiryIndex.build` reads so many records, or bytes: a few milliseconds."""
+
+_PAGE_ROWS_MAX: Final = 256
+
+_BY_TIME: Final = b"t"
+_BY_KEY: Final = b"k"
+_TIME_BYTES: Final = 8
+_EXPIRY: Final = Table.EXPIRY
+
+
+class ExpiryIndex:
+    """The index of one store. Methods that change it add to the batch that is written next.
+
+    Args:
+        engine: The store.
+        batch: The first batch that will be written.
+    """
+
+    def __init__(self, engine: Engine, batch: Batch) -> None:
+        self._engine = engine
+        self._has_rows = keyspace.may_have_rows(engine, _EXPIRY)
+        self._unwritten: dict[bytes, bytes | None] = {}
+        """The rows by key that the batch changes."""
+        self._has_dropped = False
+        """Whether the batch drops a generation: then rows that were read may be gone."""
+        self._built_up_to = b""
+        """All records below this key are listed."""
+        with suppress(EngineError):  # to list them again does no harm
+            self._built_up_to = engine.get(Table.META, INDEXED_UP_TO) or b""
+        if not self._built_up_to and not keyspace.may_have_rows(engine, Table.RECORDS):
+            self._note_built(batch, ABOVE_ALL)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all records with a time to live are listed."""
+        return self._built_up_to == ABOVE_ALL
+
+    def update(self, batch: Batch, records: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Follow the writes and deletes (None) of records, each key once."""
+        changed = [
+            (key, 0 if record is None else expires_at_ms(record))
+            for key, record in records
+            if record is None or (len(record) > RECORD_HEAD_BYTES and record[FLAGS_AT] & EXPIRES)
+        ]
+        if changed and (self._has_rows or any(at_ms for _, at_ms in changed)):
+            self._set(batch, changed)
+
+    def move(self, batch: Batch, record_key: bytes, from_ms: int, to_ms: int) -> None:
+        """List a key at another time, or not at all (0)."""
+        self._set(batch, [(record_key, to_ms)])
+        if from_ms != to_ms:  # also if the row by key was unreadable
+            batch.delete(_EXPIRY, _time_row(record_key, from_ms.to_bytes(_TIME_BYTES, "big")))
+
+    def _set(self, batch: Batch, changed: list[tuple[bytes, int]]) -> None:
+        self._has_rows = True
+        key_rows = [key[:PREFIX_BYTES] + _BY_KEY + key[PREFIX_BYTES:] for key, _ in changed]
+        try:
+            stored = self._engine.get_many(_EXPIRY, key_rows)
+        except EngineError:  # the old rows stay until they are due
+            stored = [None] * len(changed)
+        unwritten = self._unwritten
+        rows: list[tuple[bytes, bytes | None]] = []
+        for (key, at_ms), key_row, written in zip(changed, key_rows, stored, strict=True):
+            old = unwritten.get(key_row, written)
+            new = at_ms.to_bytes(_TIME_BYTES, "big") if at_ms else None
+            if new == old and not (new and self._has_dropped):
+                continue
+            if old is not None:
+                rows.append((_time_row(key, old), None))
+            if new is not None:
+                rows.append((_time_row(key, new), b""))
+            rows.append((key_row, new))
+            unwritten[key_row] = new
+        batch.change(_EXPIRY, rows)
+
+    def drop(self, batch: Batch, prefix: bytes) -> None:
+        """Remove the rows of a generation."""
+        if self._has_rows:
+            batch.delete_range(_EXPIRY, prefix, keyspace.prefix_end(prefix))
+            self._has_dropped = True
+
+    def end_batch(self) -> None:
+        """Note that the batch is written before the next call."""
+        self._unwritten.clear()
+        self._has_dropped = False
+
+    def listed(self, prefix: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield the times and user keys of a generation, the earliest first.
+
+        Raises:
+            EngineError: the index cannot be read.
+        """
+        begin, end = prefix + _BY_TIME, keyspace.prefix_end(prefix + _BY_TIME)
+        time_at, limit = len(begin), 2  # mostly one key is due, and the caller wants the next time
+        key_at = time_at + _TIME_BYTES
+        while self._has_rows:
+            rows = self._engine.scan(_EXPIRY, begin, end, limit=limit)
+            for row, _ in rows:
+                yield int.from_bytes(row[time_at:key_at], "big"), row[key_at:]
+            if len(rows) < limit:
+                return
+            begin, limit = rows[-1][0] + b"\0", min(8 * limit, _PAGE_ROWS_MAX)
+
+    def build(self, batch: Batch) -> set[int]:
+        """List the next records of an older store; return the slots in which they lie.
+
+        Raises:
+            EngineError: they cannot be read now.
+        """
+        begin = self._built_up_to
+        try:
+            records, up_to = self._read(begin, ABOVE_ALL)
+        except EngineCorruption:
+            end = keyspace.prefix_end(begin[:2].ljust(2, b"\0"))
+            try:
+                records, up_to = self._read(begin, end)
+            except EngineCorruption:  # the scrub replaces this slot by a copy, which is listed
+                records, up_to = [], end
+        self.update(batch, records)
+        self._note_built(batch, up_to)
+        return {int.from_bytes(key[:2], "big") for key, _ in records}
+
+    def _read(self, begin: bytes, end: bytes) -> tuple[list[tuple[bytes, bytes]], bytes]:
+        """Return the records of one step, and where the next step begins."""
+        records = self._engine.scan(Table.RECORDS, begin, end, limit=BUILD_ROWS, size=BUILD_BYTES)
+        return records, records[-1][0] + b"\0" if records else end
+
+    def _note_built(self, batch: Batch, up_to: bytes) -> None:
+        self._built_up_to = up_to
+        batch.put(Table.META, INDEXED_UP_TO, up_to)
+
+
+def _time_row(record_key: bytes, time: bytes) -> bytes:
+    return record_key[:PREFIX_BYTES] + _BY_TIME + time + record_key[PREFIX_BYTES:]
