@@ -18,7 +18,7 @@ checks that they are well-formed. Only `Incr` decodes them.
 Nodes of the first release do not know the fields `Incr.ttl_ms` and `Touch.expect`, nor
 `KEEP_TTL_MS`. They would ignore such a field and carry out another operation than the client wants.
 So an operation that uses one of them also has a value that these nodes refuse: see `incr_with_ttl`
-and `touch_if`. So has a scan of a range, which release 2328b7a does not know: see `scan_within`.
+and `touch_if`. So has a scan of a range, which release 0.4 does not know: see `scan_within`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """What Linux offers, and macOS or Windows lack.
 
-The store is made for Linux; docs/reference/limits.md says what differs elsewhere. Everything that
-another system does in another way, or not at all, stands here, so the rest of the code never asks
-where it runs.
+The store is made for Linux; docs/start/installation.md says what differs elsewhere. Everything
+that another system does in another way, or not at all, stands here, so the rest of the code never
+asks where it runs.
 
 A function asks whether the system has what it needs. The name of the system beside that is for the
 type checker, which reads the source for all three systems.

@@ -1,1 +1,1 @@
-"""A model from training to a live service, on the store; docs/use/models.md describes it."""
+"""A model from training to a live service, on the store; see docs/use/training.md."""

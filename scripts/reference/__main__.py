@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from scripts.common.earlier_release import CHECKOUT
 from scripts.reference import commands, errors, interface, metrics, settings
-from scripts.reference.source import ROOT
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,7 +31,7 @@ NOTICE: Final = (
 def main(check: bool) -> None:
     """Write the pages of docs/reference/ that are generated from the code."""
     gc.disable()  # griffe makes many objects, and keeps them all
-    update(ROOT / "docs/reference", check=check)
+    update(CHECKOUT / "docs/reference", check=check)
 
 
 def update(folder: Path, *, check: bool) -> None:

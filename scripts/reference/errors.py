@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 def page() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield "# Errors"
+    yield "To look up a message, see [Troubleshooting](../operate/troubleshooting.md#by-message)."
     yield "## Python exceptions"
     yield from documentation(find("kvstore.errors"))
     for module, name, item in public_objects():

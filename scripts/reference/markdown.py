@@ -18,11 +18,7 @@ def code(text: str, language: str = "text") -> str:
 
 
 def escape(text: str) -> str:
-    r"""Keep Markdown from interpreting plain text. Spans of code stay as they are.
-
-    >>> print(escape("<name> or `<name>`, *.log"))
-    \<name> or `<name>`, \*.log
-    """
+    """Keep Markdown from interpreting plain text. Code spans and *emphasis* stay as they are."""
     pieces = _CODE_SPAN.split(text)
     pieces[::2] = [re.sub(r"([<\\]|\*(?!\w)(?<!\w\*))", r"\\\1", plain) for plain in pieces[::2]]
     return "".join(pieces)

@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from kvstore.settings import OPTIONS
+from scripts.common.earlier_release import CHECKOUT
 from scripts.reference.markdown import code, escape, table
-from scripts.reference.source import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -88,5 +88,5 @@ def _setting(name: str) -> tuple[str, ...]:
 
 
 def _variables_in_source() -> set[str]:
-    texts = (file.read_text("utf-8") for file in (ROOT / "kvstore").rglob("*.py"))
+    texts = (file.read_text("utf-8") for file in (CHECKOUT / "kvstore").rglob("*.py"))
     return {name for text in texts for name in re.findall(r'"(KVSTORE_\w+)"', text)}

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from functools import cache
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import griffe
 
-ROOT: Final = Path(__file__).parents[2]
+from scripts.common.earlier_release import CHECKOUT
 
 
 def find(path: str) -> Any:
@@ -19,4 +18,4 @@ def find(path: str) -> Any:
 
 @cache
 def _package() -> Any:
-    return griffe.load("kvstore", search_paths=[ROOT], allow_inspection=False)
+    return griffe.load("kvstore", search_paths=[CHECKOUT], allow_inspection=False)

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore.log
 import kvstore.process
-from kvstore.cli.main import main
+from kvstore.cli.main import COMMAND_GROUPS, main
 from kvstore.cli.output import Duration, ExitStatus, describe, status_of
 from kvstore.client.address import how_to_start
 from kvstore.client.core import Unsettled
@@ -551,3 +551,12 @@ def test_an_unreadable_default_configuration_is_not_blamed_on_an_option(tmp_path
 
 def test_the_help_for_a_missing_command_is_whole(run: Run) -> None:
     assert run()[1] == run("--help")[1]
+
+
+def test_the_help_lists_each_command_once_in_its_group(run: Run) -> None:
+    sections = [section.splitlines() for section in run("--help")[1].split("\n\n")]
+    listed = {title: [line.split()[0] for line in lines] for title, *lines in sections}
+    for title, group in COMMAND_GROUPS.items():
+        assert listed[f"{title}:"] == list(group)
+    names = [name for group in COMMAND_GROUPS.values() for name in group]
+    assert len(names) == len(set(names))

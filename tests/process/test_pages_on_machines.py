@@ -113,7 +113,7 @@ def test_backup(tmp_path):
 
         for host in machines.hosts:
             machines.replace(host)
-        for command in commands("operate/backup.md", "When all machines are lost"):
+        for command in commands("operate/disaster-recovery.md", "The whole cluster is lost"):
             terminal.paste(command)
         assert terminal.paste("kvstore get greeting; kvstore get farewell") == "hello\ngoodbye\n"
         assert " 2 keys" in terminal.paste("kvstore backup --check /backups/ringkv")

@@ -1,6 +1,6 @@
-"""Follow `docs/operate/backup.md` from the nightly backup to a lost cluster, on this machine.
+"""Follow the pages on backup and disaster recovery, on this machine.
 
-`test_docs` runs the top of the page, and `test_pages_on_machines` the lines that need services.
+`test_docs` runs the top of the first, and `test_pages_on_machines` the lines that need services.
 """
 
 import kvstore
@@ -19,8 +19,10 @@ def keys_of(cluster):
 def test_the_way_back_after_two_disasters(fresh, tmp_path):
     terminal = Terminal(tmp_path, {"/backups": tmp_path, "/opt/ringkv/bin/": ""})
     nightly = commands("operate/backup.md", "Every night")[0]
-    move, *_, restore, _, status = commands("operate/backup.md", "When all machines are lost")
-    dump, load = commands("operate/backup.md", "When the cluster is lost")[-2:]
+    move, *_, restore, _, status = commands(
+        "operate/disaster-recovery.md", "The whole cluster is lost"
+    )
+    dump, load = commands("operate/disaster-recovery.md", "Read the disks that are left")[-2:]
     example = "kv://10.0.0.1:7401,10.0.0.2:7401"
 
     with kvstore.connect(fresh.url, timeout=60) as db:

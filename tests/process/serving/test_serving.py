@@ -80,10 +80,10 @@ def test_an_unknown_model_is_not_found(client):
     assert found.value.code == "model_not_found"
 
 
-@pytest.mark.parametrize("page", ["use/models.md", "use/serving.md"])
-def test_the_program_of_the_manual(gateway, monkeypatch, page):
+def test_the_program_of_the_manual(gateway, monkeypatch):
     monkeypatch.delenv("SSL_CERT_FILE")
-    sources = [block["source"] for block in BLOCK.finditer((ROOT / "docs" / page).read_text())]
+    page = (ROOT / "docs/use/serving.md").read_text()
+    sources = [block["source"] for block in BLOCK.finditer(page)]
     (source,) = (source for source in sources if "from openai" in source)
     with redirect_stdout(io.StringIO()) as printed:
         exec(source.replace("http://127.0.0.1:8000", gateway.url), session := {})

@@ -1,0 +1,95 @@
+"""The manual can be searched, and what it quotes and lists is in the code."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from kvstore.cli.main import cli
+from scripts.compatibility.commands import record_command
+from scripts.compatibility.public import public_paths
+from scripts.reference import commands, settings
+from scripts.reference.markdown import prose, table
+from tests.support.paths import ROOT
+
+DOCS = ROOT / "docs"
+
+TERMS = """throughput, latency, linearizable, strong consistency, replication factor, high
+availability, quorum, shard, compare-and-swap, transaction, exactly-once, at-least-once,
+backpressure, snapshot, point-in-time, disaster recovery, rolling upgrade, mTLS, network partition,
+split brain, thread-safe, pagination, decommission, dead-letter, fencing, deduplication, LLM,
+inference, OpenAI-compatible, troubleshooting, service discovery, leader election, distributed lock,
+access control, anti-entropy, hot key, health check, Raft, Postgres"""
+
+
+def in_one_line(text):
+    return " ".join(text.lower().split())
+
+
+def test_a_search_finds_the_usual_terms():
+    manual = in_one_line(" ".join(page.read_text() for page in DOCS.rglob("*.md")))
+    assert [term for term in in_one_line(TERMS).split(", ") if term not in manual] == []
+
+
+def test_the_readme_lists_every_page():
+    listed = set(re.findall(r"\]\(docs/(\S+?\.md)\)", (ROOT / "README.md").read_text()))
+    pages = {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
+    assert {page for page in pages - listed if not page.startswith("benchmarks/")} == set()
+
+
+def texts_in(file):
+    """Yield the strings of a module, without docstrings. A field of an f-string becomes `{}`."""
+    nodes = list(ast.walk(ast.parse(file.read_bytes())))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    for node in nodes:
+        if isinstance(node, ast.JoinedStr):
+            yield "".join(n.value if isinstance(n, ast.Constant) else "{}" for n in node.values)
+        elif isinstance(node, ast.Constant) and node not in docstrings:
+            yield str(node.value)
+
+
+def test_troubleshooting_quotes_messages_that_exist():
+    section = (DOCS / "operate/troubleshooting.md").read_text().partition("## By message")[2]
+    cells = re.findall(r"^\| (`.*?`) \|", section, re.MULTILINE)
+    quoted = [message for cell in cells for message in re.findall("`(.*?)`", cell)]
+    assert len(quoted) > 25
+    files = [file for folder in ("kvstore", "cluster") for file in (ROOT / folder).rglob("*.py")]
+    source = "\n".join(text for file in files for text in texts_in(file))
+    patterns = {message: ".*".join(map(re.escape, message.split("..."))) for message in quoted}
+    assert [message for message in quoted if not re.search(patterns[message], source)] == []
+
+
+def test_the_reference_has_every_name_that_releases_must_keep():
+    pages = "".join((DOCS / "reference" / name).read_text() for name in ("api.md", "errors.md"))
+    listed = set(re.findall(r"^#+ (?:Module )?`([\w.]+)`", pages, re.MULTILINE))
+    missing = {p for p in public_paths(ROOT) if not listed & {p, p.rpartition(".")[2]}}
+    assert missing == {  # other programs find these by their entry points
+        "kvstore.__main__.main",
+        "kvstore.mlflow_artifacts.KVArtifactRepository",
+        "kvstore.torch.rendezvous.handler",
+    }
+
+
+def test_the_reference_has_every_command():
+    listed = re.findall(r"^### `(.*)`", "\n".join(commands.page()), re.MULTILINE)
+    assert sorted(listed) == sorted(p for p in record_command("kvstore", cli) if " -" not in p)[1:]
+
+
+def test_a_variable_without_a_description_stops_the_reference(monkeypatch):
+    monkeypatch.delitem(settings.VARIABLES, "KVSTORE_TOKEN")
+    with pytest.raises(ValueError, match="describe KVSTORE_TOKEN"):
+        list(settings.page())
+
+
+def test_help_texts_and_docstrings_become_markdown():
+    assert list(
+        prose("Use <it>, `<it>`, *it*, *.log so::\n\n    a\n\n    b\n\n\b\nc  d\n\n>>> 1\n1")
+    ) == [
+        r"Use \<it>, `<it>`, *it*, \*.log so:",
+        "```text\na\n\nb\n```",
+        "```text\nc  d\n```",
+        "```pycon\n>>> 1\n1\n```",
+    ]
+    assert table(["a"], [["x|y\nz"]]) == "| a |\n| --- |\n| x\\|y z |"
