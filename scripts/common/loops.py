@@ -142,9 +142,7 @@ async def _open(call: Call, per_second: float, seconds: float) -> Timing:
     return timing_of(latencies_s, clock() - begun)
 
 
-def run_wrk(
-    script: str, url: str, directory: Path, seconds: float, connections: int = WRK_CONNECTIONS
-) -> Timing:
+def run_wrk(script: str, url: str, directory: Path, seconds: float) -> Timing:
     """Run wrk with a Lua script that has a function `request`.
 
     Raises:
@@ -156,7 +154,7 @@ def run_wrk(
     file = directory / "requests.lua"
     file.write_text(script + WRK_DONE)
     duration = f"-d{ceil(seconds)}s"  # wrk takes whole seconds only
-    command = [wrk, "-t1", f"-c{connections}", duration, "-s", str(file), url]
+    command = [wrk, "-t1", f"-c{WRK_CONNECTIONS}", duration, "-s", str(file), url]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return wrk_timing(done.stdout + done.stderr)
 

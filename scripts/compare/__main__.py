@@ -22,7 +22,6 @@ from scripts.compare import plots
 from scripts.compare.bulk import run_bulk
 from scripts.compare.cases import CASES, MAIN, SIZES
 from scripts.compare.etcd import Etcd
-from scripts.compare.growth import run_growth
 from scripts.compare.large import measure
 from scripts.compare.memcached import Memcached
 from scripts.compare.redis_cluster import RedisCluster
@@ -48,7 +47,7 @@ BULK_STORES: Final[dict[str, Callable[[Path], BulkStore]]] = {
     "ringkv": RingKV,
     "redis": RedisCluster,
 }
-PARTS: Final = ("main", "sizes", "bulk", "growth", "large")
+PARTS: Final = ("main", "sizes", "bulk", "large")
 LARGE_MIB: Final = 1_024
 PAGE: Final = "comparison.md"
 
@@ -68,7 +67,7 @@ PAGE: Final = "comparison.md"
     type=click.Choice(PARTS),
     multiple=True,
     help="Run only this part; repeatable. main: 100-byte values; sizes: other sizes, and keys of "
-    "different popularity; bulk: very many keys; growth: 3 and 12 nodes; large: a value of 1 GiB.",
+    "different popularity; bulk: very many keys; large: a value of 1 GiB.",
 )
 @click.option(
     "--case",
@@ -100,13 +99,6 @@ PAGE: Final = "comparison.md"
     help="Number of keys for the part bulk.",
 )
 @click.option(
-    "--growth-rate",
-    type=click.FloatRange(min=1),
-    default=500.0,
-    show_default=True,
-    help="Operations per second in the part growth.",
-)
-@click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default=Path("docs/benchmarks"),
@@ -122,7 +114,6 @@ def compare(
     store_names: tuple[str, ...],
     keys: int,
     bulk_keys: int,
-    growth_rate: float,
     out: Path,
     parent: Path | None,
 ) -> None:
@@ -149,10 +140,6 @@ def compare(
                 found.bulk += many_keys(
                     [store.name for store in stores if store.name in BULK_STORES],
                     *(directory, bulk_keys, seconds, found.notes, status.update),
-                )
-            if "growth" in chosen and "ringkv" in wanted:
-                found.growth += run_growth(
-                    directory, keys, growth_rate, rounds, 3 * seconds, status.update
                 )
             if "large" in chosen and not store_names:
                 status.update("one large value")

@@ -1,32 +1,26 @@
-"""Three etcd members, used through the HTTP gateway of their leader.
+"""Three etcd members, used through gRPC.
 
 etcd promises the same as ringkv: an answered write is fsynced on a majority, and a read is
-linearizable. Its gateway translates JSON with base64 into gRPC, which costs time; Go programs speak
-gRPC directly and are faster. Python programs and wrk can both use the gateway. Requests go to the
-leader, because any other member would have to forward them.
+linearizable. The calls use the generated gRPC stubs of the package aetcd, with a blocking or an
+asyncio channel: no Python client of etcd has less overhead. Only wrk uses etcd's JSON gateway,
+beside ringkv's HTTP API. Requests go to the leader, because any other member would forward them.
 """
 
 from __future__ import annotations
 
-import http.client
-import json
 import random
 import re
 import subprocess
-import urllib.error
-import urllib.request
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from contextlib import asynccontextmanager
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
-
-import aiohttp
 
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import free_ports
 from scripts.common.loops import (
     TASKS,
     WRK_KEYS_MAX,
-    PhaseFailed,
     at_half_of_peak,
     at_rate,
     in_tasks,
@@ -35,14 +29,20 @@ from scripts.common.loops import (
 )
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
 from scripts.compare.processes import Processes
-from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable
+from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
+
+try:
+    grpc: Any = import_module("grpc")
+    rpc: Any = import_module("aetcd.rpc")
+except ImportError:
+    grpc = rpc = None
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
     from pathlib import Path
 
     from scripts.common.figures import Timing
-    from scripts.common.loops import CallContext
+    from scripts.common.loops import Call, CallContext
     from scripts.compare.store import Load
 
 MEMBERS: Final = 3
@@ -51,9 +51,10 @@ TIMEOUT_S: Final = 30.0
 BATCH_KEYS: Final = 100
 """etcd allows 128 operations in a transaction."""
 FILL_BYTES: Final = 1_000_000
-"""etcd allows requests of 1.5 MiB, base64 included."""
+"""etcd allows requests of 1.5 MiB."""
 QUOTA_BYTES: Final = 8 * 1024**3
-JSON: Final = {"Content-Type": "application/json"}
+CHANNEL_OPTIONS: Final = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+"""No proxy from the environment, and no backoff that a channel inherits from earlier ones."""
 
 WRK_SCRIPT: Final = """\
 local keys, value = {{{keys}}}, "{value}"
@@ -69,7 +70,7 @@ class Etcd:
     """The three member processes.
 
     Raises:
-        Missing: etcd is not installed.
+        Missing: etcd or its Python client is not installed.
     """
 
     name = "etcd"
@@ -77,31 +78,29 @@ class Etcd:
 
     def __init__(self, directory: Path) -> None:
         self._server = executable("etcd", "etcd-server")
+        if rpc is None:
+            raise library_missing("etcd", "aetcd")
         self._directory = directory
         self._processes = Processes(directory)
         first = free_ports(2 * MEMBERS)
         self._ports = list(range(first, first + MEMBERS))
         self._leader_port = first
-        self._connection: http.client.HTTPConnection | None = None
+        self._channel: Any = None
+        self._kv: Any = None
 
     @property
     def version(self) -> str:
-        """The version of the server."""
+        """The versions of the server and of gRPC."""
         output = subprocess.run(
             [self._server, "--version"], capture_output=True, text=True, check=False
         )
         found = re.search(r"etcd Version: (\S+)", output.stdout)
-        return f"etcd {found[1] if found else '?'}"
+        return f"etcd {found[1] if found else '?'}, grpcio {grpc.__version__}"
 
     @property
     def pids(self) -> list[int]:
         """The process ids, one for each member."""
         return self._processes.pids
-
-    @property
-    def leader_url(self) -> str:
-        """The address of the leader's gateway."""
-        return f"http://{HOST}:{self._leader_port}"
 
     def start(self) -> None:
         """Start all members, and return when there is a leader that serves."""
@@ -125,21 +124,20 @@ class Etcd:
             flags = [f"--{name}={value}" for name, value in settings.items()]
             self._processes.start(f"etcd-{port}", [self._server, *flags])
         self._processes.wait_until(self._has_leader, READY_TIMEOUT_S)
-        self._connection = http.client.HTTPConnection(HOST, self._leader_port, timeout=TIMEOUT_S)
-        self._post("/v3/kv/range", {"key": encoded("any")})
+        self._channel = blocking_channel(self._leader_port)
+        self._kv = rpc.KVStub(self._channel)
+        self._kv.Range(get_request("any"), timeout=TIMEOUT_S)
 
     def _has_leader(self) -> bool:
         leading = None
         for port in self._ports:
-            request = urllib.request.Request(
-                f"http://{HOST}:{port}/v3/maintenance/status", b"{}", JSON
-            )
             try:
-                with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
-                    status = json.load(answer)
-            except (OSError, urllib.error.URLError, http.client.HTTPException):
+                with blocking_channel(port) as channel:
+                    maintenance = rpc.MaintenanceStub(channel)
+                    status = maintenance.Status(rpc.StatusRequest(), timeout=TIMEOUT_S)
+            except grpc.RpcError:
                 return False
-            if status.get("leader") == status["header"]["member_id"]:
+            if status.leader == status.header.member_id:
                 leading = port
         if leading is not None:
             self._leader_port = leading
@@ -147,9 +145,16 @@ class Etcd:
 
     def stop(self) -> None:
         """Stop all members."""
-        if self._connection is not None:
-            self._connection.close()
+        if self._channel is not None:
+            self._channel.close()
         self._processes.stop()
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[Any]:
+        """Give an asyncio stub of the leader's key-value service."""
+        address = f"{HOST}:{self._leader_port}"
+        async with grpc.aio.insecure_channel(address, CHANNEL_OPTIONS) as channel:
+            yield rpc.KVStub(channel)
 
     def caller(self) -> EtcdCaller:
         """Make a caller that asks the leader first."""
@@ -162,10 +167,10 @@ class Etcd:
 
     def fill(self, load: Load) -> None:
         """Store every key once, with many keys in each transaction."""
-        count = max(1, min(BATCH_KEYS, FILL_BYTES // (2 * len(load.value))))
+        count = max(1, min(BATCH_KEYS, FILL_BYTES // len(load.value)))
         for start in range(0, len(load.stored), count):
             some = load.stored[start : start + count]
-            self._post("/v3/kv/txn", transaction("requestPut", some, load.value))
+            self._kv.Txn(puts_request(some, load.value), timeout=TIMEOUT_S)
 
     @property
     def entrants(self) -> list[Entrant]:
@@ -174,7 +179,7 @@ class Etcd:
         return [
             Entrant(
                 "etcd",
-                client="http.client, aiohttp and wrk on the leader's JSON gateway",
+                client="gRPC stubs of aetcd, blocking and asyncio; wrk on the JSON gateway",
                 promise="write: fsynced on 2 of 3; read: linearizable",
                 phases={
                     "put": self._put,
@@ -197,60 +202,42 @@ class Etcd:
             )
         ]
 
-    def _post(self, path: str, document: Any) -> Any:
-        """Send a request on the one connection."""
-        assert self._connection is not None
-        return post(self._connection, path, document)
-
     def _put(self, load: Load, seconds: float) -> Timing:
-        value = encoded(load.value)
-        return repeat(
-            lambda: self._post(
-                "/v3/kv/put", {"key": encoded(random.choice(load.drawn)), "value": value}
-            ),
-            seconds,
-        )
+        put = self._kv.Put
+        return repeat(lambda: put(put_request(random.choice(load.drawn), load.value)), seconds)
 
     def _get(self, load: Load, seconds: float) -> Timing:
-        return repeat(
-            lambda: self._post("/v3/kv/range", {"key": encoded(random.choice(load.drawn))}), seconds
-        )
+        get = self._kv.Range
+        return repeat(lambda: get(get_request(random.choice(load.drawn))).kvs[0].value, seconds)
 
     def _put_many(self, load: Load, seconds: float) -> Timing:
         def call() -> None:
-            self._post("/v3/kv/txn", transaction("requestPut", load.draw(BATCH_KEYS), load.value))
+            self._kv.Txn(puts_request(load.draw(BATCH_KEYS), load.value))
 
         return repeat(call, seconds, BATCH_KEYS)
 
     def _get_many(self, load: Load, seconds: float) -> Timing:
         def call() -> None:
-            found = self._post("/v3/kv/txn", transaction("requestRange", load.draw(BATCH_KEYS)))
-            assert len(found["responses"]) == BATCH_KEYS
+            gets = [rpc.RequestOp(request_range=get_request(key)) for key in load.draw(BATCH_KEYS)]
+            answers = self._kv.Txn(rpc.TxnRequest(success=gets)).responses
+            assert len([one.response_range.kvs[0].value for one in answers]) == BATCH_KEYS
 
         return repeat(call, seconds, BATCH_KEYS)
 
     def _opened_put(self, load: Load) -> CallContext:
-        value = encoded(load.value)
-        return self._calling(
-            "/v3/kv/put", lambda: {"key": encoded(random.choice(load.drawn)), "value": value}
-        )
+        return self._calling(lambda kv: kv.Put(put_request(random.choice(load.drawn), load.value)))
 
     def _opened_get(self, load: Load) -> CallContext:
-        return self._calling("/v3/kv/range", lambda: {"key": encoded(random.choice(load.drawn))})
+        return self._calling(lambda kv: kv.Range(get_request(random.choice(load.drawn))))
 
     @asynccontextmanager
-    async def _calling(
-        self, path: str, document: Callable[[], Any]
-    ) -> AsyncIterator[Callable[[], Awaitable[object]]]:
-        url = self.leader_url + path
-        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=TASKS)) as session:
+    async def _calling(self, call: Callable[[Any], Awaitable[object]]) -> AsyncIterator[Call]:
+        async with self.connect() as kv:
 
-            async def call() -> None:
-                async with session.post(url, json=document()) as answer:
-                    answer.raise_for_status()
-                    await answer.json()
+            async def awaited() -> object:
+                return await call(kv)
 
-            yield call
+            yield awaited
 
     def _wrk_put(self, load: Load, seconds: float) -> Timing:
         return self._wrk("/v3/kv/put", ',"value":"\' .. value .. \'"', load, seconds)
@@ -265,7 +252,7 @@ class Etcd:
             path=path,
             rest=rest,
         )
-        return run_wrk(script, self.leader_url, self._directory, seconds)
+        return run_wrk(script, f"http://{HOST}:{self._leader_port}", self._directory, seconds)
 
 
 class EtcdCaller:
@@ -273,54 +260,56 @@ class EtcdCaller:
 
     def __init__(self, ports: list[int]) -> None:
         self._ports = ports
-        self._connection = self._connect()
+        self._connect()
 
-    def _connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(HOST, self._ports[0], timeout=CALL_TIMEOUT_S)
+    def _connect(self) -> None:
+        self._channel = blocking_channel(self._ports[0])
+        self._kv = rpc.KVStub(self._channel)
 
     def put(self, key: str, value: bytes) -> None:
         """Send one request to one member."""
-        self._post("/v3/kv/put", {"key": encoded(key), "value": encoded(value)})
+        self._call(self._kv.Put, put_request(key, value))
 
     def get(self, key: str) -> bytes | None:
         """Make a linearizable read."""
-        found = self._post("/v3/kv/range", {"key": encoded(key)}).get("kvs")
-        return b64decode(found[0]["value"]) if found else None
+        found = self._call(self._kv.Range, get_request(key)).kvs
+        return found[0].value if found else None
 
     def close(self) -> None:
         """Close the connection."""
-        self._connection.close()
+        self._channel.close()
 
-    def _post(self, path: str, document: Any) -> Any:
+    def _call(self, method: Any, request: Any) -> Any:
         try:
-            return post(self._connection, path, document)
-        except (OSError, http.client.HTTPException, PhaseFailed):
+            return method(request, timeout=CALL_TIMEOUT_S)
+        except grpc.RpcError:
             self.close()
             self._ports = [*self._ports[1:], self._ports[0]]
-            self._connection = self._connect()
+            self._connect()
             raise
 
 
-def post(connection: http.client.HTTPConnection, path: str, document: Any) -> Any:
-    """Send a request and return its answer.
+def blocking_channel(port: int) -> Any:
+    """Make a channel to one member."""
+    return grpc.insecure_channel(f"{HOST}:{port}", CHANNEL_OPTIONS)
 
-    Raises:
-        PhaseFailed: The answer is an error.
-    """
-    connection.request("POST", path, json.dumps(document), JSON)
-    answer = connection.getresponse()
-    body = answer.read()
-    if answer.status != http.client.OK:
-        raise PhaseFailed(f"etcd answered {answer.status}: {body[:200]!r}")
-    return json.loads(body)
+
+def get_request(key: str, **more: bytes | int) -> Any:
+    """Make a linearizable read of one key, or of a range that begins with it."""
+    return rpc.RangeRequest(key=key.encode(), **more)
+
+
+def put_request(key: str, value: bytes) -> Any:
+    """Make a write of one key."""
+    return rpc.PutRequest(key=key.encode(), value=value)
+
+
+def puts_request(keys: Iterable[str], value: bytes) -> Any:
+    """Make a transaction, which is etcd's only way to write many keys in one request."""
+    puts = [rpc.RequestOp(request_put=put_request(key, value)) for key in keys]
+    return rpc.TxnRequest(success=puts)
 
 
 def encoded(text: str | bytes) -> str:
     """Encode a key or a value for the gateway's JSON."""
     return b64encode(text.encode() if isinstance(text, str) else text).decode()
-
-
-def transaction(operation: str, keys: Any, value: bytes | None = None) -> Any:
-    """Make a transaction, which is etcd's only way to send many keys in one request."""
-    more = {} if value is None else {"value": encoded(value)}
-    return {"success": [{operation: {"key": encoded(key), **more}} for key in keys]}

@@ -71,7 +71,7 @@ LEGEND: Final = f"""\
 Medians of {RUNS} runs; written and lost are sums. Every store has its default settings. That
 includes Redis' node timeout of 15 s; with 1 s, Redis notices a dead master sooner, but may also
 take a busy one for dead. Clients that would wait for a frozen server for ever (redis-py, and
-http.client for etcd's gateway) end an attempt after one second.
+gRPC for etcd) end an attempt after one second.
 """
 
 

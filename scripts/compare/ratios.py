@@ -11,8 +11,6 @@ from dataclasses import dataclass
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
-from scripts.common.loops import TASKS
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
@@ -28,20 +26,6 @@ class Spread:
     median: float
     least: float
     most: float
-
-
-AIMS: Final = {
-    ("put", "redis + WAIT 1"): 0.9,
-    ("put_many-100", "redis"): 1.2,
-    ("get_many-100", "redis"): 1.8,
-    (f"put-{TASKS}-tasks", "redis"): 1.3,
-    (f"get-{TASKS}-tasks", "redis"): 2.0,
-    ("http-put", "etcd"): 1.2,
-    ("http-get", "etcd"): 2.0,
-    ("put-half-peak", "redis"): 1.0,
-    ("get-half-peak", "redis"): 1.0,
-}
-"""Ratios that we want to reach, by case and entrant."""
 
 
 def spread(values: Iterable[float]) -> Spread:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from scripts.compare.cases import MAIN, SIZES
-from scripts.compare.ratios import AIMS, OURS, ratio, spread
+from scripts.compare.ratios import OURS, ratio, spread
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from scripts.common.machine import Machine
     from scripts.compare.bulk import BulkRow
     from scripts.compare.cases import Case
-    from scripts.compare.growth import GrowthRow
     from scripts.compare.rounds import Sample
     from scripts.compare.store import Entrant
 
@@ -35,14 +34,14 @@ a store promises less.
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",
-    "ringkv is", "aim",
+    "ringkv is",
 ]  # fmt: skip
 LEGEND: Final = """\
 *servers' µs*: CPU time of all processes of the store per operation, which is one key.
 *client's µs*: CPU time of the client (for HTTP: wrk). A *half-peak* case finds the highest
 rate of 64 tasks, then measures the latency at half of this store's highest rate, which is the rate
-shown. In an *a-second* case, all stores get the same small load. *aim*: the ratio that we want to
-reach, with a ✓ if the median does. A store has no line for operations that it does not offer."""
+shown. In an *a-second* case, all stores get the same small load. A store has no line for
+operations that it does not offer."""
 
 LARGE: Final = """\
 One client uploads and downloads a value. Redis has no values of this size: its client sends pieces
@@ -61,7 +60,6 @@ class Comparison:
     entrants: list[Entrant] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     bulk: list[BulkRow] = field(default_factory=list)
-    growth: list[GrowthRow] = field(default_factory=list)
     large: list[str] = field(default_factory=list)
     """The section on large values, line by line."""
     notes: list[str] = field(default_factory=list)
@@ -88,8 +86,6 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
     parts += [f"![{plot.removesuffix('.svg')}]({plot})\n" for plot in plots]
     if comparison.bulk:
         parts += ["## Very many keys\n", bulk_text(comparison.bulk)]
-    if comparison.growth:
-        parts += ["## More nodes on the same machine\n", growth_text(comparison.growth)]
     if comparison.large:
         parts += ["## One large value\n", LARGE, *comparison.large, ""]
     return "\n".join(parts)
@@ -123,7 +119,6 @@ def row(case: Case, name: str, samples: Sequence[Sample], ours: Sequence[Sample]
         for figure in ("p50_ms", "p99_ms", "servers_cpu_us", "client_cpu_us")
     ]
     better = None if name == OURS else ratio(ours, samples, by_p99=case.by_p99)
-    times = AIMS.get((case.name, name))
     return [
         case.name,
         name,
@@ -131,24 +126,12 @@ def row(case: Case, name: str, samples: Sequence[Sample], ours: Sequence[Sample]
         *(f"{ms:.2f}" for ms in figures[:2]),
         *("" if case.by_p99 else microseconds(us) for us in figures[2:]),
         "" if better is None else f"{better.median:.2f} ({better.least:.2f} to {better.most:.2f})",
-        verdict(times, None if better is None else better.median),
     ]
 
 
 def microseconds(us: float) -> str:
     """Format microseconds with about three significant digits."""
     return f"{us:,.0f}" if us >= 100 else f"{us:.1f}"
-
-
-def verdict(times: float | None, got: float | None) -> str:
-    """Format the aim, with a check mark if it is reached.
-
-    >>> verdict(2.0, 2.5), verdict(2.0, 0.4), verdict(None, 1.0)
-    ('2 ✓', '2', '')
-    """
-    if times is None:
-        return ""
-    return f"{times:g} ✓" if got is not None and got >= times else f"{times:g}"
 
 
 def bulk_text(found: Sequence[BulkRow]) -> str:
@@ -181,33 +164,13 @@ def bulk_text(found: Sequence[BulkRow]) -> str:
     return (
         table(headings, lines) + "\nload: `kvstore load` with a MessagePack file; `redis-cli "
         "--pipe` to all masters at once, then WAIT 1. Values are 100 random bytes. The numbers in "
-        "brackets say how many times faster ringkv is (aim: load 1, scan 3). MiB per node: "
+        "brackets say how many times faster ringkv is. MiB per node: "
         "resident memory of all processes after the load, divided by three (for Redis, a master "
         "and its replica count as one node). restart: time from the start until a read is "
-        "answered, after all processes were killed (aim: 5 s). get: p50 / p99 in ms of a single "
+        "answered, after all processes were killed. get: p50 / p99 in ms of a single "
         "client, before the load, and of all keys after it. scan: one client reads every key with "
         "its value. For Redis, that is SCAN on each master and a pipeline of GETs for each page, "
         "because MGET takes only keys of one slot.\n"
-    )
-
-
-def growth_text(found: Sequence[GrowthRow]) -> str:
-    """Format the CPU time per operation by the number of nodes."""
-    lines = [
-        [str(one.nodes), f"{one.per_second:,.0f}"]
-        + [f"{figure:,.2f}" for figure in (one.p50_ms, one.p99_ms)]
-        + [f"{one.cpu_us:,.0f}", f"{one.cpu_us - 1e6 * one.idle_share / one.per_second:,.0f}"]
-        + [f"{one.idle_share * 100:.1f} %"]
-        for one in found
-    ]
-    few, many = found[0], found[-1]
-    headings = ["nodes", "offered/s", "p50 ms", "p99 ms", "all nodes' µs", "above idle", "idle"]
-    return (
-        table(headings, lines) + "\nThe same load for both sizes, half puts and half gets. "
-        f"{many.nodes} nodes use {many.cpu_us / few.cpu_us:.2f} times as much CPU time per "
-        f"operation as {few.nodes}, background work included (aim: at most 1.3). idle: what all "
-        "nodes together use of a CPU without load. above idle: CPU time per operation "
-        "without this background work.\n"
     )
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
-from scripts.common.cluster import CLIENT_TIMEOUT_S, NODES, new_cluster
+from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate
 from scripts.common.secure_cluster import start
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
@@ -32,10 +32,10 @@ class RingKV:
 
     keeps = True
 
-    def __init__(self, directory: Path, nodes: int = NODES, *, tls: bool = False) -> None:
+    def __init__(self, directory: Path, *, tls: bool = False) -> None:
         self.name = "ringkv"
         self.directory = directory
-        self.cluster = new_cluster(directory / "nodes", nodes=nodes)
+        self.cluster = new_cluster(directory / "nodes")
         self._tls = tls
         self._client: Client | None = None
 

@@ -47,7 +47,7 @@ INTRODUCTION: Final = f"""\
 Written by `make bench NAME=ycsb`, with the stores and rounds of the [comparison](comparison.md).
 These are YCSB's core workloads, run by {TASKS} tasks of one Python client, not by its Java program.
 A record is one value of {RECORD_BYTES:,} bytes. The popularity of keys is zipfian.
-etcd is asked through its JSON gateway, which is slower than a gRPC client.
+etcd is asked through gRPC.
 
 - **A**: 50 % reads, 50 % updates. **B**: 95 % reads, 5 % updates. **C**: only reads.
 - **D**: 95 % reads, mostly of the newest keys, and 5 % inserts.

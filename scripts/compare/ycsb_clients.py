@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from base64 import b64decode
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
-
-import aiohttp
 
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S
-from scripts.common.loops import TASKS
-from scripts.compare.etcd import encoded
+from scripts.compare.etcd import get_request, put_request
 from scripts.compare.redis_phases import CONNECTIONS_MAX, redis_asyncio, with_wait
 from scripts.compare.ycsb_workloads import SORTED
 
@@ -81,32 +77,26 @@ class RedisClient:
 
 
 class EtcdClient:
-    """A `YcsbClient` for etcd's JSON gateway."""
+    """A `YcsbClient` for etcd's gRPC service."""
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._session = session
+    def __init__(self, kv: Any) -> None:
+        self._kv = kv
 
     async def get(self, key: str) -> bytes | None:
         """Read a range of one key."""
-        return next(iter(await self._range(key=encoded(key))), None)
+        found = (await self._kv.Range(get_request(key))).kvs
+        return found[0].value if found else None
 
     async def put(self, key: str, value: bytes) -> None:
         """Write a value."""
-        await self._post("/v3/kv/put", {"key": encoded(key), "value": encoded(value)})
+        await self._kv.Put(put_request(key, value))
 
     put_sorted = put
 
     async def scan(self, start: str, count: int) -> list[bytes]:
         """Read a range with a limit."""
-        return await self._range(key=encoded(start), range_end=encoded(f"{SORTED}~"), limit=count)
-
-    async def _range(self, **request: str | int) -> list[bytes]:
-        answer = await self._post("/v3/kv/range", request)
-        return [b64decode(found["value"]) for found in answer.get("kvs", ())]
-
-    async def _post(self, path: str, document: Any) -> Any:
-        async with self._session.post(path, json=document, raise_for_status=True) as answer:
-            return await answer.json()
+        request = get_request(start, range_end=f"{SORTED}~".encode(), limit=count)
+        return [found.value for found in (await self._kv.Range(request)).kvs]
 
 
 @asynccontextmanager
@@ -127,6 +117,5 @@ async def connect_redis(store: RedisCluster, *, waits: bool) -> AsyncIterator[Yc
 @asynccontextmanager
 async def connect_etcd(store: Etcd) -> AsyncIterator[YcsbClient]:
     """Connect to the leader."""
-    connector = aiohttp.TCPConnector(limit=TASKS)
-    async with aiohttp.ClientSession(store.leader_url, connector=connector) as session:
-        yield EtcdClient(session)
+    async with store.connect() as kv:
+        yield EtcdClient(kv)

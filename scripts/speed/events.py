@@ -1,6 +1,6 @@
 """Single events in the life of a cluster: an import, the death of a node, and a node that joins.
 
-An event is timed from its beginning to its end, and its CPU time is counted per key or slot.
+An event returns its number of keys or slots, by which its CPU time is divided.
 One cluster goes through all events: `load` fills it, `takeover` kills node 3 and reads a key of
 every slot, and `join` adds a fourth node.
 """
@@ -13,7 +13,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +22,7 @@ import kvstore
 from kvstore.cluster.placement.slots import slot_of
 from scripts.common.figures import MIB
 from scripts.common.loops import PhaseFailed
-from scripts.faults.moves import copied, wait_moved
+from scripts.faults.moves import wait_moved
 from scripts.faults.scenarios import restart, wait_back
 
 if TYPE_CHECKING:
@@ -40,16 +39,6 @@ POLL_S: Final = 0.05
 SEED: Final = 7
 
 
-@dataclass(frozen=True)
-class EventResult:
-    """The figures of one event."""
-
-    operations: int
-    """The number of keys, or of slots."""
-    seconds: float
-    copied_bytes: int = 0
-
-
 def write_import(path: Path, entries: Iterable[tuple[str, bytes]]) -> None:
     """Write a file for `kvstore load`."""
     with path.open("wb") as file:
@@ -58,7 +47,7 @@ def write_import(path: Path, entries: Iterable[tuple[str, bytes]]) -> None:
 
 
 def run_load(url: str, path: Path) -> None:
-    """Import the file with `kvstore load`, figure counts a row when it is durable on a quorum.
+    """Import the file with `kvstore load`, which counts a row when it is durable on a quorum.
 
     Raises:
         PhaseFailed: The command failed. The message has its stderr.
@@ -92,21 +81,20 @@ class Events:
         self.cluster = cluster
         self._keys = [f"event:{number:08}" for number in range(key_count)]
 
-    def run(self, name: str, sample: Sampler) -> EventResult:
+    def run(self, name: str, sample: Sampler) -> int:
         """Run the event with this name while a sampler watches the nodes."""
-        happen: Callable[[Sampler], EventResult] = getattr(self, name)
+        happen: Callable[[Sampler], int] = getattr(self, name)
         return happen(sample)
 
-    def load(self, sample: Sampler) -> EventResult:
+    def load(self, sample: Sampler) -> int:
         """Import all keys with `kvstore load`."""
         with tempfile.TemporaryDirectory(prefix="ringkv-import-") as made:
             path = Path(made) / "import.msgpack"
             write_import(path, zip(self._keys, values(), strict=False))
-            clock = Clock()
-            sample(self._pids(), lambda: clock.time(lambda: run_load(self.cluster.url, path)))
-        return EventResult(len(self._keys), clock.seconds)
+            sample(self._pids(), lambda: run_load(self.cluster.url, path))
+        return len(self._keys)
 
-    def takeover(self, sample: Sampler) -> EventResult:
+    def takeover(self, sample: Sampler) -> int:
         """Kill node 3 and read a key of every slot in one call; then start the node again."""
         victim = self.cluster.nodes[2]
         wait_back(self.cluster)
@@ -114,35 +102,29 @@ class Events:
         led = self._slots("slots_led", victim)
         assert victim.process is not None
         survivors = [pid for pid in self._pids() if pid != victim.process.pid]
-        clock = Clock()
         with kvstore.connect(self.cluster.url, timeout=TIMEOUT_S) as client:
             client.get_many(of_slot.values())  # connects, and learns the primaries
 
             def happen() -> None:
                 victim.signal(signal.SIGKILL)
-                clock.time(lambda: client.get_many(of_slot.values()))
+                client.get_many(of_slot.values())
 
             sample(survivors, happen)
         restart(self.cluster, victim)
         wait_back(self.cluster)
-        return EventResult(led, clock.seconds)
+        return led
 
-    def join(self, sample: Sampler) -> EventResult:
+    def join(self, sample: Sampler) -> int:
         """Add a fourth node, and wait until no slot is moving any more."""
-        before = copied(self.cluster)
-        begun = time.monotonic()
         node = self.cluster.add_node()
         wait_for(lambda: node.fetch("/health/ready") is not None, f"{node.name} to serve")
-        ended = [0.0]
 
         def happen() -> None:
             wait_for(lambda: self._slots("slots_held", node) > 0, f"{node.name} to be given slots")
-            ended[0] = wait_moved(self.cluster)
+            wait_moved(self.cluster)
 
         sample(self._pids(), happen)
-        return EventResult(
-            self._slots("slots_held", node), ended[0] - begun, copied(self.cluster) - before
-        )
+        return self._slots("slots_held", node)
 
     def _slots(self, figure: str, node: LocalNode) -> int:
         """Ask the first node for a figure about this node; 0 if it does not know the node."""
@@ -164,16 +146,3 @@ def wait_for(condition: Callable[[], bool], what: str) -> None:
         if time.monotonic() > deadline:
             raise PhaseFailed(f"waited {TIMEOUT_S:g} s for {what}")
         time.sleep(POLL_S)
-
-
-class Clock:
-    """Measures how long a function runs."""
-
-    def __init__(self) -> None:
-        self.seconds = 0.0
-
-    def time(self, what: Callable[[], object]) -> None:
-        """Call the function."""
-        begun = time.perf_counter()
-        what()
-        self.seconds = time.perf_counter() - begun

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import kvstore
-from scripts.common.loops import TASKS, WRK_CONNECTIONS, WRK_KEYS_MAX, in_tasks, repeat, run_wrk
+from scripts.common.loops import TASKS, WRK_KEYS_MAX, in_tasks, repeat, run_wrk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -107,6 +107,15 @@ def get_many(count: int, target: Target, seconds: float) -> Timing:
     return repeat(call, seconds, count)
 
 
+def scan_ten(target: Target, seconds: float) -> Timing:
+    """Scan a prefix without a tag that ten keys have. An operation is a whole scan."""
+
+    def call() -> None:
+        assert len([*target.client.scan(random.choice(target.keys)[:-1])]) <= 10
+
+    return repeat(call, seconds)
+
+
 @asynccontextmanager
 async def calling(
     call: Callable[[Target, AsyncClient], Awaitable[object]], target: Target
@@ -151,11 +160,11 @@ def tasks_incr(tasks: int, target: Target, seconds: float) -> Timing:
     return in_tasks(calling(one_incr, target), seconds, tasks)
 
 
-def http(method: str, target: Target, seconds: float, connections: int = WRK_CONNECTIONS) -> Timing:
+def http(method: str, target: Target, seconds: float) -> Timing:
     """Run wrk against one node, which forwards requests for slots that other nodes lead."""
     keys = ",".join(f'"{key}"' for key in target.keys[:WRK_KEYS_MAX])
     script = WRK_SCRIPT.format(method=method, keys=keys, value_bytes=len(target.value))
-    return run_wrk(script, target.http_url, target.directory, seconds, connections)
+    return run_wrk(script, target.http_url, target.directory, seconds)
 
 
 PHASES: Final[dict[str, Callable[[Target, float], Timing]]] = {
@@ -167,6 +176,7 @@ PHASES: Final[dict[str, Callable[[Target, float], Timing]]] = {
     "get_many-1000": partial(get_many, 1_000),
     f"put-{TASKS}-tasks": tasks_put,
     f"get-{TASKS}-tasks": tasks_get,
+    "scan-10": scan_ten,
     "incr-one-key": incr,
     f"incr-one-key-{INCR_TASKS}-tasks": partial(tasks_incr, INCR_TASKS),
     "http-put": partial(http, "PUT"),

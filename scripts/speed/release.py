@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from scripts.speed.phases import Target
 
 CHOSEN: Final = (
-    "put", "get", "put_many-100", "get_many-100", "put-64-tasks", "get-64-tasks",
-    "http-put", "http-get",
+    "put", "get", "put_many-100", "get_many-100", "put_many-1000", "get_many-1000",
+    "put-64-tasks", "get-64-tasks", "scan-10", "http-put", "http-get",
 )  # fmt: skip
 KEYS: Final = 20_000
 WARM_UP_S: Final = 0.3

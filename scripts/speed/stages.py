@@ -1,4 +1,4 @@
-"""Show where the nodes' CPU time goes, and the limits of the machine: `make bench NAME=stages`.
+"""Show where the nodes' CPU time goes: `make bench NAME=stages`.
 
 py-spy samples the stacks of all nodes from outside, while a phase of the benchmark or an event
 runs, so the nodes run unchanged. A sample counts for the innermost frame of our own code, which
@@ -31,16 +31,11 @@ from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
 from scripts.common.runner import measuring
 from scripts.speed.events import Events
-from scripts.speed.limits import OF_PHASES
-from scripts.speed.limits import table as limits_table
 from scripts.speed.loaded_cluster import loaded_cluster
-from scripts.speed.phases import PHASES, Target, http
+from scripts.speed.phases import PHASES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-    from scripts.common.figures import Timing
-    from scripts.speed.events import EventResult
 
 SAMPLES_PER_SECOND: Final = 100
 START_UP_S: Final = 1.0
@@ -64,11 +59,6 @@ STAGES: Final = {
 """Maps the path of a source file to its stage. The first match counts."""
 
 PATHS: Final = ("put", "put_many-100", "get", "get_many-100", "http-put", "http-get")
-ALONE: Final[dict[str, Callable[[Target, float], Timing]]] = {
-    "http-put-alone": partial(http, "PUT", connections=1),
-    "http-get-alone": partial(http, "GET", connections=1),
-}
-"""The latency of HTTP without other requests in a queue; only for the table of limits."""
 
 LEGEND: Final = """
 Microseconds of CPU time of all nodes together, per key; for TAKEOVER and JOIN per slot.
@@ -77,11 +67,6 @@ and collecting answers. core: the rules of the protocol, records and key log. st
 batch into RocksDB, and reading. http: requests and answers over HTTP. tick and links: the order of
 a tick, and frames to other nodes. sync thread: fsync and other work in the background. compaction:
 RocksDB's own threads. event loop: uvloop, aiohttp, and samples that match no stage."""
-PHYSICS_LEGEND: Final = """
-LIMIT: the least that the operation has to wait for, at the raw speed of the machine. TOOK: the
-median call (HTTP: of one connection alone), or the whole event. load and join write all three
-copies to the machine's one disk. takeover lasts from kill -9 until every slot has answered a read;
-only a limited number of slots is taken over at a time. join is limited to 32 MiB/s per node."""
 
 
 @click.command()
@@ -98,7 +83,7 @@ only a limited number of slots is taken over at a time. join is limited to 32 Mi
 @click.option("--keys", type=click.IntRange(min=1_000), default=100_000, show_default=True)
 @page_option
 def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -> None:
-    """Show where the CPU time of three nodes goes, and compare with the machine's limits."""
+    """Show where the CPU time of three nodes goes."""
     spy = shutil.which("py-spy") or shutil.which("py-spy", path=str(Path(sys.executable).parent))
     if spy is None:
         raise click.ClickException("py-spy is not installed: make bench NAME=stages installs it")
@@ -106,10 +91,12 @@ def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -
     events: list[str] = [name for name in Events.NAMES if name in names]
     stage_us: dict[str, dict[str, float]] = {}
     with measuring() as directory:
-        machine = examine(directory)
+        click.echo("\n".join(examine(directory).lines()))
         sampler = Sampler(spy, directory)
-        timings = measure_phases(sampler, phases, seconds, keys, stage_us) if phases else {}
-        happened = measure_events(sampler, events, keys, stage_us) if events else {}
+        if phases:
+            stage_us |= measure_phases(sampler, phases, seconds, keys)
+        if events:
+            stage_us |= measure_events(sampler, events, keys)
     order = sorted(
         {s for by in stage_us.values() for s in by}, key=lambda s: -stage_us[names[0]].get(s, 0)
     )
@@ -117,44 +104,31 @@ def stages(seconds: int, names: tuple[str, ...], keys: int, page: Path | None) -
     lines += [[s, *(f"{by.get(s, 0.0):,.1f}" for by in stage_us.values())] for s in order]
     lines.append(["all", *(f"{sum(by.values()):,.1f}" for by in stage_us.values())])
     output = f"{columns(lines)}\n{LEGEND}"
-    limits = "\n".join(
-        [*machine.lines(), "", limits_table(machine, timings, happened), PHYSICS_LEGEND]
-    )
-    click.echo(f"{output}\n\n{limits}")
+    click.echo(output)
     if page is not None:
-        text = with_figures(page.read_text(), "stages", output)
-        page.write_text(with_figures(text, "physics", limits))
+        page.write_text(with_figures(page.read_text(), "stages", output))
 
 
 def measure_phases(
-    sampler: Sampler,
-    names: list[str],
-    seconds: int,
-    keys: int,
-    stage_us: dict[str, dict[str, float]],
-) -> dict[str, Timing]:
-    """Put the microseconds per operation of each stage into ``stage_us``; return the timings."""
-    timings: dict[str, Timing] = {}
+    sampler: Sampler, names: list[str], seconds: int, keys: int
+) -> dict[str, dict[str, float]]:
+    """Return for each phase the microseconds per operation of each stage."""
+    stage_us = {}
     setting = (sampler.directory / "phases", keys, "disk", Console(stderr=True))
     with loaded_cluster(*setting) as (target, pids, status):
         for name in names:
             status.update(name)
             before = thread_seconds(pids)
-            timings[name] = PHASES[name](target, seconds)
-            used_us = thread_us(before, thread_seconds(pids), timings[name].operations)
+            operations = PHASES[name](target, seconds).operations
+            used_us = thread_us(before, thread_seconds(pids), operations)
             phase = partial(PHASES[name], target, seconds)
             stage_us[name] = time_by_stage(used_us, sampler.during(pids, phase))
-        for name in ALONE:
-            if name.removesuffix("-alone") in names:
-                timings[name] = ALONE[name](target, seconds)
-    return {name: timing for name, timing in timings.items() if name in OF_PHASES}
+    return stage_us
 
 
-def measure_events(
-    sampler: Sampler, names: list[str], keys: int, stage_us: dict[str, dict[str, float]]
-) -> dict[str, EventResult]:
-    """Put the microseconds per key or slot of each stage into ``stage_us``; return the results."""
-    found: dict[str, EventResult] = {}
+def measure_events(sampler: Sampler, names: list[str], keys: int) -> dict[str, dict[str, float]]:
+    """Return for each event the microseconds per key or slot of each stage."""
+    stage_us = {}
     with (
         Console(stderr=True).status("starting nodes") as status,
         running(new_cluster(sampler.directory / "events", more=1)) as cluster,
@@ -172,10 +146,10 @@ def measure_events(
                 counts.update(sampler.during(pids, event))  # noqa: B023 - called at once
                 seconds.update(thread_us(before, thread_seconds(pids), 1))  # noqa: B023
 
-            found[name] = events.run(name, sample)
-            used_us = {kind: us / found[name].operations for kind, us in seconds.items()}
+            operations = events.run(name, sample)
+            used_us = {kind: us / operations for kind, us in seconds.items()}
             stage_us[name] = time_by_stage(used_us, counts)
-    return found
+    return stage_us
 
 
 class Sampler:

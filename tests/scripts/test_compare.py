@@ -15,14 +15,13 @@ from scripts.compare.__main__ import STORES, choose_cases, make_stores
 from scripts.compare.bulk import BulkRow
 from scripts.compare.cases import CASES, MAIN, SIZES, make_load
 from scripts.compare.faults import PAUSE_S, Writer
-from scripts.compare.ratios import AIMS, Spread, ratio, spread
+from scripts.compare.ratios import Spread, ratio, spread
 from scripts.compare.redis_import import set_command, slot_of_key, write_import
-from scripts.compare.redis_phases import make_entrants, mset_groups
+from scripts.compare.redis_phases import mset_groups
 from scripts.compare.report import Comparison, page
 from scripts.compare.rounds import Sample, run_rounds
 from scripts.compare.store import Entrant, Load
-from scripts.speed.events import EventResult, values
-from scripts.speed.limits import Need, table
+from scripts.speed.events import values
 from scripts.speed.stages import count_stages, time_by_stage
 
 RAW = Timing(operations=1, seconds=1.0, p50_ms=0.1, p99_ms=0.2)
@@ -58,7 +57,7 @@ def test_rounds_without_both_figures_do_not_count() -> None:
     assert spread([1.0, 2.0]) == Spread(1.5, 1.0, 2.0)
 
 
-def test_the_page_has_ratios_and_reached_aims() -> None:
+def test_the_page_has_ratios() -> None:
     rates = {"ringkv": 3_000, "redis": 1_000, "redis + WAIT 1": 2_000}
     p99s_ms = {"ringkv": 3.0, "redis": 4.0, "etcd": 2.0}
     samples = [sample(name, 0, rate, 1.0, "put") for name, rate in rates.items()]
@@ -68,14 +67,14 @@ def test_the_page_has_ratios_and_reached_aims() -> None:
     assert "- etcd: a note" in lines
     assert "![a](a.svg)" in lines
     last_cells = {
-        tuple(cells[1:3]): cells[-3:-1]
+        tuple(cells[1:3]): cells[-2]
         for line in lines
         if line.startswith("| put") and (cells := [cell.strip() for cell in line.split("|")])
     }
-    assert last_cells["put", "redis"] == ["3.00 (3.00 to 3.00)", ""]
-    assert last_cells["put", "redis + WAIT 1"] == ["1.50 (1.50 to 1.50)", "0.9 ✓"]
-    assert last_cells["put-half-peak", "redis"] == ["1.33 (1.33 to 1.33)", "1 ✓"]
-    assert last_cells["put-half-peak", "etcd"] == ["0.67 (0.67 to 0.67)", ""]
+    assert last_cells["put", "redis"] == "3.00 (3.00 to 3.00)"
+    assert last_cells["put", "redis + WAIT 1"] == "1.50 (1.50 to 1.50)"
+    assert last_cells["put-half-peak", "redis"] == "1.33 (1.33 to 1.33)"
+    assert last_cells["put-half-peak", "etcd"] == "0.67 (0.67 to 0.67)"
 
 
 def test_the_page_has_imports_and_scans() -> None:
@@ -136,13 +135,6 @@ def test_missing_stores_are_noted_with_the_command_to_install_them(
     ]
 
 
-def test_every_aim_names_a_case_and_an_entrant() -> None:
-    entrants = {one.name: one for one in make_entrants(None, 0, {})}
-    for case, entrant in AIMS:
-        operation = CASES[case].operation
-        assert entrant == "etcd" or operation in entrants[entrant].phases, case
-
-
 def test_parts_and_names_choose_cases() -> None:
     assert choose_cases(["main"], ()) == MAIN
     assert choose_cases(["main", "sizes"], ("put",)) == [*MAIN, *SIZES]
@@ -185,18 +177,6 @@ def test_groups_for_mset_share_a_tag() -> None:
     groups = mset_groups([f"k{n}" for n in range(250)])
     assert [len(group) for group in groups] == [100, 100]
     assert all(len({key.partition("}")[0] for key in group}) == 1 for group in groups)
-
-
-def test_the_limit_is_the_sum_of_all_waits() -> None:
-    write = Need(fsyncs=1, round_trips=2, disk_bytes=50 * 1024 * 1024)
-    assert write.milliseconds(MACHINE) == pytest.approx(0.1 + 2 * 0.1 + 500)
-    assert str(write) == "1 fsync + 2 round trips + 50.0 MiB to the disk"
-    timings = {"put": Timing(1, 1.0, p50_ms=0.6, p99_ms=9.0)}
-    *_, put, join = table(
-        MACHINE, timings, {"join": EventResult(10, 2.0, 104_857_600)}
-    ).splitlines()
-    assert put.split()[-3:] == ["0.300", "0.60", "2.0"]
-    assert join.split()[-3:] == ["1,000.300", "2,000.00", "2.0"]
 
 
 def test_the_event_loops_time_is_divided_by_samples() -> None:
