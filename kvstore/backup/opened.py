@@ -55,6 +55,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Operation, Result
 
 SLOTS_IN_MEMORY: Final = 64
+BYTES_IN_MEMORY: Final = 256 << 20
+"""Fewer slots stay in memory if they are larger than this together."""
 
 _READ_ONLY: Final = Failed(
     Code.BAD_REQUEST,
@@ -92,7 +94,8 @@ class BackupTransport:
         self._folder = folder
         self._backup = backup
         self._taken_ms = int(backup.taken_at.timestamp() * 1_000)
-        self._rows = lru_cache(SLOTS_IN_MEMORY)(self._read_slot)
+        fitting = BYTES_IN_MEMORY * backup.slot_count // max(backup.bytes, 1)
+        self._rows = lru_cache(max(1, min(fitting, SLOTS_IN_MEMORY)))(self._read_slot)
         self._sums = cache(self._read_sums)
 
     def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:

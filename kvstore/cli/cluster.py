@@ -48,6 +48,10 @@ if TYPE_CHECKING:
 
 WATCH_INTERVAL_S: Final = 1.0
 WAIT_INTERVAL_S: Final = 0.2
+SLOTS_PER_NODE_MIN: Final = 10
+"""With fewer, a node may lead a tenth more than its share."""
+SLOT_BYTES_MAX: Final = 256 << 20
+"""A move copies a slot as a whole, and a backup holds it in memory."""
 _STATUS_COLUMNS: Final = (
     *("name", "state", "zone", "address"),
     *("led", "held", "keys", "disk", "memory", "fsync", "uptime"),
@@ -207,6 +211,11 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
     if report.backup_begun_ms > report.backup_ms:
         begun = human_time(int(1_000 * time.time()) - report.backup_begun_ms)
         click.echo(f"a backup began {begun} ago and is not complete")
+    if why := _outgrown(report):
+        click.echo(
+            f"the cluster has outgrown its {report.slot_count:,} slots: {why}. For more slots, "
+            "restore a backup into a new cluster with a larger --slot-count"
+        )
     # Different releases are no problem while somebody upgrades, who waits here for the node.
     upgrade = [finding for finding in report.diagnosis if finding.kind == "releases"]
     for finding in upgrade:
@@ -216,6 +225,18 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
     click.echo("problems:" if problems else "no problems")
     for problem in problems:
         click.echo(f"  {problem}")
+
+
+def _outgrown(report: ClusterReport) -> str:
+    """Say why the cluster should have more slots; empty if it has enough."""
+    if len(report.nodes) > max(report.replicas, report.slot_count // SLOTS_PER_NODE_MIN):
+        return f"{len(report.nodes):,} nodes cannot share them evenly"
+    figures = [node.figures for node in report.nodes if node.figures is not None]
+    held = sum(one.slots_held for one in figures)
+    slot_bytes = sum(one.disk_bytes for one in figures) // held if held else 0
+    if slot_bytes > SLOT_BYTES_MAX:
+        return f"each has {human_bytes(slot_bytes)}, which a move or a backup copies as a whole"
+    return ""
 
 
 def _state(member: NodeRow) -> str:

@@ -56,6 +56,9 @@ if TYPE_CHECKING:
     from kvstore.client.core import ClientCore, Outcome
     from kvstore.client.exchange import Flow
 
+FIRST_WINDOW_SHARE: Final = 128
+"""The first window has one in so many slots, so it holds as many keys in any cluster."""
+
 WINDOW_SLOTS_MIN: Final = 32
 WINDOW_SLOTS_MAX: Final = 2_048
 WINDOW_KEYS: Final = 8_192
@@ -142,6 +145,8 @@ class Walk:
         self._name = within.name_for_cursors(self._prefix)
         self._place = decode_cursor(cursor, self._name) if cursor else _BEGINNING
         self._window = WINDOW_SLOTS_MIN
+        self._full = 0.0
+        """How much of a window the earlier pages of the present slot have filled."""
         self._end: int | None = None
         self._has_searched = bool(cursor)
         self._empty: set[int] = set()
@@ -247,6 +252,7 @@ class Walk:
         elif self._place.slot not in slots:
             raise BadRequest("the cursor is of another cluster: begin without one")
         self._end = slots.stop
+        self._window = max(2, min(len(slots) // FIRST_WINDOW_SHARE, WINDOW_SLOTS_MIN))
 
     def _step(
         self, deadline: float, stop: int, room: int, keys: list[bytes], records: list[bytes]
@@ -288,7 +294,11 @@ class Walk:
                 break
             self._place = ScanPlace(slot + 1, b"")
         walked = len({*slots[: slots.index(slot) + 1]} - self._empty)
-        self._window = _next_window(walked, used, max(taken / WINDOW_KEYS, size / WINDOW_BYTES))
+        full = self._full + max(taken / WINDOW_KEYS, size / WINDOW_BYTES)
+        if self._place.slot == slots[0]:  # while this slot has more, pages of others are wasted
+            self._window, self._full = 1, full
+        else:
+            self._window, self._full = _next_window(walked, used, full), 0.0
 
     def _ask(self, deadline: float, stop: int, ops: list[Scan]) -> Flow[list[Outcome]]:
         """Return the outcomes of pages. The walk's first request also searches up to ``stop``."""

@@ -68,6 +68,26 @@ def test_status_has_a_row_per_node_and_the_problems(admin: FakeAdmin) -> None:
     assert len(rows(run(commands.status, admin.url, "-o", "wide"))[2]) == len(columns) + 6
 
 
+def test_status_says_when_the_slots_are_too_large(admin: FakeAdmin) -> None:
+    assert "outgrown" not in run(commands.status, admin.url)
+    for node in admin.nodes:
+        node.changes = {"disk_bytes": SLOTS * 2**30}
+    *_, note, last = run(commands.status, admin.url).splitlines()
+    assert note.startswith("the cluster has outgrown its 16 slots: each has 1.0GiB, which a move")
+    assert note.endswith("restore a backup into a new cluster with a larger --slot-count")
+    assert last == "no problems", "scripts wait for this line"
+
+
+@pytest.mark.parametrize(("count", "is_outgrown"), [(25, False), (26, True)])
+def test_status_says_when_the_slots_are_too_few(
+    admin: FakeAdmin, count: int, is_outgrown: bool
+) -> None:
+    report = asyncio.run(commands.ask_report(admin.url, 30))
+    report = replace(report, slot_count=256, nodes=report.nodes[:1] * count)
+    why = f"{count} nodes cannot share them evenly"
+    assert commands._outgrown(report) == why * is_outgrown
+
+
 def test_an_upgrade_is_no_problem(admin: FakeAdmin) -> None:
     """Somebody who upgrades a cluster waits for "no problems" after each node."""
     admin.nodes[0].changes = {"version": "0.0.9"}

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.files.rows import Row, Shape, make_row
-from kvstore.cli.files.slot_order import RANGE_SLOTS, SlotOrder, open_slot_order
+from kvstore.cli.files.slot_order import RANGES, SlotOrder, open_slot_order
 from kvstore.cluster.placement.slots import slot_of
 
 
@@ -21,27 +21,30 @@ def row(number: int, key: str, value: object, **fields: object) -> Row:
     return made
 
 
-def opened() -> SlotOrder:
-    order = open_slot_order(0)
+def opened(slot_count: int = RANGES) -> SlotOrder:
+    order = open_slot_order(0, slot_count)
     assert order is not None
     return order
 
 
-def test_rows_return_by_ranges_of_slots() -> None:
+@pytest.mark.parametrize("count", [1, 64, 256, 4_096])
+def test_rows_return_by_ranges_of_slots(count: int) -> None:
     rng = random.Random(1)
     rows = [row(n, f"k{rng.randrange(3_000)}", {"n": n}) for n in range(10_000)]
     found: list[Row] = []
-    with opened() as order:
+    done = 0
+    with opened(count) as order:
         for begin in range(0, len(rows), 1_500):
             order.add(rows[begin : begin + 1_500])
             order.write(least_bytes=50_000)
         for part in order.parts(1_000_000):
-            slots = {slot_of(row.key) for row in part.rows}
-            assert slots <= {*range(part.slots_done - RANGE_SLOTS, part.slots_done)}
+            slots = {slot_of(row.key, count) for row in part.rows}
+            assert slots <= {*range(done, part.slots_done)}
+            done = part.slots_done
             found += part.rows
             assert part.share == pytest.approx(len(found) / len(rows), abs=0.01)
     assert found == sorted(
-        rows, key=lambda row: slot_of(row.key) // RANGE_SLOTS
+        rows, key=lambda row: slot_of(row.key, count) * RANGES // count
     )  # and of the input
 
 
@@ -64,7 +67,7 @@ def test_rows_of_one_slot_return_in_parts_that_fit_into_memory() -> None:
         parts = [part for part in order.parts(5_000) if part.rows]
     assert [len(part.rows) for part in parts] == [4] * 5
     assert len({part.slots_done for part in parts[:-1]}) == 1
-    assert parts[-1].slots_done == parts[0].slots_done + RANGE_SLOTS
+    assert parts[-1].slots_done == parts[0].slots_done + 1
 
 
 def test_the_file_has_no_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,7 +80,7 @@ def test_the_file_has_no_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 def test_rows_for_which_there_is_no_room_stay_in_memory() -> None:
     rows = [row(number, "k", number) for number in range(10)]
-    with open("/dev/full", "r+b", buffering=0) as full, SlotOrder(full) as order:
+    with open("/dev/full", "r+b", buffering=0) as full, SlotOrder(full, RANGES) as order:
         order.add(rows)
         with pytest.raises(OSError, match="No space"):
             order.write()
@@ -86,6 +89,6 @@ def test_rows_for_which_there_is_no_room_stay_in_memory() -> None:
 
 def test_there_must_be_room_for_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = os.statvfs(tmp_path)
-    assert open_slot_order(disk.f_blocks * disk.f_frsize) is None
+    assert open_slot_order(disk.f_blocks * disk.f_frsize, RANGES) is None
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "absent"))
-    assert open_slot_order(0) is None
+    assert open_slot_order(0, RANGES) is None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvstore import recipes
-from kvstore.client.scanning import WINDOW_SLOTS_MIN
+from kvstore.client.scanning import FIRST_WINDOW_SHARE
 from kvstore.cluster import slot_table
 from kvstore.cluster.replication.reads import Reads
 from kvstore.node.routing.admission import REQUESTS_DEFAULT
@@ -53,9 +55,27 @@ def test_a_scan_does_not_walk_through_empty_slots(monkeypatch) -> None:
     cluster.call(db.put("rare", 1))
     monkeypatch.setattr(slot_table, "read_page", lambda *all_: walked.append(1) or read_page(*all_))
     assert cluster.call(db.scan_page("none")).keys == []
-    assert len(walked) == WINDOW_SLOTS_MIN
+    assert len(walked) == 512 // FIRST_WINDOW_SHARE
     assert cluster.call(db.scan_page("rare")).keys == ["rare"]
-    assert len(walked) == 2 * WINDOW_SLOTS_MIN + 1
+    assert len(walked) == 2 * 512 // FIRST_WINDOW_SHARE + 1
+
+
+def test_a_scan_of_large_slots_reads_few_keys_twice(monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.client.scanning.WINDOW_KEYS", 40)
+    monkeypatch.setattr("kvstore.cluster.replication.scan.PAGE_KEYS_MAX", 20)
+    monkeypatch.setattr("kvstore.cluster.replication.scan.EXPIRY_TICK_KEYS_MAX", 20)
+    cluster = CalmCluster(8)
+    db, read, read_page = cluster.caller.client, [], slot_table.read_page
+    cluster.call(db.put_many({f"k{number}": 1 for number in range(1_000)}))
+
+    def counted(*arguments):
+        page = read_page(*arguments)
+        read.extend(page.keys)
+        return page
+
+    monkeypatch.setattr(slot_table, "read_page", counted)
+    assert cluster.call(db.count("k")) == 1_000
+    assert 1_000 <= len(read) < 1_100
 
 
 def round_trips(cluster, work) -> int:
@@ -68,9 +88,10 @@ def round_trips(cluster, work) -> int:
     return round(min(times_s) / ROUND_TRIP_S)
 
 
-def test_calls_take_the_round_trips_that_the_manual_names(monkeypatch) -> None:
+@pytest.mark.parametrize("slot_count", [256, 512])
+def test_calls_take_the_round_trips_that_the_manual_names(monkeypatch, slot_count) -> None:
     monkeypatch.setattr(Network, "delay", lambda network, *_: network.delay_seconds)  # no jitter
-    cluster = far_cluster(512)
+    cluster = far_cluster(slot_count)
     db = cluster.caller.client
     keys = {f"{prefix}{n}": 1 for prefix, count in (("a", 20), ("b", 100)) for n in range(count)}
     cluster.call(db.put_many(keys))

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import closing
+from functools import cached_property
 from itertools import chain
 from math import inf
 from pathlib import Path
@@ -41,6 +42,7 @@ from kvstore.cli.files.rows import AnyRow, BadRow, Piece, Row, Shape
 from kvstore.cli.files.slot_order import SlotOrder, in_slot_order, open_slot_order, row_slots
 from kvstore.cli.files.source import Source, open_source
 from kvstore.cli.output import ExitStatus, cluster_options, connect, shortened, stderr_console
+from kvstore.client.lowlevel import run_flow
 from kvstore.client.outcomes import text_key
 from kvstore.client.scanning import checked_prefix
 from kvstore.cluster.operations import ABSENT
@@ -51,12 +53,13 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from kvstore.client import Client
+    from kvstore.client import Client, ClientCore
+    from kvstore.client.lowlevel import Flow
 
 BAD_SHOWN_MAX: Final = 20
 
 STRETCH_ROWS: Final = 131_072
-"""About thirty rows per slot."""
+"""Thirty rows for each of 4,096 slots."""
 
 STRETCH_BYTES: Final = 32 * 1_048_576
 """Bytes of the file. Two stretches are in memory, and take several times as much there."""
@@ -151,6 +154,13 @@ class Sorted(NamedTuple):
     """All of these rows are durable whose slots are below this number."""
     rows: int = 0
     """How many that are."""
+    slot_count: int = 4_096
+    """The number of slots by which they were sorted. Releases up to 0.4 always took this one."""
+
+
+def _slots_of_cluster(core: ClientCore, deadline: float) -> Flow[int]:
+    yield from core.ready(deadline)
+    return core.table.slot_count
 
 
 class Job:
@@ -196,6 +206,13 @@ class Job:
         self._sorted = Sorted()
         self._pace = Pace()
         self._stretch_rows = STRETCH_ROWS
+
+    @cached_property
+    def _slot_count(self) -> int:
+        """The number of slots to sort by: that of the last run, or else that of the cluster."""
+        if self._sorted.end:
+            return self._sorted.slot_count
+        return run_flow(self._client, _slots_of_cluster)
 
     def resume(self, job: dict[str, Any], *, restart: bool) -> None:
         """Continue where an earlier run of this job stopped, and save the position of this one."""
@@ -276,9 +293,8 @@ class Job:
                     bar.advance(sum(piece.ends_value for piece in pieces), position)
                 elif good:
                     bad += self._large.end(good[0])
-                    bad += self._store(
-                        in_slot_order(self._not_stored(stretch, good, read)), bar, before, position
-                    )
+                    rows = in_slot_order(self._not_stored(stretch, good, read), self._slot_count)
+                    bad += self._store(rows, bar, before, position)
                 before = position
                 self._report(sorted(bad))
                 read += len(stretch)
@@ -302,7 +318,7 @@ class Job:
 
         Only `kvstore dump` writes large values, and a dump is in the order of the slots.
         """
-        order = open_slot_order(total - self._source.count_bytes)
+        order = open_slot_order(total - self._source.count_bytes, self._slot_count)
         if order is None:
             self._say_no_room()
             return stretches
@@ -342,7 +358,7 @@ class Job:
                 self._report(sorted(self._store(part.rows, bar, before, done)))
                 stored += len(part.rows)
                 if part.slots_done >= earlier.slots:
-                    self._sorted = Sorted(end, part.slots_done, stored)
+                    self._sorted = Sorted(end, part.slots_done, stored, self._slot_count)
                     self._remember()
 
     def _say_no_room(self) -> None:
@@ -360,11 +376,11 @@ class Job:
             good: Those of them that can be stored.
             first: How many rows of the file are before them.
         """
-        end, slots_done, _ = self._sorted
+        end, slots_done, _, slot_count = self._sorted
         if first >= end:
             return good
         sorted_rows = [row for row in stretch[: end - first] if type(row) is Row]
-        pairs = zip(sorted_rows, row_slots(sorted_rows), strict=True)
+        pairs = zip(sorted_rows, row_slots(sorted_rows, slot_count), strict=True)
         return [row for row, slot in pairs if slot >= slots_done] + good[len(sorted_rows) :]
 
     def _store(self, rows: Sequence[Row], bar: Bar, begin: float, end: float) -> list[BadRow]:

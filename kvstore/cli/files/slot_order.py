@@ -16,6 +16,7 @@ from __future__ import annotations
 import errno
 import os
 from array import array
+from math import ceil
 from pathlib import Path
 from tempfile import TemporaryFile, gettempdir
 from typing import IO, TYPE_CHECKING, Final, NamedTuple, Self
@@ -24,7 +25,6 @@ from msgspec import Raw
 from msgspec.msgpack import Decoder, Encoder
 
 from kvstore.cli.files.rows import Row
-from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.system import disk_usage
 
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 RANGES: Final = 256
-RANGE_SLOTS: Final = SLOT_COUNT_DEFAULT // RANGES
 """With ten million rows, a range has about as many of them as a node's write buffer holds."""
 
 ROOM_FACTOR: Final = 3
@@ -59,10 +58,12 @@ class SlotOrder:
 
     Args:
         file: An unbuffered file, so that a failed write leaves nothing behind for the next one.
+        slot_count: The slots of the cluster.
     """
 
-    def __init__(self, file: IO[bytes]) -> None:
+    def __init__(self, file: IO[bytes], slot_count: int) -> None:
         self._file = file
+        self._slot_count = slot_count
         self._waiting: list[list[Raw]] = [[] for _ in range(RANGES)]
         """Packed rows of each range that are not in the file yet."""
         self._waiting_bytes = 0
@@ -78,8 +79,8 @@ class SlotOrder:
     def add(self, rows: list[Row]) -> None:
         """Take rows. Some thousand at a time stay in the CPU's cache."""
         ranges: list[list[Row]] = [[] for _ in range(RANGES)]
-        for row, slot in zip(rows, row_slots(rows), strict=True):
-            ranges[slot // RANGE_SLOTS].append(row)
+        for row, slot in zip(rows, row_slots(rows, self._slot_count), strict=True):
+            ranges[slot * RANGES // self._slot_count].append(row)
         for waiting, part in zip(self._waiting, ranges, strict=True):
             if part:
                 packed = _encode(part)
@@ -114,13 +115,17 @@ class SlotOrder:
             size = 0
             for packed in self._packed(number):
                 if size and size + len(packed) > size_max:
-                    yield Part(rows, returned / total, number * RANGE_SLOTS)
+                    yield Part(rows, returned / total, self._first_slot(number))
                     rows, size = [], 0
                 for some in _decode(packed):
                     rows += some
                 size += len(packed)
                 returned += len(packed)
-            yield Part(rows, returned / total, (number + 1) * RANGE_SLOTS)
+            yield Part(rows, returned / total, self._first_slot(number + 1))
+
+    def _first_slot(self, number: int) -> int:
+        """Return the first slot of this range or a later one: some ranges may have none."""
+        return ceil(number * self._slot_count / RANGES)
 
     def _packed(self, number: int) -> Iterator[bytes]:
         """Return the packed rows of a range, those of one stretch after the other."""
@@ -131,26 +136,23 @@ class SlotOrder:
         yield _encode(self._waiting[number])
 
 
-def row_slots(rows: list[Row]) -> list[int]:
+def row_slots(rows: list[Row], slot_count: int) -> list[int]:
     """Return the slot of each row."""
-    return slots_of([row.put.key for row in rows], SLOT_COUNT_DEFAULT)
+    return slots_of([row.put.key for row in rows], slot_count)
 
 
-def in_slot_order(rows: list[Row]) -> list[Row]:
-    """Sort rows by slot; rows of the same slot keep their order.
-
-    In clusters with more slots, each of these stands for several.
-    """
-    slots = row_slots(rows)
+def in_slot_order(rows: list[Row], slot_count: int) -> list[Row]:
+    """Sort rows by slot; rows of the same slot keep their order."""
+    slots = row_slots(rows, slot_count)
     return [rows[index] for index in sorted(range(len(rows)), key=slots.__getitem__)]
 
 
-def open_slot_order(size_bytes: int) -> SlotOrder | None:
+def open_slot_order(size_bytes: int, slot_count: int) -> SlotOrder | None:
     """Make a temporary file for rows of this size; None if there is no room for it."""
     try:
         _, free_bytes = disk_usage(Path(gettempdir()))
         if free_bytes < ROOM_FACTOR * size_bytes:
             return None
-        return SlotOrder(TemporaryFile(buffering=0))
+        return SlotOrder(TemporaryFile(buffering=0), slot_count)
     except OSError:
         return None

@@ -22,7 +22,7 @@ from kvstore.cli.files import bulk
 from kvstore.cli.files.copy import cp
 from kvstore.cli.files.dump import dump
 from kvstore.cli.files.load import load
-from kvstore.cli.files.slot_order import RANGE_SLOTS
+from kvstore.cli.files.slot_order import RANGES
 from kvstore.cli.output import ExitStatus, status_of
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.cluster.placement.slots import slot_of
@@ -553,7 +553,8 @@ def test_a_large_file_is_stored_in_the_order_of_its_slots(
     real = bulk.store_rows
 
     def store(client: Client, batch: list[Any]) -> bulk.StoreResult:
-        ranges.extend(slot_of(row.key) // RANGE_SLOTS for row in batch)
+        count = client._core.table.slot_count
+        ranges.extend(slot_of(row.key, count) * RANGES // count for row in batch)
         return real(client, batch)
 
     monkeypatch.setattr("kvstore.cli.files.load.store_rows", store)
@@ -565,6 +566,17 @@ def test_a_large_file_is_stored_in_the_order_of_its_slots(
     assert ranges == sorted(ranges)
     assert db.get("row:1") == "last"
     assert len(list(db.scan("row:"))) == 4_998
+
+
+def test_a_load_of_release_0_4_is_continued_in_its_order(
+    sh: Shell, db: Client, large_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That release sorted by 4,096 slots in any cluster, and did not note the number."""
+    position = {"rows": 0, "large": "", "by_slot": [5_000, 2_048, 2_500]}
+    monkeypatch.setattr("kvstore.cli.files.load.SavedPosition.recall", lambda _: position)
+    sh(load, str(large_file), "--prefix", "old:")
+    keys = {f"old:row:{n}" for n in range(5_000)} - {"old:row:7", "old:row:4321"}
+    assert {*dict(db.scan("old:"))} == {k for k in keys if slot_of(k.encode(), 4_096) >= 2_048}
 
 
 def test_an_interrupted_load_of_a_large_file_is_continued(
