@@ -85,7 +85,7 @@ class ExitStatus(IntEnum):
     OK = 0
     """Done."""
     NOT_FOUND = 1
-    """There is no such key."""
+    """There is no such key; or `can-stop` says no, or `doctor` finds something bad."""
     USAGE = 2
     """Wrong usage, settings or credentials; or `load` or `dump` left something out."""
     UNAVAILABLE = 3

@@ -257,8 +257,8 @@ def queue(
     A job stays in the queue until a worker has called ``done``, and one call of ``done`` succeeds.
     Jobs are taken in the order in which they were put; many workers at the same moment take any of
     the first ones. A job that fails waits while others pass, four times longer each time, up to an
-    hour. After the last attempt it is set aside: ``failed()`` lists such jobs, and each can be
-    tried again or deleted.
+    hour. After the last attempt it goes to a dead-letter list: ``failed()`` lists such jobs, and
+    each can be tried again or deleted.
 
     A worker that dies, is frozen or is cut off loses its job to another one after ``ttl`` seconds.
     So a job can be *begun* more than once: make its effects repeatable, or check ``job.is_held``
@@ -268,7 +268,7 @@ def queue(
         client: Any client of the cluster.
         name: The name of the queue.
         ttl: Seconds after which the job of a worker that died goes to another one.
-        attempts: How often a job is tried before it is set aside.
+        attempts: How often a job is tried before it goes to the dead-letter list.
         pause: Seconds before the second attempt.
     """
     if isinstance(client, AsyncClient):

@@ -76,6 +76,8 @@ def page() -> Iterator[str]:
             yield f"### `{name}`"
             if name in _LOW_LEVEL:
                 yield f"{_summary(item)} `connect` and `open` build clients from such parts."
+            elif module == "kvstore.pytest_plugin":
+                yield f"A pytest fixture. {escape(_text(item))}"
             elif item.is_class:
                 twin = by_name.get(name.removeprefix("Async")) if name.startswith("Async") else None
                 yield from _class(item, twin)
