@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SESSION_HEADERS: Final = ("X-Session-Id", "Session-Id", "session_id")
+SESSION_HEADERS: Final = ("x-session-id", "session-id", "session_id")
+"""In lower case, as gRPC has them."""
 
 PROMPT_CHARACTERS: Final = 1_000
 """So much of a prompt without messages is its opening."""
@@ -69,17 +70,19 @@ class _Message(msgspec.Struct):
     role: Any = None
 
 
-def conversation_of(
-    body: Mapping[str, Any], headers: Mapping[str, str] | None = None
-) -> Conversation:
-    """Return the conversation of a request to any endpoint. Its fields may be `msgspec.Raw`."""
+_decode_list: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_decode_message: Final = msgspec.json.Decoder(_Message).decode
+
+
+def conversation_of(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]) -> Conversation:
+    """Return the conversation of a request to any endpoint."""
     try:
-        return _named(body, headers or {}) or _unnamed(body)
+        return _named(body, headers) or _unnamed(body)
     except (ValueError, RecursionError):  # the engine will say what is wrong with it
         return Conversation("")
 
 
-def _named(body: Mapping[str, Any], headers: Mapping[str, str]) -> Conversation | None:
+def _named(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]) -> Conversation | None:
     metadata = _decoded(body.get("metadata"))
     names = (
         _decoded(body.get("prompt_cache_key")),
@@ -90,7 +93,7 @@ def _named(body: Mapping[str, Any], headers: Mapping[str, str]) -> Conversation 
     return next((Conversation(str(name)) for name in names if name), None)
 
 
-def _unnamed(body: Mapping[str, Any]) -> Conversation:
+def _unnamed(body: Mapping[str, msgspec.Raw]) -> Conversation:
     said = body.get("messages") or body.get("input")
     if said is None:
         prompt = str(_decoded(body.get("prompt") or body.get("query")))
@@ -99,11 +102,11 @@ def _unnamed(body: Mapping[str, Any]) -> Conversation:
         steps = _digests(lines)
         return Conversation(opening, steps, steps[0]) if rest else Conversation(opening)
     try:
-        messages = msgspec.json.decode(_json(said), type=list[msgspec.Raw])
-        roles = (msgspec.json.decode(each, type=_Message).role for each in messages)
+        messages = _decode_list(said)
+        roles = (_decode_message(each).role for each in messages)
         first = next((at for at, role in enumerate(roles) if role == "user"), 0)
     except msgspec.ValidationError:  # a text, or texts to embed
-        messages, first = [msgspec.Raw(_json(said))], 0
+        messages, first = [said], 0
     system = [body[name] for name in ("system", "instructions") if name in body]
     parts = [_decoded(each) for each in (*system, *messages[: first + 1])]
     text = msgspec.json.encode(parts)
@@ -114,12 +117,8 @@ def _unnamed(body: Mapping[str, Any]) -> Conversation:
     return Conversation(text.decode(), steps, document)
 
 
-def _decoded(value: Any) -> Any:
-    return msgspec.json.decode(value) if isinstance(value, msgspec.Raw) else value
-
-
-def _json(value: Any) -> msgspec.Raw | bytes:
-    return value if isinstance(value, msgspec.Raw) else msgspec.json.encode(value)
+def _decoded(value: msgspec.Raw | None) -> Any:
+    return None if value is None else msgspec.json.decode(value)
 
 
 def _bytes(text: str) -> bytes:

@@ -12,12 +12,12 @@ import asyncio
 import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import BadRequest
 from kvstore.log import get_logger
 from kvstore.models import HeldCopy
-from kvstore.serving.checks import Check, read_checks
+from kvstore.models.checks import CHECKS_FILE, parse_checks
 from kvstore.serving.engine_api import BUSY, PROBES, UNREACHABLE, WRITING, Answer, EngineApi
 from kvstore.serving.engine_process import EngineProcess
 
@@ -163,7 +163,7 @@ class Engine:
                     raise EngineFailed(f"the engine did not answer within {timeout_s:g} s")
                 trial.result()
                 # These have time limits of their own, and it serves without them.
-                if self._process and self._probe == "chat/completions":
+                if self._probe == "chat/completions":
                     self.continues = await self.api.continues(self.name)
                 await self._learn_names()
             if self._process and ended.done():
@@ -281,12 +281,15 @@ class Engine:
         raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(probes) :]))
 
     async def _check(self, folder: Path) -> None:
-        for check in await checks_of(folder):
-            answer = await self.api.ask(check.path, check.body, self.name)
+        for body, expected in await checks_of(folder):
+            path = "chat/completions" if "messages" in body else "completions"
+            answer = await self.api.ask(path, {"temperature": 0, **body}, self.name)
             if answer.status != 200:
                 raise EngineFailed(f"the engine refused a prompt of the revision: {answer}")
-            if problem := check.problem(answer.body):
-                raise EngineFailed(problem)
+            if expected not in answer.text:
+                asked = body.get("messages", body.get("prompt"))
+                said = f"the answer to {asked!r:.300} is {answer.text!r:.300}"
+                raise EngineFailed(f"{said}, without {expected!r:.300}")
 
     async def _learn_names(self) -> None:
         listed = await self.api.names()
@@ -302,13 +305,15 @@ class Engine:
         self.names = tuple(sorted({*listed} - {self._model, ""}))[:NAMES_MAX]
 
 
-async def checks_of(folder: Path) -> list[Check]:
-    """Read the prompts of a revision.
+async def checks_of(folder: Path) -> list[tuple[dict[str, Any], str]]:
+    """Read the prompts of a revision, each with a text that its answer must contain.
 
     Raises:
         EngineFailed: they cannot be read, so no engine would pass them.
     """
     try:
-        return await asyncio.to_thread(read_checks, folder)
+        return parse_checks(await asyncio.to_thread((folder / CHECKS_FILE).read_bytes))
+    except FileNotFoundError:
+        return []
     except BadRequest as error:
         raise EngineFailed(str(error)) from error

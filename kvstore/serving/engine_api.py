@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
+from kvstore.serving.calls import CHAT, check
+from kvstore.serving.transcript import Transcript
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -40,6 +43,14 @@ class Answer(NamedTuple):
     status: int
     body: Any
 
+    @property
+    def text(self) -> str:
+        """What the model has written, in a chat or a completion."""
+        match self.body:
+            case {"choices": [{"message": {"content": str(text)}} | {"text": str(text)}, *_]}:
+                return text
+        return ""
+
     def __str__(self) -> str:
         return f"{self.status or 'no answer:'} {self.body!r:.200}"
 
@@ -50,18 +61,6 @@ class _Listed(msgspec.Struct):
 
 class _List(msgspec.Struct):
     data: list[_Listed]
-
-
-class _Delta(msgspec.Struct):
-    content: str | None = None
-
-
-class _Choice(msgspec.Struct):
-    delta: _Delta
-
-
-class _Chunk(msgspec.Struct):
-    choices: list[_Choice]
 
 
 class EngineApi:
@@ -141,10 +140,8 @@ class EngineApi:
     async def _pieces(self, model: str, **fields: Any) -> list[str]:
         """Return the pieces of text of a streamed answer; none if anything is wrong with it."""
         body = msgspec.json.encode({**fields, "model": model, "temperature": 0, "stream": True})
-        with suppress(aiohttp.ClientError, TimeoutError, ValueError):
-            async with self.post("chat/completions", body, timeout=_CONTINUE_TIMEOUT) as response:
-                lines = (await response.read()).splitlines()
-            events = [line[5:].strip() for line in lines if line.startswith(b"data:")]
-            chunks = [msgspec.json.decode(e, type=_Chunk) for e in events if e != b"[DONE]"]
-            return [text for each in chunks for c in each.choices if (text := c.delta.content)]
-        return []
+        transcript = Transcript(check(CHAT, body), "")
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with self.post(CHAT.path, body, timeout=_CONTINUE_TIMEOUT) as response:
+                transcript.read(await response.read())
+        return [] if transcript.error else transcript.texts or []

@@ -12,6 +12,7 @@ from kvstore.serving.calls import unknown_response
 from kvstore.serving.continuation import Continuation, continuation_of
 from kvstore.serving.conversations import conversation_of
 from kvstore.serving.problems import Problem
+from kvstore.serving.replica_port import REQUEST_HEADERS
 from kvstore.serving.replies import Attempt, ReplicaFailed, Reply, TimeLimits
 from kvstore.serving.usage import Use
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from kvstore.serving.calls import Call
     from kvstore.serving.metrics import GatewayMetrics
+    from kvstore.serving.records import ReplicaRecord
     from kvstore.serving.replicas import KnownReplica, Replicas
     from kvstore.serving.replies import Send
 
@@ -33,23 +35,18 @@ VICTIMS_MAX: Final = 2
 _PAUSE_S, _PAUSE_S_MAX = 0.1, 2.0
 """Before the replicas are asked again that could not answer: longer each time."""
 
-_FOR_ENGINES: Final = ("anthropic-version", "anthropic-beta")
-"""The headers of a client that are passed on."""
-
 
 class Upstream(NamedTuple):
     """The replicas of a gateway, and how it asks them.
 
     Attributes:
         wait_s: How long a request waits while no replica can take it.
-        require_tls: Whether replicas without TLS are left out.
     """
 
     http: aiohttp.ClientSession
     replicas: Replicas
     limits: TimeLimits
     wait_s: float
-    require_tls: bool = False
 
 
 class Exchange:
@@ -78,7 +75,7 @@ class Exchange:
         self._call = call
         self._model = model
         self._conversation = conversation_of(call.fields, headers)
-        passed = ((name, headers.get(name, "")) for name in _FOR_ENGINES)
+        passed = ((name, headers.get(name, "")) for name in REQUEST_HEADERS)
         self._headers = {name: text for name, text in passed if text and text.isprintable()}
         self._admit = admit
         self._begun_at = time.monotonic()
@@ -134,7 +131,7 @@ class Exchange:
                 return reply
             for other, earlier in failures.items():
                 if earlier.reply is not None:  # so its 500 was not the fault of the request
-                    _rest(other)
+                    other.note_failure()
             replica.note_success()
             return reply
         assert last is not None
@@ -155,7 +152,7 @@ class Exchange:
             if self._call.replica and not self._asked:
                 raise unknown_response()
             if time.monotonic() > self._begun_at + self._upstream.wait_s:
-                with_tls = " with TLS" if self._upstream.require_tls else ""
+                with_tls = " with TLS" if self._upstream.replicas.require_tls else ""
                 why = last or f"no replica{with_tls} serves it"
                 message = f"{self._call.name!r} cannot answer now: {why}"
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
@@ -165,21 +162,14 @@ class Exchange:
             await self._admit()
         return replica
 
-    def _choose(self, revision: str | None = None) -> KnownReplica | None:
-        """Choose a replica that was not asked; with a revision, one that continues its answers."""
-
-        def fits(replica: KnownReplica) -> bool:
-            record = replica.record
-            if self._upstream.require_tls and not record.url.startswith("https:"):
-                return False
-            return revision is None or (record.continues and str(record.revision) == revision)
-
+    def _choose(self, where: Callable[[ReplicaRecord], bool] | None = None) -> KnownReplica | None:
+        """Choose a replica that was not asked yet."""
         replicas, call = self._upstream.replicas, self._call
         if call.replica:
             only = replicas.named(self._model, call.replica)
-            return only if only and only not in self._asked and fits(only) else None
+            return None if only in self._asked else only
         return replicas.choose(
-            self._model, self._conversation, self._asked, name=call.name, where=fits
+            self._model, self._conversation, self._asked, name=call.name, where=where
         )
 
     def _new_attempt(self, replica: KnownReplica, rest: Continuation | None = None) -> Attempt:
@@ -199,7 +189,15 @@ class Exchange:
 
     def _successor(self, attempt: Attempt) -> tuple[KnownReplica, Continuation] | None:
         """Return who can continue an answer, and how. An answer is continued once."""
-        if self._rest is not None or (replica := self._choose(attempt.revision)) is None:
+        external = attempt.engine_model
+
+        def continues(record: ReplicaRecord) -> bool:
+            is_same = (str(record.revision), record.engine_model) == (attempt.revision, external)
+            return record.continues and is_same
+
+        # The other names of an external engine may be other models, which were not tested.
+        is_tested = not external or self._call.name in (self._model, external)
+        if self._rest is not None or not is_tested or (replica := self._choose(continues)) is None:
             return None
         continuation = continuation_of(self._call, attempt.transcript, attempt.revision)
         return None if continuation is None else (replica, continuation)
@@ -228,9 +226,4 @@ class Exchange:
         log.warning("replica failed", replica=attempt.replica.name, why=str(failure))
         self._metrics.note_failure(self._model, attempt.replica.name)
         if failure.reply is None or attempt.first_sent_at is not None:
-            _rest(attempt.replica)
-
-
-def _rest(replica: KnownReplica) -> None:
-    if not replica.rests:  # many requests that fail together are one failure
-        replica.note_failure()
+            attempt.replica.note_failure()

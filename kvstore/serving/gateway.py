@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from kvstore import AsyncClient
     from kvstore.serving.replies import Send
-    from kvstore.serving.usage import Usage
+    from kvstore.serving.usage import Usage, Use
 
 OPEN_MAX: Final = 2_000
 """So many requests at a time are answered, whoever sends them. As many more are a reserve."""
@@ -103,11 +103,12 @@ class Gateway:
         caller = await admit()
         exchange = Exchange(self._upstream, self._metrics, call, model, headers, admit)
         status: int = HTTPStatus.INTERNAL_SERVER_ERROR
+        reserved = 0
         try:
             with self._place(caller, model):
-                async with self._usage.within_limits(caller, call):
-                    await self._check_model(model)
-                    reply = await exchange.run(send)
+                reserved = await self._usage.reserve(caller, call)
+                await self._check_model(model)
+                reply = await exchange.run(send)
             await admit()  # the replica may have taken minutes
         except Problem as problem:
             status = problem.status
@@ -119,7 +120,8 @@ class Gateway:
             status = reply.status
             return reply
         finally:
-            self._book(caller, model, status, exchange)
+            self._usage.release(caller, reserved)
+            self._book(caller, model, status, exchange.use())
 
     async def models(self, key: str) -> list[str]:
         """List the names of the models that a key may use."""
@@ -140,13 +142,12 @@ class Gateway:
             await self._callers.admit_to_usage(key)
         return self._metrics.exposition()
 
-    def _book(self, caller: str, model: str, status: int, exchange: Exchange) -> None:
-        if (use := exchange.use()) is not None:
-            self._metrics.note_use(model, caller, use)
+    def _book(self, caller: str, model: str, status: int, use: Use | None) -> None:
+        if use is not None:
             self._usage.note(caller, model, use)
-        elif model not in self._replicas.models():
+        elif not self._replicas.exists(model):
             model = "unknown"  # callers must not make up labels
-        self._metrics.note_request(model, caller, status)
+        self._metrics.note_request(model, caller, status, use)
 
     @contextmanager
     def _place(self, caller: str, model: str) -> Iterator[None]:
@@ -175,7 +176,7 @@ class Gateway:
         Raises:
             Problem: it does not.
         """
-        if model in self._replicas.models():
+        if self._replicas.exists(model):
             return
         try:
             exists = await self._registry.current(model) is not None

@@ -12,6 +12,7 @@ import msgspec
 from aiohttp import StreamReader, web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from kvstore.security import cross_site
 from kvstore.serving import calls
 from kvstore.serving.callers import unknown_model
 from kvstore.serving.ports import BODY_BYTES_MAX
@@ -20,10 +21,9 @@ from kvstore.serving.replies import ClientLeft
 from kvstore.serving.transcript import DONE
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from kvstore.serving.gateway import Gateway
-    from kvstore.serving.sites import Sites
 
 _PAGE_FILES: Final = {file.name: file for file in Path(__file__).with_name("page").iterdir()}
 
@@ -36,6 +36,10 @@ _PAGE_HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 
+_CORS: Final = cross_site.Cors(
+    "GET, POST", "*, Authorization", "X-Replica, X-Revision, Retry-After"
+)
+
 _KEY: Final = web.RequestKey("key", str)
 """The caller's key, once it is known to be valid."""
 
@@ -45,12 +49,14 @@ class HttpApi:
 
     Args:
         gateway: What finds the answers.
-        sites: The web pages that may ask.
+        origins: The sites whose pages may ask, such as ``https://app.example.com``.
+        has_keys: Whether callers need a key. Pages of other sites have none.
     """
 
-    def __init__(self, gateway: Gateway, sites: Sites) -> None:
+    def __init__(self, gateway: Gateway, origins: Collection[str], *, has_keys: bool) -> None:
         self._gateway = gateway
-        self._sites = sites
+        self._origins = frozenset(origins)
+        self._has_keys = has_keys
 
     def app(self) -> web.Application:
         """Return the application for the port."""
@@ -74,12 +80,14 @@ class HttpApi:
     @web.middleware
     async def _answer(self, request: web.Request, handler: Any) -> web.StreamResponse:
         """Answer errors in the form that clients expect. Only a key keeps a connection open."""
+        response: web.StreamResponse
         try:
             if request.method == "OPTIONS":
-                response: web.StreamResponse = self._sites.preflight(request.headers)
+                allowed = _CORS.preflight(request.headers, self._origins)
+                response = web.Response(status=HTTPStatus.NO_CONTENT, headers=allowed)
             else:
-                if handler is not _page:
-                    self._sites.check(request)
+                if handler is not _page and not self._has_keys:
+                    self._refuse_other_sites(request)
                 response = await handler(request)
         except Problem as problem:
             response = _refusal(request, problem)
@@ -89,7 +97,7 @@ class HttpApi:
                 message += f"; there are {', '.join(_paths(request.app))}"
             response = _refusal(request, Problem(HTTPStatus(error.status), message))
         if not response.prepared and request.method != "OPTIONS":
-            response.headers.update(self._sites.headers(request.headers))
+            response.headers.update(_CORS.headers(request.headers, self._origins))
         if _KEY not in request:
             response.force_close()
         if "Content-Encoding" in request.headers and not request.content.at_eof():
@@ -99,6 +107,12 @@ class HttpApi:
             request.protocol.force_close()  # or aiohttp would unpack the rest, to skip it
         return response
 
+    def _refuse_other_sites(self, request: web.Request) -> None:
+        headers = request.headers
+        is_of_browser = "Origin" in headers or "Sec-Fetch-Site" in headers
+        if is_of_browser and (why := cross_site.refusal(request.method, headers, self._origins)):
+            raise Problem(HTTPStatus.FORBIDDEN, why, "cross_site")
+
     async def _identify(self, request: web.Request) -> str:
         key = request[_KEY] = await self._gateway.identify(request.headers)
         return key
@@ -106,7 +120,8 @@ class HttpApi:
     async def _ask(self, endpoint: calls.Endpoint, request: web.Request) -> web.StreamResponse:
         key, limits = await self._identify(request), self._gateway.limits
         body = await _read(request, limits.silence)
-        response = web.StreamResponse(headers=self._sites.headers(request.headers))
+        cors = _CORS.headers(request.headers, self._origins)
+        response = web.StreamResponse(headers=cors)
         is_streaming = False
 
         async def send(headers: Mapping[str, str], events: bytes) -> None:
@@ -127,7 +142,7 @@ class HttpApi:
             else:
                 last = reply.body
                 if not is_streaming:
-                    headers = {**reply.headers, **response.headers}
+                    headers = {**reply.headers, **cors}
                     response = web.Response(body=last, status=reply.status, headers=headers)
                     last = b""
             async with asyncio.timeout(limits.silence if is_streaming else limits.whole):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry, Counter, Histogram, generate_latest
@@ -17,19 +18,19 @@ class GatewayMetrics:
 
     def __init__(self) -> None:
         self._registry = registry = CollectorRegistry()
-        self._requests = Counter(
+        requests = Counter(
             "kvstore_models_requests",
             "Requests, by their HTTP status: 502 if a stream broke, 499 if the client left.",
             ["model", "key", "status"],
             registry=registry,
         )
-        self._tokens = Counter(
+        tokens = Counter(
             "kvstore_models_tokens",
             "Tokens of prompts and answers.",
             ["model", "key", "kind"],
             registry=registry,
         )
-        self._first_text = Histogram(
+        first_text = Histogram(
             "kvstore_models_first_text_seconds",
             "Time to the first token of a streamed answer.",
             ["model"],
@@ -42,17 +43,18 @@ class GatewayMetrics:
             ["model", "replica"],
             registry=registry,
         )
+        # To look up the labels costs more than to count.
+        self._requests, self._tokens = cache(requests.labels), cache(tokens.labels)
+        self._first_text = cache(first_text.labels)
 
-    def note_request(self, model: str, caller: str, status: int) -> None:
-        """Count a request that was answered, or refused."""
-        self._requests.labels(model, caller, int(status)).inc()
-
-    def note_use(self, model: str, caller: str, use: Use) -> None:
-        """Count the tokens of a request, and note how long its client waited."""
-        if use.first_text_s is not None:
-            self._first_text.labels(model).observe(use.first_text_s)
-        self._tokens.labels(model, caller, "prompt").inc(use.prompt)
-        self._tokens.labels(model, caller, "answer").inc(use.answer)
+    def note_request(self, model: str, caller: str, status: int, use: Use | None) -> None:
+        """Count a request with its tokens, and note how long its client waited."""
+        self._requests(model, caller, int(status)).inc()
+        if use is not None:
+            self._tokens(model, caller, "prompt").inc(use.prompt)
+            self._tokens(model, caller, "answer").inc(use.answer)
+            if use.first_text_s is not None:
+                self._first_text(model).observe(use.first_text_s)
 
     def note_failure(self, model: str, replica: str) -> None:
         """Count a failed attempt."""

@@ -66,6 +66,11 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     engine_model: str = ""
 
     @property
+    def has_tls(self) -> bool:
+        """Whether it listens with TLS."""
+        return self.url.startswith("https:")
+
+    @property
     def has_failed(self) -> bool:
         """Whether its last attempt at the wanted revision has failed, and no other has begun."""
         return self.reason.startswith(("failed:", "refused:"))

@@ -14,6 +14,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
+from kvstore.serving.calls import decode_fields
 from kvstore.serving.ports import BODY_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -23,8 +24,8 @@ if TYPE_CHECKING:
 REVISION: Final = "X-Revision"
 """The header that says which revision has answered."""
 
-_REQUEST_HEADERS: Final = ("anthropic-version", "anthropic-beta")
-"""What an engine hears of the gateway's headers."""
+REQUEST_HEADERS: Final = ("anthropic-version", "anthropic-beta")
+"""What an engine hears of the client's headers."""
 
 _ANSWER_HEADERS: Final = ("Content-Type", "Retry-After")
 """What a gateway hears of the engine's headers."""
@@ -34,8 +35,6 @@ _ADDED_BYTES_MAX: Final = 1_048_576
 
 _ERROR: Final = re.compile(rb'"error": ?[{"]')
 """vLLM reports failures inside a stream, after status 200."""
-
-_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 def replica_app(replica: Replica) -> web.Application:
@@ -47,7 +46,7 @@ def replica_app(replica: Replica) -> web.Application:
         if not hmac.compare_digest(shown, expected):
             raise web.HTTPForbidden(text="only gateways may ask a replica: ask a gateway")
         try:
-            fields = _FIELDS.decode(await request.read())
+            fields = decode_fields(await request.read())
             name = msgspec.json.decode(fields.get("model", b"null"))
         except (ValueError, RecursionError) as error:
             raise web.HTTPBadRequest(text=f"this is no JSON object: {error}") from error
@@ -68,7 +67,7 @@ def replica_app(replica: Replica) -> web.Application:
 
 async def _pass_on(request: web.Request, body: bytes, engine: Engine) -> web.StreamResponse:
     """Give a request to the engine, and its answer back as it comes."""
-    asked = {name: request.headers[name] for name in _REQUEST_HEADERS if name in request.headers}
+    asked = {name: request.headers[name] for name in REQUEST_HEADERS if name in request.headers}
     try:
         answer = await engine.api.post(request.match_info["path"], body, asked)
     except aiohttp.ClientError as error:

@@ -13,12 +13,15 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.hash_ring import HashRing
+from kvstore.log import get_logger
 from kvstore.models.aio.trials import CANARY
 from kvstore.serving.conversations import CALLS_FREE, Conversation, Conversations
 from kvstore.serving.records import EXTERNAL, PREFIX, ReplicaRecord, read
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
+
+log = get_logger(__name__)
 
 _RETURN_S: Final = 600.0
 """A model that is not in the store is known for so long after its last replica has ended."""
@@ -50,7 +53,9 @@ class KnownReplica:
         return time.monotonic() < self._rests_until
 
     def note_failure(self) -> None:
-        """Give it nothing for a while."""
+        """Give it nothing for a while. Many requests that fail together are one failure."""
+        if self.rests:
+            return
         pause_s = min(_REST_S * 2.0 ** min(self._failures, 10), _REST_S_MAX)
         self._rests_until = time.monotonic() + pause_s
         self._failures += 1
@@ -61,9 +66,16 @@ class KnownReplica:
 
 
 class Replicas:
-    """All replicas of all models, kept up to date by a live copy of the store."""
+    """All replicas of all models, kept up to date by a live copy of the store.
 
-    def __init__(self) -> None:
+    Args:
+        has_tls: Whether the gateway listens with TLS. Then it warns of replicas without TLS.
+        require_tls: Whether replicas without TLS get no requests.
+    """
+
+    def __init__(self, *, has_tls: bool = False, require_tls: bool = False) -> None:
+        self.require_tls: Final = require_tls
+        self._has_tls = has_tls
         self._by_model: dict[str, dict[str, KnownReplica]] = {}
         self._shares: dict[str, Any] = {}
         self._expected: dict[str, float] = {}
@@ -94,6 +106,9 @@ class Replicas:
             known[name].record = record
         else:  # it is new, or was started again
             known[name] = KnownReplica(name, record)
+            if self._has_tls and not (self.require_tls or record.has_tls):
+                advice = "give it --certs, or this gateway --require-tls"
+                log.warning("prompts go to a replica without TLS", replica=name, advice=advice)
         self._update_names(model)
 
     def _update_names(self, model: str) -> None:
@@ -111,9 +126,10 @@ class Replicas:
 
     def models(self) -> list[str]:
         """List the models that some replica serves, or is about to."""
-        return sorted(filter(self._exists, self._by_model))
+        return sorted(filter(self.exists, self._by_model))
 
-    def _exists(self, model: str) -> bool:
+    def exists(self, model: str) -> bool:
+        """Return whether some replica serves a model, or is about to."""
         return bool(self._by_model.get(model)) or time.monotonic() < self._expected.get(model, 0)
 
     def names(self, model: str) -> list[str]:
@@ -127,28 +143,31 @@ class Replicas:
         """
         owners = self._owners.get(name, [])
         if len(owners) > 1:
-            owners = list(filter(self._exists, owners))
-        return owners[0] if len(owners) == 1 and not self._exists(name) else name
+            owners = list(filter(self.exists, owners))
+        return owners[0] if len(owners) == 1 and not self.exists(name) else name
 
     def named(self, model: str, name: str) -> KnownReplica | None:
         """Return a certain replica of a model, if it takes requests."""
         replica = self._by_model.get(model, {}).get(name)
-        return replica if replica is not None and replica.record.revision else None
+        return replica if replica is not None and self._takes_requests(replica.record) else None
+
+    def _takes_requests(self, record: ReplicaRecord) -> bool:
+        return bool(record.revision) and (record.has_tls or not self.require_tls)
 
     def choose(
         self,
         model: str,
-        conversation: Conversation | str,
+        conversation: Conversation,
         but: Collection[KnownReplica] = (),
         *,
         name: str = "",
-        where: Callable[[KnownReplica], bool] | None = None,
+        where: Callable[[ReplicaRecord], bool] | None = None,
     ) -> KnownReplica | None:
         """Return the replica for a request; None if there is none.
 
         Args:
             model: The name of the model.
-            conversation: That of the request, or its key.
+            conversation: That of the request.
             but: Replicas that were asked already.
             name: What the caller has asked for, if that is a further name of the model.
             where: Says which replicas will do.
@@ -156,14 +175,12 @@ class Replicas:
         able = [
             replica
             for replica in self._by_model.get(model, {}).values()
-            if replica.record.revision
+            if self._takes_requests(replica.record)
             and (name in ("", model) or name in replica.record.names)
-            and (where is None or where(replica))
+            and (where is None or where(replica.record))
         ]
         current = [replica for replica in able if not replica.record.alias]
         canaries = [replica for replica in able if replica.record.alias == CANARY]
-        if isinstance(conversation, str):
-            conversation = Conversation(conversation)
         keys = self._conversations.keys(conversation, lambda key: _calls(current, key))
         share = self._shares.get(model) or 0.0
         has_canary = canaries and share > 0 and _fraction(keys.revision) < share

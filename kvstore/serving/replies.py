@@ -104,6 +104,7 @@ class Attempt:
     Attributes:
         transcript: What the replica has answered.
         revision: Which revision has answered.
+        engine_model: As in the replica's record when it was asked.
         first_sent_at: When the client got the first token, on the monotonic clock; None before.
     """
 
@@ -120,6 +121,7 @@ class Attempt:
             call, replica.name, continuation.edit if continuation else None
         )
         self.revision = ""
+        self.engine_model = replica.record.engine_model
         self._continuation = continuation
         self.first_sent_at: float | None = None
         self._http = http

@@ -24,7 +24,6 @@ from kvstore.serving.records import PREFIX, GatewayRecord, Limits, gateway_key
 from kvstore.serving.replica import TTL_S, Replica
 from kvstore.serving.replica_port import replica_app
 from kvstore.serving.replicas import Replicas
-from kvstore.serving.sites import Sites
 from kvstore.serving.usage import Usage
 from kvstore.setting_values import is_loopback, split_address
 from kvstore.system import stop_signals_caught
@@ -49,13 +48,9 @@ async def run_replica(
     **options: Any,
 ) -> None:
     """Run a replica until SIGTERM or Ctrl-C; ``options`` are those of `Replica`."""
-    timeouts = aiohttp.ClientTimeout(total=None, sock_connect=5)
     # uvicorn and llama.cpp close a connection after 5 idle seconds, also as a request sets out.
-    connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
     async with (
-        aiohttp.ClientSession(
-            timeout=timeouts, connector=connector, cookie_jar=aiohttp.DummyCookieJar()
-        ) as http,
+        _http_client(5, keepalive_timeout=3) as http,
         kvstore.connect_async(cluster, timeout=timeout) as db,
     ):
         replica = Replica(db, http, model, settings, grace_s=port.grace_s, **options)
@@ -89,24 +84,19 @@ async def run_gateway(
         raise SetupError(
             "--private-metrics needs keys, and this cluster has none: see docs/operate/security.md"
         )
-    timeouts = aiohttp.ClientTimeout(total=None, sock_connect=times.connect)
     trust = parse_url(cluster).credentials.context or True  # replicas have the same authority
     async with (
         kvstore.connect_async(cluster, timeout=timeout) as db,
-        aiohttp.ClientSession(
-            timeout=timeouts,
-            connector=aiohttp.TCPConnector(limit=0, ssl=trust),
-            cookie_jar=aiohttp.DummyCookieJar(),
-        ) as http,
+        _http_client(times.connect, ssl=trust) as http,
     ):
-        replicas = Replicas()
+        replicas = Replicas(has_tls=port.certs is not None, require_tls=require_tls)
         known: AsyncLiveCopy = recipes.live_copy(
             db, PREFIX, on_change=lambda key: replicas.update(str(key), known.get(key))
         )
         usage = Usage(db, known, limits)
-        upstream = Upstream(http, replicas, times, wait_s, require_tls)
+        upstream = Upstream(http, replicas, times, wait_s)
         gateway = Gateway(db, upstream, callers, usage, private_metrics=private_metrics)
-        app = HttpApi(gateway, Sites(origins, has_keys=not callers.is_open)).app()
+        app = HttpApi(gateway, origins, has_keys=not callers.is_open).app()
         await _reach(db)
         async with (
             known,
@@ -122,6 +112,15 @@ async def run_gateway(
                 log.info("gateway runs", url=url, grpc=grpc_address)
                 await _until_signal()
                 log.info("gateway ends", url=url)
+
+
+def _http_client(connect_s: float, **connections: Any) -> aiohttp.ClientSession:
+    """Return a client for any number of requests, which may take any time."""
+    return aiohttp.ClientSession(
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s),
+        connector=aiohttp.TCPConnector(limit=0, **connections),
+        cookie_jar=aiohttp.DummyCookieJar(),
+    )
 
 
 async def _reach(db: kvstore.AsyncClient) -> None:

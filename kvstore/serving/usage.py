@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime
+from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -24,7 +23,7 @@ from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, limits_key, read, usage_key
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import Mapping
 
     from kvstore import AsyncClient
     from kvstore.serving.calls import Call
@@ -83,30 +82,34 @@ class Usage:
         """Tokens that the answers under way are expected to use, by caller."""
         self._no_limits_until = 0.0
 
-    @asynccontextmanager
-    async def within_limits(self, caller: str, call: Call) -> AsyncIterator[None]:
-        """Count a request, and its expected tokens while the block runs.
+    async def reserve(self, caller: str, call: Call) -> int:
+        """Count a request. Return its expected tokens, which count until `release`.
 
         Raises:
             Problem: the caller has reached a limit.
         """
         limits, expected = self._limits(caller), 0
+        if time.monotonic() < self._no_limits_until:
+            return 0
         try:
-            if time.monotonic() >= self._no_limits_until:
-                try:
-                    if limits.tokens is not None:
-                        await self._check_tokens(caller, limits.tokens)
-                        expected = call.expected_tokens()
-                        self._under_way[caller] += expected
-                    if limits.requests is not None:
-                        limit = self._limit(f"model-requests:{caller}", limits.requests)
-                        if not (answer := await limit.ask()).allowed:
-                            raise _over_limit(f"{limits.requests:,} requests a minute", answer.wait)
-                except KVError:  # answers matter more than limits
-                    self._no_limits_until = time.monotonic() + _WITHOUT_LIMITS_S
-            yield
-        finally:
-            self._under_way[caller] -= expected
+            if limits.tokens is not None:
+                await self._check_tokens(caller, limits.tokens)
+                expected = call.expected_tokens()
+                self._under_way[caller] += expected
+            if limits.requests is not None:
+                limit = self._limit(f"model-requests:{caller}", limits.requests)
+                if not (answer := await limit.ask()).allowed:
+                    raise _over_limit(f"{limits.requests:,} requests a minute", answer.wait)
+        except KVError:  # answers matter more than limits
+            self._no_limits_until = time.monotonic() + _WITHOUT_LIMITS_S
+        except BaseException:
+            self.release(caller, expected)
+            raise
+        return expected
+
+    def release(self, caller: str, expected: int) -> None:
+        """Stop counting the expected tokens of a request."""
+        self._under_way[caller] -= expected
 
     async def _check_tokens(self, caller: str, tokens: int) -> None:
         unwritten = self._tokens[caller]  # they may be written while the store is asked
@@ -119,7 +122,7 @@ class Usage:
 
     def note(self, caller: str, model: str, use: Use) -> None:
         """Note what a request has used."""
-        day = f"{datetime.now(UTC):%Y-%m-%d}"
+        day = time.strftime("%Y-%m-%d", time.gmtime())
         counts = {"requests": 1, "prompt_tokens": use.prompt, "answer_tokens": use.answer}
         if use.first_text_s is not None:
             counts |= {"streams": 1, "first_text_ms": round(1_000 * use.first_text_s)}

@@ -107,6 +107,11 @@ async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
             pass
 
 
+async def test_an_external_engine_is_tested_for_continuing(tmp_path):
+    async with running(tmp_path) as (started, _), running(url=started.api.url) as (engine, _):
+        assert engine.continues
+
+
 async def test_no_connection_to_llama_cpp_is_used_twice():
     async def answer(request):
         return web.Response(text=f"{request.keep_alive}", headers={"Server": "llama.cpp"})

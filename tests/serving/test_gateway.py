@@ -9,7 +9,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from urllib.parse import urlsplit
 
 import aiohttp
+import grpc
 import pytest
+from google.protobuf.struct_pb2 import Struct
 from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
@@ -18,12 +20,12 @@ from kvstore.serving import ports
 from kvstore.serving.callers import Callers
 from kvstore.serving.exchange import Upstream
 from kvstore.serving.gateway import Gateway
+from kvstore.serving.grpc_api import SERVICE, listening_for_grpc
 from kvstore.serving.http_api import HttpApi
 from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, limits_key, replica_key
 from kvstore.serving.replicas import Replicas
 from kvstore.serving.replies import TimeLimits
-from kvstore.serving.sites import Sites
 from kvstore.serving.usage import Usage
 from scripts.common.cluster import free_ports
 from tests.support.cluster_harness import running_cluster
@@ -37,22 +39,23 @@ class Service:
     """A gateway in this process."""
 
     def __init__(self, stack, folder):
-        self.replicas, self.records = Replicas(), {}
+        self.records = {}
         self._stack, self._folder = stack, folder
 
     async def start(self, limits, wait_s=WAIT_S, require_tls=False, **times):
+        self.replicas = Replicas(require_tls=require_tls)
         enter = self._stack.enter_async_context
         (site,) = (await enter(running_cluster(self._folder, ""))).sites
         url = f"kv://{site.address}"
         db = await enter(kvstore.connect_async(url))
         self.http = await enter(aiohttp.ClientSession())
-        upstream = Upstream(self.http, self.replicas, TimeLimits(**times), wait_s, require_tls)
+        upstream = Upstream(self.http, self.replicas, TimeLimits(**times), wait_s)
         self.callers = Callers(url)
         self.gateway = Gateway(db, upstream, self.callers, Usage(db, self.records, limits))
-        app = HttpApi(self.gateway, Sites((), has_keys=False)).app()
+        app = HttpApi(self.gateway, (), has_keys=False).app()
         self.url = await enter(ports.listening(app, ports.Port("127.0.0.1", 0, None, 1)))
 
-    async def engine(self, name="one", model="chat", **facts):
+    async def engine(self, name="one", model="chat", record=None, **facts):
         folder, port = self._folder / name, free_ports(1)
         folder.mkdir()
         (folder / "facts.json").write_text(json.dumps(FACTS | facts))
@@ -66,8 +69,8 @@ class Service:
                 return probe.connect_ex(("127.0.0.1", port)) == 0
 
         await until(listens, "the engine listens")
-        record = {"model": model, "url": f"http://127.0.0.1:{port}", "secret": "s", "revision": 1}
-        self.replicas.update(replica_key(model, name), record)
+        usual = {"model": model, "url": f"http://127.0.0.1:{port}", "secret": "s", "revision": 1}
+        self.replicas.update(replica_key(model, name), usual | (record or {}))
         return self.replicas.named(model, name)
 
     def post(self, prompt, path="chat/completions", **fields):
@@ -187,6 +190,18 @@ async def test_a_stream_that_breaks_is_counted_as_broken(service):
     assert service.counted("replica_failures", "replica") == {"one": 1}
 
 
+@pytest.mark.parametrize(
+    ("other", "name", "attempts"), [("qwen", "chat", 2), ("gemma", "chat", 1), ("qwen", "gemma", 1)]
+)
+async def test_external_engines_continue_only_the_same_model(service, other, name, attempts):
+    await service.start(Limits())
+    for replica, model in (("one", "qwen"), ("two", other)):
+        record = {"continues": True, "engine_model": model, "names": ["qwen", "gemma"]}
+        await service.engine(replica, record=record)
+    assert "interrupted" in (await service.ask("break", stream=True, model=name))[1]
+    assert len(service.counted("replica_failures", "replica")) == attempts
+
+
 async def test_comments_are_passed_on_and_keep_a_stream_alive(service):
     await service.start(Limits(), silence=2.5)
     await service.engine()
@@ -254,6 +269,26 @@ async def test_a_replica_without_tls_can_be_left_out(service):
     await service.engine()
     status, text = await service.ask("Tokyo")
     assert (status, "no replica with TLS serves it" in text) == (503, True)
+
+
+async def test_a_session_keeps_its_replica_over_http_and_grpc(service):
+    await service.start(Limits())
+    await service.engine()
+    await service.engine("two")
+    url, replicas = f"{service.url}/v1/completions", set()
+    async with (
+        listening_for_grpc(service.gateway, ports.Port("127.0.0.1", 0, None, 1)) as address,
+        grpc.aio.insecure_channel(address) as channel,
+    ):
+        complete = channel.unary_unary(f"/{SERVICE}/Complete", Struct.SerializeToString)
+        for number in range(10):
+            body, message = {"model": "chat", "prompt": f"{number}"}, Struct()
+            message.update(body)
+            await (call := complete(message, metadata=[("x-session-id", "ada")]))
+            replicas.add((await call.initial_metadata())["x-replica"])
+            async with service.http.post(url, json=body, headers={"X-Session-Id": "ada"}) as answer:
+                replicas.add(answer.headers["X-Replica"])
+    assert len(replicas) == 1
 
 
 async def test_a_compressed_body_is_unpacked_or_refused(service):

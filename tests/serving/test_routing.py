@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.models.aio.trials import canary_key
-from kvstore.serving.conversations import conversation_of
+from kvstore.serving.conversations import Conversation, conversation_of
 from kvstore.serving.records import EXTERNAL, ReplicaRecord, replica_key
 from kvstore.serving.replicas import Replicas
 
@@ -29,9 +29,13 @@ def four(*, canary=0.0):
     return replicas
 
 
-def choose(replicas, headers=None, **body):
-    fields = msgspec.json.decode(json.dumps(body), type=dict[str, msgspec.Raw])
-    return replicas.choose("chat", conversation_of(fields, headers))
+def conversation(headers=None, **body):
+    fields = {name: msgspec.Raw(json.dumps(value)) for name, value in body.items()}
+    return conversation_of(fields, headers or {})
+
+
+def choose(replicas, **request):
+    return replicas.choose("chat", conversation(**request))
 
 
 def user(text):
@@ -67,7 +71,7 @@ TRAFFIC = {
     },
     "a document as a prompt": lambda n, turn: {"prompt": f"{document(n)} Question {turn}?"},
     "a named user": lambda n, turn: {"messages": [user(f"{turn}")], "user": f"{n}"},
-    "a session": lambda n, turn: {"input": f"{turn}", "headers": {"X-Session-Id": f"{n}"}},
+    "a session": lambda n, turn: {"input": f"{turn}", "headers": {"x-session-id": f"{n}"}},
 }
 
 
@@ -123,8 +127,8 @@ def test_a_conversation_keeps_its_revision_at_all_gateways():
 @pytest.mark.parametrize("odd", [None, 1, "", [], [1], [[]], {}, [{"role": []}], "\ud800", 1e308])
 @pytest.mark.parametrize("field", ["messages", "input", "prompt", "user", "metadata", "system"])
 def test_any_request_has_a_conversation(field, odd):
-    assert conversation_of({"messages": [], field: odd}) is not None
-    assert conversation_of({field: msgspec.Raw(json.dumps(odd))}) is not None
+    assert conversation(**{"messages": [], field: odd}) is not None
+    assert conversation(**{field: odd}) is not None
 
 
 def test_a_name_of_an_engine_leads_to_the_replicas_that_have_it():
@@ -133,9 +137,20 @@ def test_a_name_of_an_engine_leads_to_the_replicas_that_have_it():
     announce(replicas, "x", model="poet", names=("twice",))
     assert replicas.names("chat") == ["qwen3:8b"]
     assert list(map(replicas.model_of, ["qwen3:8b", "poet", "twice"])) == ["chat", "poet", "twice"]
-    assert {replicas.choose("chat", f"{n}", name="qwen3:8b").name for n in range(20)} == {"c"}
+    chosen = {replicas.choose("chat", Conversation(f"{n}"), name="qwen3:8b") for n in range(20)}
+    assert [replica.name for replica in chosen] == ["c"]
     announce(replicas, "c")
     assert replicas.model_of("qwen3:8b") == "qwen3:8b"
+
+
+@pytest.mark.parametrize("require_tls", [False, True])
+def test_a_gateway_with_tls_leaves_out_a_replica_without_or_warns_once(require_tls, caplog):
+    replicas = Replicas(has_tls=True, require_tls=require_tls)
+    with caplog.at_level("WARNING", "kvstore"):
+        announce(replicas, "a")
+        announce(replicas, "a", revision=2)
+    assert caplog.text.count("a replica without TLS") == (0 if require_tls else 1)
+    assert (choose(replicas, prompt="Hi") is None) == require_tls
 
 
 def test_models_leave_the_list_unless_a_replica_may_return():
@@ -148,4 +163,4 @@ def test_models_leave_the_list_unless_a_replica_may_return():
     for model in ("ended", "external"):
         replicas.update(replica_key(model, "a"), None)
     assert replicas.models() == ["external", "starting"]
-    assert replicas.choose("starting", "key") is None
+    assert replicas.choose("starting", Conversation("key")) is None
