@@ -16,7 +16,7 @@ is not alive.
 
 Any node answers for any key, so another node is asked in place of one that failed. Nodes often fail
 together, a whole zone at once, and each silent one takes a part of the caller's time. So the client
-asks the node that is most likely to run (`RoutingTable._doubts`).
+asks the node that is most likely to run (`Doubts`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import logging
 from collections import defaultdict
 from math import inf
 from struct import unpack
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.address import how_to_start
 from kvstore.client.exchange import Send
@@ -77,6 +77,22 @@ FAR_SECONDS: Final = 0.005
 
 SPEED_ANSWERS_MIN: Final = 3
 """So many answers say how fast a node is. The first of them may include connecting."""
+
+_NO_FAILURE: Final = (0.0, 0)
+
+
+class Doubts(NamedTuple):
+    """Why a node may not run, the strongest reason first. The node with the least is asked."""
+
+    has_failed: bool
+    """True until it answers again, so no dead node is chosen twice before all others were asked."""
+    is_in_failed_zone: bool
+    is_not_alive: bool
+    """By gossip, which counts less than the zone: a node that is cut off takes others for dead."""
+    avoided_until: float
+    answer_age: int
+    """Least for the node that answered last. It counts in retries only, so that first attempts are
+    spread over the nodes."""
 
 
 class RoutingTable:
@@ -230,7 +246,7 @@ class RoutingTable:
         """Avoid a node that could not be reached or did not answer."""
         self._speeds.pop(address, None)
         shortest, longest = AVOID_SILENT_SECONDS if silent else AVOID_REFUSED_SECONDS
-        _, times = self.avoided.get(address, (0.0, 0))
+        _, times = self.avoided.get(address, _NO_FAILURE)
         until = now + min(longest, shortest * 2.0 ** min(times, 10))
         self.avoided[address] = (until, times + 1)
         self.refresh_at = 0.0
@@ -274,44 +290,33 @@ class RoutingTable:
             now: The time on the flow's clock.
             not_again: The node that failed last.
         """
-        if primary and primary != not_again and not self._is_avoided(primary, now):
+        if primary and primary != not_again and self.avoided.get(primary, _NO_FAILURE)[0] <= now:
             return primary
-        nodes = self.addresses
+        nodes, doubts = self.addresses, self._doubts(now, not_again)
         self._rotation += 1
         offset = self._rotation % len(nodes)
         others = [a for a in (*nodes[offset:], *nodes[:offset]) if a != not_again]
-        if not_again or all(self._is_avoided(address, now) for address in others):
+        if not_again or all(now < doubts(address).avoided_until for address in others):
             # The client may be behind a tunnel or a port mapping, where the addresses that the
             # nodes have for each other lead nowhere. Then those of the URL work.
             others += [seed for seed in self.seeds if seed != not_again and seed not in nodes]
-        if not_again:  # of equally likely nodes, take the one that answered last
-            others.sort(key=lambda address: -self._answered.get(address, 0))
-        return min(others, key=self._doubts(now, not_again), default=nodes[offset])
+        return min(others, key=doubts, default=nodes[offset])
 
     def by_health(self, now: float) -> list[str]:
         """Return all addresses to fetch a table from, those that most likely work first."""
         return sorted(dict.fromkeys([*self.addresses, *self.seeds]), key=self._doubts(now))
 
-    def _doubts(self, now: float, not_again: str = NOBODY) -> Callable[[str], tuple[float, ...]]:
-        """Return a sort key for addresses: the node that is most likely to run comes first.
-
-        A node that has failed comes after all others until it answers again, even if it is not
-        avoided any more. So no dead node is chosen twice before every other one was asked. Next
-        come zones in which no node has just failed, and only then what gossip says: a node that is
-        cut off takes all others for dead.
-        """
+    def _doubts(self, now: float, not_again: str = NOBODY) -> Callable[[str], Doubts]:
+        """Return a sort key for addresses: the node that is most likely to run comes first."""
         nodes, avoided = self._nodes, self.avoided.copy()  # other threads change them
         failed = [not_again, *(address for address, (until, _) in avoided.items() if now < until)]
         zones = {nodes[address].zone for address in failed if address in nodes} - {""}
 
-        def doubts(address: str) -> tuple[float, ...]:
+        def doubts(address: str) -> Doubts:
             node = nodes.get(address)
             zone, state = (node.zone, node.state) if node else ("", "alive")
-            until, failures = avoided.get(address, (0.0, 0))
-            return failures > 0, zone in zones, state != "alive", until
+            until, failures = avoided.get(address, _NO_FAILURE)
+            age = -self._answered.get(address, 0) if not_again else 0
+            return Doubts(failures > 0, zone in zones, state != "alive", until, age)
 
         return doubts
-
-    def _is_avoided(self, address: str, now: float) -> bool:
-        entry = self.avoided.get(address)
-        return entry is not None and now < entry[0]
