@@ -63,7 +63,7 @@ class Attempts:
         if self._requests > EXACT_REQUESTS_MAX and missing.pages:
             reach = len(tx.read_pages) // len(missing.pages)
             missing.pages |= dict(_neighbours(self._known, missing, reach))
-        if self._has_rival:  # heads and pages of one moment fit, however fast others change them
+        if self._has_rival:  # heads and pages of one snapshot fit, however fast others change them
             missing.add(Missing(tx.read, tx.read_pages))
         before = self._asked.size
         self._asked.add(missing)

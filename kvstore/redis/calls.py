@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Call = tuple[Command, list[bytes]]
 
 
-class Moment(NamedTuple):
+class LastRun(NamedTuple):
     """When a command ran, and its keys as it has found them."""
 
     now_ms: int
@@ -44,19 +44,19 @@ class Calls:
         self._seed = random.getrandbits(60)
         self._begun_ms = 0
         self._has_left = False
-        self._times: dict[int, Moment] = {}
+        self._times: dict[int, LastRun] = {}
         """By the number of the command."""
 
     def __call__(self, tx: Transaction) -> list[Any]:
         """Run the commands and return their answers."""
         self._begun_ms = self._begun_ms or tx.now_ms
         answers: list[Any] = []
-        times: dict[int, Moment] = {}
+        times: dict[int, LastRun] = {}
         for number, (command, arguments) in enumerate(self._calls):
             try:
                 now_ms = tx.now_ms
                 if self._has_left and not command.name.startswith("eval"):
-                    times[number] = self._moment_of(tx, number)
+                    times[number] = self._time_of(tx, number)
                     now_ms = times[number].now_ms
                 inner = Transaction(tx.known, now_ms, tx, self._seed + number)
                 inner.begun_ms = self._begun_ms
@@ -74,8 +74,8 @@ class Calls:
             answers.append(NULL_ARRAY if isinstance(answer, Wait) else answer)
         return answers
 
-    def _moment_of(self, tx: Transaction, number: int) -> Moment:
+    def _time_of(self, tx: Transaction, number: int) -> LastRun:
         command, arguments = self._calls[number]
-        now = Moment(tx.now_ms, [tx.peek(name) for name in command.keys_of(arguments)])
+        now = LastRun(tx.now_ms, [tx.peek(name) for name in command.keys_of(arguments)])
         before = self._times.get(number, now)
         return before if before.heads == now.heads else now

@@ -7,7 +7,6 @@ not exist.
 from __future__ import annotations
 
 import math
-import secrets
 import struct
 from hashlib import blake2b
 from random import Random
@@ -75,9 +74,7 @@ class Container:
     def write(self, number: int, node: Node) -> Ref:
         """See `tree.Pages`."""
         if not self._id:
-            self._id = secrets.token_bytes(8)
-            self.tx.owners[self._id] = self.name
-            self.tx.created.add(self._id)
+            self._id = self.tx.create(self.name)
         if not number:
             number = self._tick()
         revision = _revision_of(node)

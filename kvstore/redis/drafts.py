@@ -1,7 +1,7 @@
 """Stores collections that are too long for one batch: their pages first, then the key.
 
 The pages of a new collection mean nothing until a head refers to them. So they need not be in the
-batch that makes the change, and a string of 64 MiB can be stored like a short one, at one moment.
+batch that makes the change, and a string of 64 MiB can be stored atomically, like a short one.
 
 A gateway may die in between. A *draft* record therefore names the collections while their pages are
 stored. The batch with the head deletes the draft, on condition that it has not changed. A gateway

@@ -10,6 +10,7 @@ put something into its keys. So a waiting client gets its item in the same batch
 
 from __future__ import annotations
 
+import random
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX, FRAME_BYTES_MAX
@@ -110,7 +111,7 @@ class Group:
         self._units = []
 
     def _run_one(self, unit: Unit) -> Missing | None:
-        inner, before = self.tx.inner(), len(self.tx.read)
+        inner, before = self.tx.inner(random.getrandbits(60)), len(self.tx.read)
         self._seen[unit] = None
         unit.rests = False
         try:

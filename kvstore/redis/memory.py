@@ -77,15 +77,10 @@ class Memory:
         known.fresh.update(names)
         for page, record in zip(pages, records[len(names) :], strict=True):
             stored = None if record is None else decode_node(record.value)
-            self._keep(page, stored)
+            keep_page(self.pages, page, stored)
             if stored is not None:
                 known.held[page, stored[0]] = stored[1]
-        _forget_oldest(self.pages)
-
-    def _keep(self, page: PageId, stored: tuple[int, Node] | None) -> None:
-        self.pages.pop(page, None)
-        if stored is not None and stored[1].long_bytes <= KNOWN_BYTES_MAX:
-            self.pages[page] = stored
+        forget_oldest(self.pages, KNOWN_MAX)
 
     def learn(self, tx: Transaction, version: bytes) -> list[bytes]:
         """Remember what was written; returns the ids of collections that have left pages."""
@@ -99,7 +94,7 @@ class Memory:
         for name, head in tx.heads.items():
             self.heads[name] = None if head is None else head._replace(version=version)
         for page, node in tx.pages.items():
-            self._keep(page, node)
+            keep_page(self.pages, page, node)
         return garbage
 
     def trim(self, tx: Transaction) -> None:
@@ -109,14 +104,23 @@ class Memory:
             head = heads.get(name)
             if head and type(head.value) is bytes and len(head.value) > KNOWN_BYTES_MAX:
                 del heads[name]
-        _forget_oldest(heads)
-        _forget_oldest(self.pages)
+        forget_oldest(heads, KNOWN_MAX)
+        forget_oldest(self.pages, KNOWN_MAX)
 
 
-def _forget_oldest(records: dict[Any, Any]) -> None:
+def keep_page(
+    pages: dict[PageId, tuple[int, Node]], page: PageId, stored: tuple[int, Node] | None
+) -> None:
+    """Remember a page as the newest one; forget it if it is gone or long."""
+    pages.pop(page, None)
+    if stored is not None and stored[1].long_bytes <= KNOWN_BYTES_MAX:
+        pages[page] = stored
+
+
+def forget_oldest(records: dict[Any, Any], most: int) -> None:
     """Forget a sixteenth more than is needed: a dict finds its first key slowly after deletions."""
-    if len(records) > KNOWN_MAX:
-        for key in [*islice(records, len(records) - KNOWN_MAX + KNOWN_MAX // 16)]:
+    if len(records) > most:
+        for key in [*islice(records, len(records) - most + most // 16)]:
             del records[key]
 
 

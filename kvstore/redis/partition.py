@@ -18,6 +18,7 @@ Commands that only read do not join groups. They read what they need from the st
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections import deque
 from contextlib import suppress
@@ -110,6 +111,8 @@ class Partition:
         """Ids of deleted collections that have pages."""
         self._drafts: list[bytes] = []
         """Drafts that were begun. Most of them are used, so there is nothing to remove."""
+        self._salt = secrets.token_bytes(16)
+        """For the ids of new collections. It changes with each draft, whose ids may be garbage."""
         self._cleaner: asyncio.Task[None] | None = None
 
     @property
@@ -134,7 +137,7 @@ class Partition:
     async def read(self, run: Callable[[Transaction], Any], names: Iterable[bytes]) -> Any:
         """Carry out a command that only reads.
 
-        Several keys are read in one request, which shows them as they were at one moment.
+        Several keys are read in one request, which returns a consistent snapshot of them.
 
         Args:
             run: The command.
@@ -157,8 +160,8 @@ class Partition:
             return answer
 
     def _known(self, heads: dict[bytes, Head | None]) -> Known:
-        memory = self._memory
-        return Known(heads, memory.pages, self._subscriptions.count, memory.read, self._cursors)
+        memory, listeners = self._memory, self._subscriptions.count
+        return Known(heads, memory.pages, listeners, memory.read, self._cursors, self._salt)
 
     async def watch(self, names: Sequence[bytes]) -> list[Watched]:
         """Return what `Transaction.is_unchanged` compares these keys with."""
@@ -337,6 +340,7 @@ class Partition:
         """Write a batch, and before it the pages of new collections that are too long for it."""
         if tx.created and (sum(tx.length()) > GROUP_BYTES_MAX or len(writes) > ATOMIC_WRITES_MAX):
             self._drafts.append(draft_of(self.tag, tx.created))
+            self._salt = tx.known.salt = secrets.token_bytes(16)
             rest = await store_pages(self._store, self.tag, writes, tx.created)
             if rest is None:
                 return None

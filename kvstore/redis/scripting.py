@@ -33,6 +33,7 @@ from kvstore.redis.lua.jobs import (
     State,
 )
 from kvstore.redis.missing import Missing
+from kvstore.redis.replies import Encoded
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class Script:
         """The stored pages that it has got. It keeps them when it leaves a group."""
         self._guesses = 0
         self._is_sure = True
-        """Whether the last run has got all that it has asked for, as it was at one moment."""
+        """Whether the last run has got all that it has asked for, from one snapshot."""
         self._outcome: Outcome | None = None
         self._fault: RedisError | None = None
         """Why it has failed for good. It does not begin again when its transaction does."""
@@ -259,12 +260,10 @@ class Script:
         with suppress(Missing):  # `Transaction.carry_out` raises it in the end
             tx.find_all(outcome.read or depends)
         tx.read_pages.update(outcome.read_pages)
-        if isinstance(outcome.answer, RedisError):
-            raise outcome.answer
-        inner = tx.inner()
-        vars(inner).update(outcome.changes)
-        tx.merge(inner)
-        return outcome.answer
+        if outcome.error is not None:
+            raise RedisError(outcome.error)
+        tx.merge(outcome.changes)
+        return Encoded(outcome.answer)
 
 
 def _cursor_answer(tx: Transaction, about: int | bytes) -> int | bytes | None:

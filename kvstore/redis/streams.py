@@ -59,9 +59,9 @@ class Stream(Hash):
         """What the stream remembers. Gateways of earlier releases add entries without saying so."""
         packed = tree.find(self, self.roots[FACTS], _STATE)[1]
         state = State(added=len(self)) if packed is None else _decode_state(packed)
-        newest = self.entries(len(self) - 1)
-        if newest and newest[0][0] > state.last:
-            return State(newest[0][0], state.deleted, max(state.added, len(self)))
+        newest = tree.last_key(self, self.roots[ENTRIES])
+        if newest > state.last:
+            return State(newest, state.deleted, max(state.added, len(self)))
         return state
 
     @state.setter
@@ -81,7 +81,7 @@ class Stream(Hash):
     def add(self, id_: bytes, fields: list[bytes]) -> None:
         """Add an entry at the end."""
         state = self.state
-        self.splice(len(self), 0, [(id_, encode(fields))])
+        self.roots[ENTRIES] = tree.update(self, self.roots[ENTRIES], {id_: encode(fields)})
         self.state = State(id_, state.deleted, state.added + 1)
         self.tx.filled[self.name] = None  # readers wait for the next entry, not for the first
 
@@ -97,7 +97,7 @@ class Stream(Hash):
         """Remove so many of the oldest entries."""
         if number > 0:
             state = self.state
-            self.splice(0, number)
+            self.roots[ENTRIES] = tree.splice(self, self.roots[ENTRIES], 0, number, ())
             self.state = state
         return max(0, number)
 

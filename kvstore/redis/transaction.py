@@ -14,6 +14,8 @@ still have the versions that the gateway knew.
 
 from __future__ import annotations
 
+import secrets
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvstore.redis.absences import ALL
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 
     from kvstore.redis.absences import Watched
+    from kvstore.redis.lua.jobs import Changes
     from kvstore.redis.records import Ref
 
 
@@ -51,6 +54,7 @@ class Known:
         listeners: Returns how many subscribers of this gateway a message on a channel reaches.
         read: Reads records from the store into a `Known`; None in the process of a script.
         cursors: The places of scans.
+        salt: For the ids of new collections; None: a random one.
     """
 
     def __init__(
@@ -60,7 +64,9 @@ class Known:
         listeners: Callable[[bytes], int] = lambda _: 0,
         read: Callable[[Known, Missing], Awaitable[None]] | None = None,
         cursors: Cursors | None = None,
+        salt: bytes | None = None,
     ) -> None:
+        self.salt = salt or secrets.token_bytes(16)
         self.read: Final = read
         self.cursors: Final = cursors or Cursors()
         self.heads: Final = heads
@@ -91,7 +97,7 @@ class Transaction:
         now_ms: The time of all its commands.
         outer: The transaction that this one is a part of.
         seed: For random choices. It is the same in each run of a command, which so needs the same
-            pages again.
+            pages again. No two commands that write have the same.
     """
 
     def __init__(
@@ -120,11 +126,11 @@ class Transaction:
         self.missed: list[Missing] = [] if outer is None else outer.missed
         """What was missing. A script may catch the exception, but not this."""
 
-    def inner(self, seed: int = 0) -> Transaction:
+    def inner(self, seed: int) -> Transaction:
         """Begin a part that can be given up alone."""
         return Transaction(self.known, self.now_ms, self, seed)
 
-    def merge(self, inner: Transaction) -> None:
+    def merge(self, inner: Transaction | Changes) -> None:
         """Take over the changes of a part."""
         self.heads |= inner.heads
         self.pages |= inner.pages
@@ -255,6 +261,17 @@ class Transaction:
     def delete(self, name: bytes) -> None:
         """Remove a key. Its pages are removed later."""
         self._replace(name, None)
+
+    def create(self, name: bytes) -> bytes:
+        """Return the id for the pages of a collection that has had none.
+
+        Each run of a command gets the same ids, so a script behind it need not run again.
+        """
+        number = b"%d %d" % (self.seed, len(self.created))
+        collection = blake2b(number, digest_size=8, key=self.known.salt).digest()
+        self.owners[collection] = name
+        self.created.add(collection)
+        return collection
 
     def _replace(self, name: bytes, head: Head | None) -> None:
         old = self.known.heads.get(name)

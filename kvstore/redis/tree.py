@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from itertools import accumulate, chain, pairwise
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
@@ -54,6 +55,9 @@ EMPTY: Final = Node(0, [], [])
 
 Entry = tuple[bytes, bytes]
 
+_entries_below: Final = itemgetter(2)
+"""Of a `Ref`."""
+
 
 class Pages(Protocol):
     """Reads and writes the pages of one collection."""
@@ -70,7 +74,7 @@ class Pages(Protocol):
 
 def count(node: Node) -> int:
     """Return the number of entries below a node."""
-    return sum([ref[2] for ref in node.values]) if node.level else len(node.values)
+    return sum(map(_entries_below, node.values)) if node.level else len(node.values)
 
 
 def find(pages: Pages, node: Node, key: bytes) -> tuple[int, bytes | None]:
@@ -78,11 +82,18 @@ def find(pages: Pages, node: Node, key: bytes) -> tuple[int, bytes | None]:
     before = 0
     while node.level:
         child = max(0, bisect_right(node.keys, key) - 1)
-        before += sum([ref[2] for ref in node.values[:child]])
+        before += sum(map(_entries_below, node.values[:child]))
         (node,) = pages.read(node.values[child : child + 1])
     at = bisect_left(node.keys, key)
     there = at < len(node.keys) and node.keys[at] == key
     return before + at, node.values[at] if there else None
+
+
+def last_key(pages: Pages, node: Node) -> bytes:
+    """Return the highest key; it is empty if there is none."""
+    while node.level:
+        (node,) = pages.read(node.values[-1:])
+    return node.keys[-1] if node.keys else b""
 
 
 def values_of(pages: Pages, root: Node, keys: Iterable[bytes]) -> dict[bytes, bytes]:
@@ -276,7 +287,7 @@ def _drop(pages: Pages, ref: Ref, level: int) -> None:
 
 
 def _ends(node: Node) -> list[int]:
-    return list(accumulate([ref[2] for ref in node.values]))
+    return list(accumulate(map(_entries_below, node.values)))
 
 
 def _fitting(node: Node, at: int, new: int) -> list[Node]:
@@ -286,14 +297,14 @@ def _fitting(node: Node, at: int, new: int) -> list[Node]:
     """
     if not node.keys:
         return []
+    total = node.size_bytes + len(node.keys) * (_REF_BYTES if node.level else _ENTRY_BYTES)
+    if total <= PAGE_BYTES:
+        return [node]
     if node.level:
         sizes = [len(key) + _REF_BYTES for key in node.keys]
     else:
         lengths = zip(map(len, node.keys), map(len, node.values), strict=True)
         sizes = [key + value + _ENTRY_BYTES for key, value in lengths]
-    total = sum(sizes)
-    if total <= PAGE_BYTES:
-        return [node]
     fewest = _fewest_children(max(map(len, node.keys))) if node.level else 1
     if at + new == len(sizes):
         cuts = _cuts(sizes, PAGE_BYTES, fewest)

@@ -7,6 +7,7 @@ from itertools import pairwise
 from random import Random
 
 import pytest
+from redis.exceptions import ResponseError
 
 from kvstore.redis import attempts, memory
 from kvstore.redis.lua import process
@@ -101,6 +102,26 @@ async def test_a_script_runs_once_on_pages_that_its_gateway_has(db, runs):
     await db.rpush("list", *MEMBERS)
     assert await db.eval("return redis.call('RPOPLPUSH', 'list', 'list')", 0) == MEMBERS[-1]
     assert len(runs) == 1
+
+
+async def test_a_script_asks_for_no_page_that_the_one_before_has_used(db, monkeypatch):
+    await db.rpush("list", *MEMBERS)
+    rotate = "return redis.call('RPOPLPUSH', KEYS[1], KEYS[1])"
+    assert await db.eval(rotate, 1, "list") == MEMBERS[-1]
+    messages, send = [], Process.send
+    monkeypatch.setattr(Process, "send", lambda self, one: (messages.append(one), send(self, one)))
+    assert await db.eval(rotate, 1, "list") == MEMBERS[-2]
+    assert [type(one) for one in messages] == [Job]
+
+
+async def test_a_script_sees_pages_that_have_changed_since_the_one_before(db, cold):
+    await db.rpush("list", *MEMBERS)
+    swap = "local old = redis.call('LINDEX', KEYS[1], 900) redis.call('LSET', KEYS[1], 900, 1) "
+    with pytest.raises(ResponseError, match="undone"):
+        await db.eval(swap + "error('undone')", 1, "list")
+    assert await db.eval(swap + "return old", 1, "list") == MEMBERS[900]
+    await cold.lset("list", 900, "other")
+    assert await db.eval(swap + "return old", 1, "list") == b"other"
 
 
 async def test_scripts_of_a_transaction_see_the_commands_before_them(db, cold, monkeypatch):

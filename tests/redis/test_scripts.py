@@ -133,3 +133,16 @@ async def test_a_script_publishes_and_pops(gateways, db):
         assert await pipe.execute() == [True, 2]
     with pytest.raises(ResponseError, match="not allowed from read-only"):
         await db.execute_command("EVAL_RO", "return redis.call('set', 'a', 1)", 0)
+
+
+async def test_blocking_commands_do_not_wait_in_a_script(db):
+    await db.rpush("list", "a")
+    pop = "return redis.call('BLPOP', 'list', 0)"
+    assert [await db.eval(pop, 0), await db.eval(pop, 0)] == [[b"list", b"a"], None]
+    assert await db.eval("return redis.call('XREAD', 'BLOCK', 0, 'STREAMS', 's', 0)", 0) is None
+
+
+@pytest.mark.parametrize("cursor", [1, -1, 10**30])
+async def test_a_script_may_send_any_number_as_a_cursor(db, cursor):
+    with pytest.raises(ResponseError, match="invalid cursor"):
+        await db.eval("return redis.call('SCAN', ARGV[1])", 0, cursor)

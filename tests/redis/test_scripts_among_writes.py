@@ -9,6 +9,8 @@ from kvstore.redis.lua.process import Processes
 
 WRITES = {
     "pages": ("LSET", "list", 500, "new"),
+    "first pages": ("RPUSH", "new", *[b"x" * 80] * 100),
+    "long string": ("SET", "new", b"x" * 2_000_000),
     "time to live": ("PEXPIRE", "list", 600_000),
     "string with a time to live": ("SET", "string", "new", "EX", 600),
     "id of an entry": ("XADD", "stream", "*", "field", "value"),

@@ -1,15 +1,9 @@
 """What a gateway and the processes that run its scripts say to each other."""
 
-from __future__ import annotations
+from collections.abc import Sequence
+from typing import Final, NamedTuple, Self
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from kvstore.redis.errors import RedisError
-    from kvstore.redis.records import Head, Node, PageId
-    from kvstore.redis.replies import Encoded
+from kvstore.redis.records import Head, Node, PageId
 
 MEMORY_BYTES_MAX: Final = 64 * 1_048_576
 """What a script may have in Lua, hand out of it at once, and write."""
@@ -29,7 +23,7 @@ class State(NamedTuple):
     listeners: dict[bytes, int]
     """How many subscribers a channel has."""
 
-    def add(self, other: State) -> None:
+    def add(self, other: Self) -> None:
         """Take over what the script has got later."""
         self.heads.update(other.heads)
         self.pages.update(other.pages)
@@ -60,14 +54,14 @@ class Needs(NamedTuple):
     prefixes: set[bytes]
     channels: set[bytes]
 
-    def add(self, other: Needs) -> None:
+    def add(self, other: Self) -> None:
         """Take over what another run needs."""
         self.names.update(other.names)
         self.pages.update(other.pages)
         self.prefixes.update(other.prefixes)
         self.channels.update(other.channels)
 
-    def without(self, state: State) -> Needs:
+    def without(self, state: State) -> "Needs":
         """Return what a state lacks."""
         return Needs(
             {name for name in self.names if name not in state.heads},
@@ -89,14 +83,27 @@ class CursorQuestion(NamedTuple):
     about: int | bytes
 
 
+class Changes(NamedTuple):
+    """What a script has changed: the attributes that `Transaction.merge` takes over."""
+
+    heads: dict[bytes, Head | None]
+    pages: dict[PageId, tuple[int, Node] | None]
+    owners: dict[bytes, bytes | None]
+    created: set[bytes]
+    messages: list[tuple[bytes, bytes]]
+    filled: dict[bytes, None]
+
+
 class Outcome(NamedTuple):
     """The end of a run.
 
     If the state lacked something, the outcome is worth nothing: the script runs again.
     """
 
-    answer: Encoded | RedisError
-    changes: dict[str, Any]
-    """The attributes of the transaction with its changes."""
+    answer: bytes
+    """As the client gets it."""
+    error: str | None
+    """Why the script has failed."""
+    changes: Changes
     read: set[bytes]
     read_pages: dict[PageId, int]

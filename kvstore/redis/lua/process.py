@@ -12,10 +12,10 @@ import socket
 import subprocess
 import sys
 import time
-from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Final
 
 from kvstore.redis.errors import RedisError
+from kvstore.redis.lua.channel import Channel
 from kvstore.system import ALARM, HAS_ALARMS
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,  # Ctrl-C is for the gateway
             )
-        self._connection = Connection(ours.detach())
+        self._channel = Channel(ours.detach())
 
     def send(self, message: Job | State | int | bytes | None) -> None:
         """Begin a script, or give it what it has asked for.
@@ -47,7 +47,7 @@ class Process:
         Raises:
             OSError: the process has ended.
         """
-        self._connection.send(message)
+        self._channel.send(message)
 
     def receive(self, seconds: float) -> Needs | Guess | CursorQuestion | Outcome | None:
         """Wait until the script asks for something or ends; returns None if it goes on.
@@ -55,18 +55,18 @@ class Process:
         Raises:
             EOFError, OSError: the process has ended.
         """
-        return self._connection.recv() if self._connection.poll(max(0.0, seconds)) else None
+        return self._channel.receive() if self._channel.has_message(seconds) else None
 
     async def readable(self) -> None:
         """Wait until there is something to receive."""
         loop, ready = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._connection.fileno(), ready.set)
+        loop.add_reader(self._channel.descriptor, ready.set)
         try:
             await ready.wait()
         finally:
-            loop.remove_reader(self._connection.fileno())
+            loop.remove_reader(self._channel.descriptor)
             if sys.platform != "win32":  # uvloop has changed that
-                os.set_blocking(self._connection.fileno(), True)
+                os.set_blocking(self._channel.descriptor, True)
 
     def end(self) -> RedisError | None:
         """End the process.
@@ -74,7 +74,7 @@ class Process:
         Returns:
             Why its script has no answer; None if the process had ended before the script came.
         """
-        self._connection.close()
+        self._channel.close()
         self._process.kill()
         match self._process.wait():
             case 0:

@@ -4,6 +4,9 @@ It gets the keys that a script names, asks the gateway for other keys and for pa
 what the script would change. If the gateway does not know a record, the script goes on as if there
 was none: so it finds out what else it needs, and the gateway reads all of that in one request.
 
+The process keeps the pages that its last scripts have used. A reference names the content of its
+page (`kvstore.redis.containers`), so a page that is kept is never out of date, only useless.
+
 A script may do what it wants with its process, which ends when the time is over, also while Lua
 compares long strings, or when the gateway has gone.
 """
@@ -13,19 +16,20 @@ from __future__ import annotations
 import signal
 import sys
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Any, Final
 
 import kvstore.redis.commands
 import kvstore.redis.messages  # noqa: F401 - each registers its commands
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
-from kvstore.redis.kept import Cursors
+from kvstore.redis.kept import CURSOR_MAX, Cursors
+from kvstore.redis.lua.channel import Channel
 from kvstore.redis.lua.compiler import flags_of
 from kvstore.redis.lua.interpreter import NESTING_MAX, Interpreter
 from kvstore.redis.lua.jobs import (
     GUESSING_SECONDS_MAX,
     MEMORY_BYTES_MAX,
+    Changes,
     CursorQuestion,
     Guess,
     Job,
@@ -33,18 +37,21 @@ from kvstore.redis.lua.jobs import (
     Outcome,
     State,
 )
+from kvstore.redis.memory import forget_oldest, keep_page
 from kvstore.redis.missing import Missing
-from kvstore.redis.replies import NULL_ARRAY, PONG, Encoded, encode_reply
+from kvstore.redis.replies import NULL_ARRAY, PONG, encode_reply
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
 from kvstore.redis.units import Wait
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from kvstore.redis.records import PageId
+    from kvstore.redis.records import Node, PageId
 
 UNKNOWN_KEYS_MAX: Final = 16
 """After so many keys that the gateway did not know, a run no longer waits to hear of the next."""
+
+PAGES_KEPT_MAX: Final = 256
 
 IDLE_SECONDS_MAX: Final = 60.0
 """After so long without a script, the process ends."""
@@ -62,6 +69,8 @@ class GatewayCursors(Cursors):
 
     def place_of(self, number: int) -> bytes | None:
         """See `Cursors`."""
+        if not 0 < number <= CURSOR_MAX:  # a message has no room for very long numbers
+            return None
         place: bytes | None = self._ask(CursorQuestion(number))
         return place
 
@@ -69,8 +78,10 @@ class GatewayCursors(Cursors):
 class Worker:
     """Runs scripts, and carries out their commands."""
 
-    def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._pages: dict[PageId, tuple[int, Node]] = {}
+        """The pages that were used last."""
         self._interpreter = Interpreter(self._call)
         self._job: Job
         self._tx: Transaction
@@ -84,19 +95,25 @@ class Worker:
         """Run the script."""
         self._job, self._calls, self._lacking = job, 0, set()
         self._unknown_keys = 0
-        known = Known({}, {}, self._listeners, cursors=GatewayCursors(self._ask))
+        known = Known({}, self._pages, self._listeners, cursors=GatewayCursors(self._ask))
         self._tx = tx = Transaction(known, job.now_ms)
         self._learn(job.state)
-        answer: Encoded | RedisError
+        answer, error = b"", None
         try:
             value = self._interpreter.run(job.source, job.keys, job.arguments)
-            answer = Encoded(encode_reply(value, job.protocol))
-        except RedisError as error:
-            answer = error
-        return Outcome(answer, _changes(tx), tx.read, tx.read_pages)
+            answer = encode_reply(value, job.protocol)
+        except RedisError as fault:
+            error = str(fault)
+        changes = Changes(tx.heads, tx.pages, tx.owners, tx.created, tx.messages, tx.filled)
+        return Outcome(answer, error, changes, tx.read, tx.read_pages)
 
     def tidy(self) -> None:
-        """Forget what a script has left in memory."""
+        """Forget what a script has left in memory, except for pages."""
+        for (page, revision), node in self._tx.known.held.items():
+            keep_page(self._pages, page, (revision, node))
+        for page, written in self._tx.pages.items():
+            keep_page(self._pages, page, written)
+        forget_oldest(self._pages, PAGES_KEPT_MAX)
         if self._interpreter.is_large:
             self._interpreter = Interpreter(self._call)
 
@@ -189,35 +206,25 @@ class Worker:
         """Return the gateway's answer. The time until it comes is not the script's."""
         seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
         try:
-            self._connection.send(question)
-            return None if isinstance(question, Guess) else self._connection.recv()
+            self._channel.send(question)
+            return None if isinstance(question, Guess) else self._channel.receive()
         finally:
             signal.setitimer(signal.ITIMER_REAL, max(seconds, 1e-6))
-
-
-def _changes(tx: Transaction) -> dict[str, Any]:
-    """Return the attributes that `Transaction.merge` takes over: a part shares all others."""
-    part = vars(tx.inner())
-    own = {name: value for name, value in vars(tx).items() if part[name] is not value}
-    del own["outer"]
-    return own
 
 
 def main(arguments: Sequence[str]) -> None:
     """Run scripts until the gateway has gone."""
     sys.setrecursionlimit(10 * NESTING_MAX)
-    connection = Connection(int(arguments[0]))
-    connection.send(None)  # ready
+    channel = Channel(int(arguments[0]))
+    channel.send(None)  # ready
     with suppress(EOFError, ConnectionError):
-        worker = Worker(connection)
-        while True:
-            if not connection.poll(IDLE_SECONDS_MAX):
-                return
-            job = connection.recv()
+        worker = Worker(channel)
+        while channel.has_message(IDLE_SECONDS_MAX):
+            job = channel.receive()
             signal.setitimer(signal.ITIMER_REAL, job.seconds_max)
             outcome = worker.carry_out(job)
             signal.setitimer(signal.ITIMER_REAL, 0)
-            connection.send(outcome)
+            channel.send(outcome)
             worker.tidy()
 
 
