@@ -39,6 +39,7 @@ import sys
 import threading
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
@@ -50,6 +51,7 @@ from kvstore.log import get_logger
 from kvstore.setting_values import CACHE_BYTES_DEFAULT
 from kvstore.storage.content_files import ContentFiles
 from kvstore.storage.disk_space import MIB
+from kvstore.storage.empty_ranges import EmptyRanges
 from kvstore.storage.engine import (
     Batch,
     Cursor,
@@ -95,7 +97,14 @@ _COMPACTED_BYTES_MAX = 1 << 30
 """A larger store is not compacted as a whole."""
 
 SKIPPED_KEYS_MAX = 1_000
-"""Deleted keys that `unused` and a reverse scan pass before they give up."""
+"""Deleted keys that `unused` passes before it gives up."""
+
+TOMBSTONES_MAX = 200
+"""Deleted keys in a row that a scan passes before it asks `EmptyRanges`: that costs about as much
+as the second iterator which it needs then."""
+
+_GAVE_UP = "Result incomplete"
+"""How the error of an iterator begins that has passed too many deleted keys."""
 
 _BACKGROUND_NICE = 5
 """RocksDB's threads get a third of the CPU time of the event loop if time is short. With less
@@ -154,6 +163,8 @@ class RocksBatch(msgspec.Struct, eq=False):
     families: list[rocksdict.ColumnFamily]
     """Shared with the engine, which empties it on close: a handle would keep the files open."""
     has_ranges: bool = False
+    rows: list[tuple[Table, list[tuple[bytes, bytes | None]]]] = []
+    """What was put, for `EmptyRanges`."""
 
     def __len__(self) -> int:
         return len(self.raw)
@@ -161,6 +172,7 @@ class RocksBatch(msgspec.Struct, eq=False):
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Set a key."""
         self.raw.put(key, value, self.families[table])
+        self.rows.append((table, [(key, value)]))
 
     def delete(self, table: Table, key: bytes) -> None:
         """Remove a key."""
@@ -169,6 +181,7 @@ class RocksBatch(msgspec.Struct, eq=False):
     def change(self, table: Table, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Set or remove many keys."""
         put, family = self.raw.put, self.families[table]
+        self.rows.append((table, rows := list(rows)))
         for key, value in rows:
             if value is None:
                 self.raw.delete(key, family)
@@ -290,6 +303,10 @@ class RocksEngine:
         self._reclaiming = threading.Lock()
         self._cursors: WeakSet[RocksCursor] = WeakSet()
         self._unchecked = unchecked_reads()
+        self._empty = [
+            EmptyRanges(partial(self._first_key, table), partial(self._last_key, table))
+            for table in Table
+        ]
         self.files = ContentFiles(path)
         self._refuse_headless()
         damaged = access is OpenMode.READ_DAMAGED
@@ -370,6 +387,9 @@ class RocksEngine:
         assert isinstance(batch, RocksBatch)
         if self._failed_write is not None:
             raise self._failed_write
+        for table, rows in batch.rows:
+            if self._empty[table].bounds:
+                self._empty[table].cut(rows)
         try:
             self._db.write(batch.raw)
             self._has_dropped |= batch.has_ranges
@@ -407,60 +427,76 @@ class RocksEngine:
         size: int | None = None,
         reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
-        """Return the first pairs of a range, in order (0.35 us each; an iterator takes 30)."""
-        if begin >= end:
-            return []
-        left, whole = sys.maxsize if size is None else size, self.files.whole
-        if reverse:
-            return self._scan_reverse(table, begin, end, limit, left)
-        iterator = self._iterator(table, begin, end)
-        next_key, next_value, step = iterator.key, iterator.value, iterator.next
+        """Return the first pairs of a range, in order (0.35 us each; an iterator takes 30).
+
+        Many deleted keys in a row cost their time only once (`kvstore.storage.empty_ranges`).
+        """
+        left = sys.maxsize if size is None else size
+        empty = self._empty[table]
         found: list[tuple[bytes, bytes]] = []
-        while len(found) < limit and left > 0 and (key := next_key()) is not None:
-            value = next_value()
-            if table is Table.CONTENT:
-                value = whole(value)
-            found.append((key, value))
-            left -= len(key) + len(value)
-            step()
-        self.check(iterator)
+        if empty.bounds:
+            begin = empty.skip(begin)
+        while begin < end and len(found) < limit and left > 0:
+            rows, is_stuck = self._read(table, begin, end, limit - len(found), left, reverse)
+            if not is_stuck:
+                return found + rows if found else rows
+            if reverse:
+                key = empty.last_key(begin, rows[-1][0] if rows else end)
+                end = begin if key is None else key
+            else:
+                key = empty.first_key(rows[-1][0] + b"\0" if rows else begin, end)
+                begin = end if key is None else key + b"\0"
+            if key is not None:  # a new iterator might give up again, at the key's old versions
+                rows.append((key, cast("bytes", self.get(table, key))))
+            found += rows
+            left -= sum([len(key) + len(value) for key, value in rows])
         return found
 
-    def _scan_reverse(
-        self, table: Table, begin: bytes, end: bytes, limit: int, size: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Return the last pairs of a range, whatever has been deleted below it.
-
-        An iterator without a lower bound steps over all deleted keys below the range to find that
-        the range has ended. So it gives up after some, and a second one stops at the first key.
-        """
-        with suppress(EngineError):  # if it is damage in the range, the second one reports it
-            return self._step_back(table, begin, end, limit, size, SKIPPED_KEYS_MAX)
-        first = self.scan(table, begin, end, limit=1)
-        return self._step_back(table, first[0][0], end, limit, size, 0) if first else []
-
-    def _step_back(
-        self, table: Table, begin: bytes, end: bytes, limit: int, size: int, skipped_max: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Read a range backwards. Fail after ``skipped_max`` deleted keys in a row (0: never)."""
+    def _read(
+        self, table: Table, begin: bytes, end: bytes, limit: int, size: int, reverse: bool
+    ) -> tuple[list[tuple[bytes, bytes]], bool]:
+        """Return pairs of a range, and whether too many tombstones in a row ended the reading."""
         options = rocksdict.ReadOptions()
         options.set_iterate_upper_bound(end)
-        options.set_max_skippable_internal_keys(skipped_max)
+        options.set_max_skippable_internal_keys(TOMBSTONES_MAX)
         iterator = self._new_iterator(table, options)
+        if reverse:
+            iterator.seek_to_last()
+        else:
+            iterator.seek(begin)
+        next_key, next_value = iterator.key, iterator.value
+        step, has_files = iterator.prev if reverse else iterator.next, table is Table.CONTENT
         found: list[tuple[bytes, bytes]] = []
-        step, key = iterator.seek_to_last, end
-        while len(found) < limit and size > 0 and key != begin:
-            step()
-            step, key = iterator.prev, iterator.key()
-            if key is None or key < begin:
-                break
-            value = iterator.value()
-            if table is Table.CONTENT:
-                value = self.files.whole(value)
+        while (key := next_key()) is not None and key >= begin:
+            value = self.files.whole(next_value()) if has_files else next_value()
             found.append((key, value))
             size -= len(key) + len(value)
+            if len(found) == limit or size <= 0:
+                return found, False
+            step()
+        try:
+            iterator.status()
+        except Exception as exc:
+            # Backwards, the iterator also reads below the range. If there is damage in the range
+            # itself, the search for the next key reports it.
+            if reverse or str(exc).startswith(_GAVE_UP):
+                return found, True
+            raise self.translated(exc) from exc
+        return found, False
+
+    def _first_key(self, table: Table, begin: bytes, end: bytes) -> bytes | None:
+        iterator = self._iterator(table, begin, end)
         self.check(iterator)
-        return found
+        return cast("bytes | None", iterator.key())
+
+    def _last_key(self, table: Table, end: bytes) -> bytes:
+        """Return the highest key below ``end``. With no lower bound, there must be one nearby."""
+        options = rocksdict.ReadOptions()
+        options.set_iterate_upper_bound(end)
+        iterator = self._new_iterator(table, options)
+        iterator.seek_to_last()
+        self.check(iterator)
+        return cast("bytes", iterator.key())
 
     def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:
         """Return those of these with which no key begins (2 us each); see `Engine.unused`."""

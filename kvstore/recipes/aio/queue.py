@@ -199,9 +199,9 @@ class AsyncQueue:
     async def _free(self) -> list[tuple[str, bool]]:
         """Return the first jobs that may be taken: the number, and whether it was tried before.
 
-        In front of the queue are tombstones, and to pass one takes a node as long
-        as a key that exists. So a worker goes on where it found free jobs last. It begins in front
-        if it finds none, and otherwise often enough to find jobs whose pause is over.
+        In front of the queue are the jobs that are taken or delayed, and on nodes before 0.5 also
+        tombstones that cost time. So a worker goes on where it found free jobs last. It begins in
+        front if it finds none, and otherwise often enough to find jobs whose pause is over.
         """
         if boot_time() >= self._front_at:
             self.begin_in_front()

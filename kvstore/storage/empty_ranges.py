@@ -1,0 +1,106 @@
+"""Remembers ranges of a table that hold only tombstones, so that scans jump over them.
+
+RocksDB keeps a tombstone for each deleted key until a compaction removes it, and an iterator steps
+over them one by one. A queue, a sorted set or the index of expiry times is read at its front, where
+all its deleted keys lie, so each read would cost as much as everything that was ever taken.
+
+A scan that meets many tombstones in a row finds the next key with `EmptyRanges.first_key` or
+`last_key`, which note the range that they crossed. A put into such a range cuts the range. The one
+invariant is that no key exists in a noted range; to forget one costs only time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+RANGES_MAX: Final = 16_384
+"""Ranges of one table: a few megabytes with usual keys. With more, all are forgotten."""
+
+
+class EmptyRanges:
+    """The ranges of one table in which no key exists.
+
+    Args:
+        first: Asks the table for the lowest key with ``begin <= key < end``, or None.
+        last: Asks it for the highest key below a bound; only called if there is one.
+    """
+
+    def __init__(
+        self, first: Callable[[bytes, bytes], bytes | None], last: Callable[[bytes], bytes]
+    ) -> None:
+        self._first = first
+        self._last = last
+        self.bounds: list[bytes] = []
+        """The begin and the end of each range, in ascending order."""
+        self._cuts: set[bytes] = set()
+        """The bounds that were made by puts."""
+
+    def skip(self, key: bytes) -> bytes:
+        """Return the end of the range in which this key lies, or else the key."""
+        at = bisect_right(self.bounds, key)
+        return self.bounds[at] if at & 1 else key
+
+    def first_key(self, begin: bytes, end: bytes) -> bytes | None:
+        """Return the lowest key with ``begin <= key < end``, or None."""
+        low, found = begin, None
+        while found is None and (low := self.skip(low)) < end:
+            at = bisect_right(self.bounds, low)
+            high = min(self.bounds[at], end) if at < len(self.bounds) else end
+            found, low = self._first(low, high), high
+        self._add(begin, end if found is None else found)
+        return found
+
+    def last_key(self, begin: bytes, end: bytes) -> bytes | None:
+        """Return the highest key with ``begin <= key < end``, or None."""
+        high, found = end, None
+        while found is None and high > begin:
+            at = bisect_left(self.bounds, high)
+            low = max(self.bounds[at - 1], begin) if at else begin
+            if not at & 1 and self.first_key(low, high) is not None:
+                found = self._last(high)
+            high = low
+        self._add(begin if found is None else found + b"\0", end)
+        return found
+
+    def cut(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Take the keys that are put out of their ranges; deletes (None) change nothing.
+
+        The first put splits a range. Later ones only shorten the halves, on the side of the first.
+        Otherwise each job that joins a queue would leave a range of its own.
+        """
+        bounds, cuts = self.bounds, self._cuts
+        for key, value in rows:
+            if value is None or not (at := bisect_right(bounds, key)) & 1:
+                continue
+            begin, end, above = bounds[at - 1], bounds[at], key + b"\0"
+            kept: list[bytes] = []
+            if begin < key and begin not in cuts:
+                kept += begin, key
+            if above < end and end not in cuts:
+                kept += above, end
+            self._replace(at - 1, at + 1, kept)
+            cuts.update(bound for bound in kept if bound not in (begin, end))
+
+    def _add(self, begin: bytes, end: bytes) -> None:
+        """Note an empty range, and join it with those that it touches."""
+        if begin >= end:
+            return
+        if len(self.bounds) >= 2 * RANGES_MAX:
+            self._replace(0, len(self.bounds), [])
+        low, high = bisect_left(self.bounds, begin), bisect_right(self.bounds, end)
+        if low & 1:
+            low -= 1
+            begin = self.bounds[low]
+        if high & 1:
+            end = self.bounds[high]
+            high += 1
+        self._replace(low, high, [begin, end])
+        self._cuts -= {begin, end}
+
+    def _replace(self, low: int, high: int, new: list[bytes]) -> None:
+        self._cuts.difference_update(bound for bound in self.bounds[low:high] if bound not in new)
+        self.bounds[low:high] = new
