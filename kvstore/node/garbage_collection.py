@@ -3,6 +3,13 @@
 The rules, and why they are safe, are in `cluster.large_values`. A round looks at all slots, a few
 at a time. It costs nothing where no large value was ever stored.
 
+A slot in which nothing was left to do is *settled*, and is skipped until it changes. That is enough
+for upload records, which share a slot with their key. A part becomes an orphan by a delete in
+another slot, so all parts are checked again when this node has deleted any hidden record, as
+primary or replica. If it holds no copy of that slot it may see nothing; so they are also checked
+from time to time, the more seldom the more there are. An idle node does the same little work
+whatever it holds.
+
 Every replica gives the space of deleted parts back to the disk by itself. Files with the content of
 one part (`storage.content_files`) are deleted at once, and those that a crash has left over when
 the node starts. What lies in the store's own files stays there until there is enough of it, or some
@@ -12,10 +19,11 @@ time has passed (`Engine.reclaim`).
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -45,7 +53,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from kvstore.client.transport.in_process import NodeInProcess
-    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.ballot import NodeId, Position
     from kvstore.cluster.large_values import Upload
     from kvstore.cluster.replication.slot import Slot
     from kvstore.cluster.slot_table import SlotTable
@@ -64,6 +72,9 @@ UPLOADS_PER_STEP: Final = 1_000
 EXISTS_FOR_S: Final = 60.0
 """After an upload record was found, the node does not ask for it again for this long."""
 
+IDLE_PARTS_PER_S: Final = 10
+"""So many parts a second, on average, are checked again without a sign of a delete."""
+
 TIMEOUT_S: Final = 10.0
 
 UNREADABLE_MAX: Final = 1_000
@@ -80,6 +91,14 @@ for this long. So a million files take six seconds."""
 RECLAIM_PARTS: Final = 256
 RECLAIM_AFTER_S: Final = 60.0
 """Space is given back after so many deleted parts, or so long after the first one."""
+
+
+class _Checked(NamedTuple):
+    """The parts of a slot at a position, whose upload records all existed at a time."""
+
+    position: Position
+    at: float
+    parts: int
 
 
 class GarbageCollection:
@@ -117,6 +136,13 @@ class GarbageCollection:
         """Upload -> the version of its record, and since when its key has not referred to it."""
         self._exists: dict[bytes, float] = {}
         """Upload -> when its record was found last."""
+        self._uploads_settled: dict[int, Position] = {}
+        """Slot -> the position at which its keys referred to all its upload records."""
+        self._parts_settled: dict[int, _Checked] = {}
+        self._doubted_at = now()
+        """An upload record that was found before this time may be gone."""
+        self._removed = 0
+        """`TickStore.hidden_removed_total` at that time."""
         self._unreadable: set[bytes] = set()
         """Keys of records that were logged because they cannot be read."""
         self._reclaimed = 0
@@ -137,6 +163,8 @@ class GarbageCollection:
                 continue
             for first in range(0, count, step):
                 await asyncio.sleep(ROUND_S * step / count)
+                if self._removed != self._store.hidden_removed_total:
+                    self._removed, self._doubted_at = self._store.hidden_removed_total, self._now()
                 for number in range(first, min(first + step, count)):
                     with going_on(f"garbage collection in slot {number}"):
                         await self._look_at(number)
@@ -144,27 +172,51 @@ class GarbageCollection:
                 await self._reclaim()
             oldest = self._now() - 2 * ROUND_S - EXISTS_FOR_S
             self._exists = {u: at for u, at in self._exists.items() if at > oldest}
+            parts = sum(checked.parts for checked in self._parts_settled.values())
+            if self._now() - self._doubted_at >= max(EXISTS_FOR_S, parts / IDLE_PARTS_PER_S):
+                self._doubted_at = self._now()
 
     async def _look_at(self, number: int) -> None:
         slot = self._table.slots[number]
-        if slot is None or self._table.leader_of(number) != self._me or self._is_needed():
+        if slot is None or self._table.leader_of(number) != self._me:
+            self._parts_settled.pop(number, None)
+            return
+        position, checked = slot.position, self._parts_settled.get(number)
+        if self._is_needed():
             return
         with suppress(KVError, Damage):  # the next round looks again
-            begin = UPLOADS
-            while rows := self._store.scan(
-                slot.prefix, begin, UPLOADS_PER_STEP, within=UPLOADS, hidden=True
+            if self._uploads_settled.get(number) != position:
+                await self._look_at_uploads(slot)
+            if (
+                checked is None
+                or checked.position != position
+                or (checked.parts and checked.at < self._doubted_at)
             ):
-                begin = rows[-1][0] + b"\0"
-                await self._delete_garbage(slot, rows)
-                await asyncio.sleep(0)
-            after = b""
-            while keys := self._store.part_keys(slot.prefix, after, PARTS_PER_STEP):
-                after = keys[-1]
-                await self._delete_orphans(keys)
+                await self._look_at_parts(slot)
 
-    async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> None:
-        """Delete those of these upload records that are garbage, with their parts."""
-        for key, upload, version in self._find_garbage(slot, rows):
+    async def _look_at_uploads(self, slot: Slot) -> None:
+        position, begin, is_settled = slot.position, UPLOADS, True
+        while rows := self._store.scan(
+            slot.prefix, begin, UPLOADS_PER_STEP, within=UPLOADS, hidden=True
+        ):
+            begin = rows[-1][0] + b"\0"
+            is_settled &= await self._delete_garbage(slot, rows)
+            await asyncio.sleep(0)
+        if is_settled:
+            self._uploads_settled[slot.number] = position
+
+    async def _look_at_parts(self, slot: Slot) -> None:
+        position, after, count, is_settled = slot.position, b"", 0, True
+        while keys := self._store.part_keys(slot.prefix, after, PARTS_PER_STEP):
+            after, count = keys[-1], count + len(keys)
+            is_settled &= await self._delete_orphans(keys)
+        at = self._doubted_at if is_settled else -math.inf
+        self._parts_settled[slot.number] = _Checked(position, at, count)
+
+    async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> bool:
+        """Delete those of these upload records that are garbage; return whether all are in use."""
+        garbage = self._find_garbage(slot, rows)
+        for key, upload, version in garbage:
             deadline, upload_id = self._now() + TIMEOUT_S, key[len(UPLOADS) :]
             try:
                 await self._driver.run(
@@ -172,6 +224,7 @@ class GarbageCollection:
                 )
             except _UNREADABLE as error:
                 self._report(key, error)
+        return not garbage and not any(key[len(UPLOADS) :] in self._since for key, _ in rows)
 
     def _find_garbage(
         self, slot: Slot, rows: list[tuple[bytes, bytes]]
@@ -206,9 +259,10 @@ class GarbageCollection:
             self._unreadable.add(key)
             log.error("unreadable record of a large value", key=repr(key), error=str(error))
 
-    async def _delete_orphans(self, keys: list[bytes]) -> None:
+    async def _delete_orphans(self, keys: list[bytes]) -> bool:
+        """Delete the orphans among these parts; return whether none of them is in doubt."""
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        now = self._now()
+        now, uploads = self._now(), set()
         for key in keys:
             assert key.startswith(PARTS)
             try:
@@ -216,11 +270,15 @@ class GarbageCollection:
             except ValueError as error:
                 self._report(key, error)
                 continue
+            uploads.add(upload)
             if now - self._exists.get(upload, -EXISTS_FOR_S) >= EXISTS_FOR_S:
                 parts[upload].append(key)
         if parts:
             exist = await self._driver.run(delete_orphans(self._core, now + TIMEOUT_S, parts))
+            for upload in parts:
+                self._exists.pop(upload, None)
             self._exists.update(dict.fromkeys(exist, now))
+        return all(self._exists.get(upload, -math.inf) >= self._doubted_at for upload in uploads)
 
     async def _left_over_files(self) -> set[bytes]:
         """Return the files without a row from before this start."""

@@ -64,6 +64,8 @@ class TickStore:
         """Whether there may be hidden records."""
         self.parts_removed_total = 0
         """Parts of large values that were deleted one by one."""
+        self.hidden_removed_total = 0
+        """Batches that deleted hidden records, and dropped generations that may have had some."""
         self._dropped = False
         """Whether the batch drops a generation; it is then written before anything is read."""
         self.is_written = False
@@ -326,6 +328,7 @@ class TickStore:
         end = keyspace.prefix_end(prefix)
         if self.has_content:
             self._drop_files(prefix, end)
+            self.hidden_removed_total += 1
         for table in (_RECORDS, _LOG, _CONTENT) if self.has_content else (_RECORDS, _LOG):
             self._batch.delete_range(table, prefix, end)
         if self.has_content:
@@ -371,6 +374,7 @@ class TickStore:
     def _take_hidden(self, batch: Batch) -> None:
         self.has_content = True
         hidden, self._hidden = self._hidden, {}
+        self.hidden_removed_total += None in hidden.values()
         parts = [key for key in hidden if key.startswith(PARTS, PREFIX_BYTES)]
         listed: list[tuple[bytes, bytes | None]] = []
         for key in parts:

@@ -15,8 +15,9 @@ from kvstore.cluster.records import MANIFEST_FORMAT, encode_record, record_versi
 from kvstore.errors import Unavailable
 from kvstore.node import garbage_collection
 from kvstore.storage.engine import Table
-from kvstore.storage.keyspace import PART_ROW, PREFIX_BYTES
+from kvstore.storage.keyspace import PART_ROW, PREFIX_BYTES, prefix_end
 from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.tick_store import TickStore
 from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
@@ -126,3 +127,41 @@ def test_garbage_behind_many_live_uploads_is_found(
             db.delete(f"{{slot}}{number}")
         wait_for_blob_bytes(tmp_path, 2 * len(DATA))
         assert db.get("{slot}0") == DATA
+
+
+@pytest.mark.parametrize("sees_the_delete", [True, False])
+def test_an_idle_node_reads_nothing_again_and_still_finds_orphans(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sees_the_delete: bool
+) -> None:
+    monkeypatch.setattr(garbage_collection, "IDLE_PARTS_PER_S", 1e-9)
+    collection, looks, reads = garbage_collection.GarbageCollection, [], []
+    look_at = collection._look_at
+    monkeypatch.setattr(collection, "_look_at", lambda me, n: looks.append(n) or look_at(me, n))
+    with kvstore.open(tmp_path, timeout=60, durability="os") as db:
+        for key in ("kept", "deleted"):
+            db.put(key, DATA[: 2 * MIB])
+        node = db._driver.transport._node
+        for name in ("_look_at_uploads", "_look_at_parts"):
+            read = getattr(collection, name)
+            monkeypatch.setattr(
+                collection, name, lambda me, slot, read=read: reads.append(1) or read(me, slot)
+            )
+
+        def rests_for_five_rounds() -> bool:
+            if reads:
+                reads.clear()
+                looks.clear()
+            return looks.count(0) > 5
+
+        def parts() -> int:
+            return len(node.engine.scan(Table.META, PART_ROW, prefix_end(PART_ROW), limit=99))
+
+        wait_for(rests_for_five_rounds, "nothing is read any more")
+        before = parts()
+        if not sees_the_delete:  # as a node without a copy of the key's slot
+            unchanging = property(lambda _: 0, lambda *_: None)
+            monkeypatch.setattr(TickStore, "hidden_removed_total", unchanging, raising=False)
+            monkeypatch.setattr(garbage_collection, "IDLE_PARTS_PER_S", 10)
+        db.delete("deleted")
+        wait_for(lambda: parts() == before // 2, "the parts of one value are gone")
+        assert db.get("kept") == DATA[: 2 * MIB]

@@ -192,7 +192,10 @@ def nothing_is_collected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def orphans_are_left(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GarbageCollection, "_delete_orphans", nothing)
+    async def none_in_doubt(*_: object) -> bool:
+        return True
+
+    monkeypatch.setattr(GarbageCollection, "_delete_orphans", none_in_doubt)
 
 
 def content_in_use_is_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
