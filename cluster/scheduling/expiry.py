@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Slot
 
+LOOK_WORK = 2
+"""The work for a slot in which nothing is due. A new primary looks at 4,096 slots in a second."""
+
 DAMAGE_RETRY_MS = 10_000
 """What cannot be read is tried again after this time; the scrub repairs it meanwhile."""
 
@@ -102,7 +105,8 @@ class Expiry:
                 ctx.expiries.pop(number, None)  # the next primary looks at it
             elif primary.serving and primary.handing_to is None and not self._is_in_flight(number):
                 found.append(due := _Due(slot, primary, [], []))
-                work -= max(_read_due(due, work, ctx), EXPIRY_SLOT_KEYS_MIN)
+                read = _read_due(due, work, ctx)
+                work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else LOOK_WORK
         return found, work
 
     def _carry_out(self, due: _Due, ctx: Context) -> None:
