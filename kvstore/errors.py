@@ -240,8 +240,6 @@ def error_text(number: int) -> str:
 def _refused_certificate(why: str) -> str:
     """Say why a certificate is refused, and what to do about it.
 
-    >>> _refused_certificate("certificate has expired")
-    'its certificate has expired: make a new one with `kvstore certs renew`'
     >>> _refused_certificate("CA cert does not include key usage extension")[:54]
     'its authority lacks what Python 3.13 and newer insist '
     """
@@ -252,7 +250,11 @@ def _refused_certificate(why: str) -> str:
             f"certificate with this name (kvstore certs node NAME --host {host})"
         )
     if "expired" in why:
-        return "its certificate has expired: make a new one with `kvstore certs renew`"
+        return (  # `ssl` does not tell which certificate of the chain it is
+            "its certificate has expired: make a new one with `kvstore certs renew`. If `kvstore "
+            'certs show` says that the authority has expired, see docs/security.md, "A new '
+            'authority"'
+        )
     if "not yet valid" in why:
         return "its certificate is not valid yet: is the clock of this machine behind?"
     if "key usage" in why.lower() or "key identifier" in why.lower():
@@ -262,5 +264,6 @@ def _refused_certificate(why: str) -> str:
         )
     return (
         f"its certificate is not trusted ({why or 'TLS gives no reason'}): use the ca.crt of its "
-        "cluster (KVSTORE_CERTS, ?certs=, --certs)"
+        "cluster (KVSTORE_CERTS, ?certs=, --certs). If the cluster has a new authority, copy that "
+        "file again"
     )

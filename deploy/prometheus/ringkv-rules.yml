@@ -78,3 +78,9 @@ groups:
       - alert: RingkvCertificateExpires
         expr: kvstore_certificate_expiry_seconds < 30 * 86400
         labels: {severity: ticket}
+      - alert: RingkvAuthorityExpires
+        expr: min by (job) (kvstore_authority_expiry_seconds) < 90 * 86400
+        labels: {severity: ticket}
+      - alert: RingkvTokenExpires
+        expr: max by (job) (kvstore_tokens_expiring) > 0
+        labels: {severity: ticket}

@@ -69,6 +69,7 @@ def node(folder: Path, name: str, hosts: tuple[str, ...]) -> None:
     create_node_certificate(folder, made, hosts)
     click.echo(f"made {made}/ca.crt, node.crt and node.key", err=True)
     click.echo(f"next: copy {made} to the node's machine, and start it with --certs", err=True)
+    _warn_of_authority(folder)
 
 
 @certs.command()
@@ -80,11 +81,41 @@ def renew(folder: Path, names: tuple[str, ...]) -> None:
     Copy the new files to the nodes' machines, or run scripts/bootstrap_cluster.sh again, which does
     it. A running node takes them up within seconds, without a restart.
     """
-    from kvstore.security.certificates import renew_certificates
+    from kvstore.security.certificates import folders_of_nodes, renew_certificates
 
-    folders = [folder / name for name in names] or [folder, *_folders_of_nodes(folder)]
+    folders = [folder / name for name in names] or [folder, *folders_of_nodes(folder)]
     _print("table", [shown for each in folders for shown in renew_certificates(folder, each)])
     click.echo("next: copy the files to the nodes' machines; running nodes take them up", err=True)
+    _warn_of_authority(folder)
+
+
+@certs.command(name="add-authority")
+@_folder_option
+def add_authority(folder: Path) -> None:
+    """Begin to replace the authority: make a new one, and trust it beside the old one.
+
+    For an authority that expires, and after the loss of a key. The cluster keeps serving.
+    docs/security.md has all steps, under "A new authority".
+    """
+    from kvstore.security import certificates
+
+    certificates.add_authority(folder)
+    click.echo(f"{folder}/ca.crt has the new authority and the old one", err=True)
+    click.echo("next: copy it to all nodes and clients; only then `kvstore certs renew`", err=True)
+
+
+@certs.command(name="drop-old-authority")
+@_folder_option
+def drop_old_authority(folder: Path) -> None:
+    """Finish replacing the authority: stop trusting the old one.
+
+    Run it when all nodes have certificates of the new authority, from `kvstore certs renew`.
+    """
+    from kvstore.security.certificates import drop_old_authorities
+
+    drop_old_authorities(folder)
+    click.echo(f"{folder}/ca.crt has only the new authority", err=True)
+    click.echo("next: copy it to all nodes and clients", err=True)
 
 
 @certs.command()
@@ -92,9 +123,9 @@ def renew(folder: Path, names: tuple[str, ...]) -> None:
 @output_option
 def show(folder: Path, output: str) -> None:
     """List the certificates of the authority and of its nodes."""
-    from kvstore.security.certificates import show_certificates
+    from kvstore.security.certificates import folders_of_nodes, show_certificates
 
-    folders = [folder, *_folders_of_nodes(folder)]
+    folders = [folder, *folders_of_nodes(folder)]
     _print(
         output,
         [
@@ -106,8 +137,18 @@ def show(folder: Path, output: str) -> None:
     )
 
 
-def _folders_of_nodes(folder: Path) -> list[Path]:
-    return sorted(file.parent for file in folder.glob("*/node.crt"))
+def _warn_of_authority(folder: Path) -> None:
+    """Say so if a new certificate will be refused before its own end."""
+    from kvstore.security.certificates import CERTIFICATE_DAYS, read_certificate
+    from kvstore.security.expiry import NEW_AUTHORITY, days_until
+
+    end = read_certificate(folder / "ca.crt").expires
+    if days_until(end) < CERTIFICATE_DAYS:
+        click.echo(
+            f"warning: the authority expires on {end:%Y-%m-%d}, and these certificates with it. "
+            f"Before that, {NEW_AUTHORITY}",
+            err=True,
+        )
 
 
 def _print(output: str, certificates: list[Shown]) -> None:

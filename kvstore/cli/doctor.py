@@ -35,7 +35,7 @@ from kvstore.cli.output import (
 )
 from kvstore.client.address import parse_url
 from kvstore.client.transport.dialling import dial_async
-from kvstore.errors import Unavailable, system_reason
+from kvstore.errors import SetupError, Unavailable, system_reason
 from kvstore.security.tls import client_context
 from kvstore.storage.installed import why_no_engine
 from kvstore.system import PLAIN_BUILD, disk_usage, open_files_limits, python_build, sync_file
@@ -98,7 +98,10 @@ def doctor(url: str, timeout: float, output: str, directory: Path) -> int:
 
     -o name lists only the checks that are not ok. The exit status is 1 if a check is bad.
     """
-    groups = {"cluster": asyncio.run(_cluster(url, timeout)), "machine": list(machine(directory))}
+    groups = {
+        "cluster": asyncio.run(_cluster(url, timeout)),
+        "machine": [*_own_certificates(parse_url(url).credentials.certs), *machine(directory)],
+    }
     if output == "json":
         print_json(
             [{"group": name} | one._asdict() for name, checks in groups.items() for one in checks]
@@ -188,6 +191,17 @@ async def _certificates(
         Check("certificates", "warn", f"clients may refuse {', '.join(sorted(names))}", why)
         for why, names in refused.items()
     ]
+
+
+def _own_certificates(folder: Path | None) -> Iterator[Check]:
+    """Check when the administrator's certificate on this machine expires. No node knows that."""
+    if folder is not None and (folder / "admin.key").exists():
+        from kvstore.security.certificates import read_expiry  # takes long to load
+
+        with suppress(SetupError):  # OpenSSL takes some forms that `cryptography` does not
+            for warning in read_expiry(folder / "admin.crt").warnings("the administrator's"):
+                found, _, advice = warning.rpartition(": ")
+                yield Check("admin.crt", "warn", found, advice)
 
 
 _SLOW_DISK: Final = (

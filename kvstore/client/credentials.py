@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from kvstore.errors import BadRequest
 from kvstore.setting_values import is_loopback, split_address, user_path
@@ -36,6 +36,8 @@ class ClientCredentials:
         tls: Whether to use TLS without such a folder.
         token_file: The file from which the token was read; None for none.
     """
+
+    shows_admin_certificate: ClassVar[bool] = True
 
     token: str = field(default="", repr=False)
     certs: Path | None = None
@@ -83,9 +85,11 @@ class ClientCredentials:
         """
         if not self.uses_tls:
             return None
-        from kvstore.security.tls import client_context  # `ssl` takes 10 ms to load
+        from kvstore.security import tls  # `ssl` takes 10 ms to load
 
-        return client_context(self.certs)
+        if self.certs is None:
+            return tls.client_context(None)
+        return tls.ReloadingContext(self.certs, as_admin=self.shows_admin_certificate)
 
 
 def find_credentials(token: str | None, certs: str | None, *, tls: bool) -> ClientCredentials:

@@ -122,6 +122,7 @@ def _node(status: NodeStatus) -> Iterator[Metric]:
             status.slots_short,
         ),
         ("damaged_copies", "Damaged copies that wait for a good one.", status.damaged_copies),
+        ("tokens_expiring", "Access tokens that expire soon.", status.tokens_expiring),
         ("watches", "Open watches.", status.watches),
         (
             "loop_stall_longest_seconds",
@@ -131,9 +132,13 @@ def _node(status: NodeStatus) -> Iterator[Metric]:
     ):
         yield GaugeMetricFamily(f"kvstore_{name}", text, float(value))
     if status.certificate_days is not None:
-        text = "Time until the node's certificate expires."
+        text = "Time until the node's certificate expires, or its authority if that is sooner."
         seconds = 86_400 * status.certificate_days
         yield GaugeMetricFamily("kvstore_certificate_expiry_seconds", text, seconds)
+    if status.authority_days is not None:
+        text = "Time until the authority of the node's certificate expires."
+        seconds = 86_400 * status.authority_days
+        yield GaugeMetricFamily("kvstore_authority_expiry_seconds", text, seconds)
     sync_seconds = status.syncs_total * status.sync_ms_mean / 1000
     for name, text, total in (
         ("reads", "Keys read.", status.reads_total),

@@ -16,6 +16,7 @@ from kvstore.client.system_slot import SystemSlot
 from kvstore.client.token_record import TokenRecord
 from kvstore.errors import KVError
 from kvstore.log import get_logger
+from kvstore.security.expiry import WarningLog, token_warnings
 from kvstore.security.tokens import decode_tokens, encode_tokens
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
@@ -55,6 +56,7 @@ class SecurityUpdates:
     ) -> None:
         self._security = security
         self._port = port
+        self._log = WarningLog()
         self._record = TokenRecord(SystemSlot(submit, deps.clock.now_ms, deps.rng))
         self._version: bytes | None = None
         self._engine = deps.engine
@@ -69,6 +71,8 @@ class SecurityUpdates:
         while credentials := self._security.credentials:
             await self._read_tokens()
             self._port.end_revoked()
+            expiring = self._security.guard.expiring_tokens()
+            self._log.write(token_warnings(expiring), tokens=[token.name for token in expiring])
             if problem := credentials.refresh():
                 log.error("the new certificate is not used", reason=problem)
             is_known = self._security.guard.knows_tokens

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import ssl
-from functools import cached_property
 from hashlib import sha1
 from itertools import count
 from typing import TYPE_CHECKING, Final
@@ -44,12 +42,7 @@ class CallerCredentials(ClientCredentials):
     it would let every client do everything, whatever its token allows.
     """
 
-    @cached_property
-    def context(self) -> ssl.SSLContext | None:
-        """The TLS context; None for plain connections."""
-        if not self.uses_tls:
-            return None
-        return ssl.create_default_context(cafile=self.certs and self.certs / "ca.crt")
+    shows_admin_certificate = False
 
 
 class Realm:

@@ -3,7 +3,8 @@
 A cluster's certificates lie in one folder:
 
 ==============  ====================================================================
-``ca.crt``      the authority's certificate, which every node and client needs
+``ca.crt``      the authority's certificate, which every node and client needs. While the
+                authority is replaced it has two: the first one signs, and both are trusted
 ``ca.key``      the authority's key: it signs new certificates, and belongs on no node
 ``node.crt``    a node's certificate with its key in ``node.key``
 ``admin.crt``   an administrator's certificate with its key in ``admin.key``
@@ -18,13 +19,13 @@ standard library's `ssl`, and a node loads this file only to read when its certi
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
@@ -36,11 +37,12 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.errors import SetupError
+from kvstore.security.expiry import NEW_AUTHORITY, Expiry
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
 from kvstore.setting_values import parse_host
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
 AUTHORITY_DAYS: Final = 3_650
@@ -69,22 +71,82 @@ def create_authority(folder: Path) -> None:
     if (folder / "ca.crt").exists():
         raise SetupError(
             f"{folder} has an authority already (ca.crt): `kvstore certs node` makes certificates "
-            "with it. Nodes would not know a new one"
+            "with it, and `kvstore certs add-authority` begins to replace it"
         )
+    certificate, key = _new_authority("kvstore authority")
+    with _writing(folder):
+        _write_pair(folder, "ca", [certificate], key)
+    create_certificate(folder, folder, "admin", ADMIN_NAME, ())
+
+
+def add_authority(folder: Path) -> None:
+    """Make a new authority, which signs from now on, and trust it beside the old one.
+
+    The old key is not needed. If it is there, it is kept as ``ca.key.old``.
+
+    Raises:
+        SetupError: this is no authority's folder, another change of the authority is not finished,
+            or a file cannot be read or written.
+    """
+    trusted, key_file = _load_certificates(folder / "ca.crt"), folder / "ca.key"
+    if not (key_file.exists() or (folder / "admin.crt").exists() or folders_of_nodes(folder)):
+        raise SetupError(
+            f"{folder} belongs to a node or a client: run this where `kvstore certs init` made the "
+            "authority (--certs)"
+        )
+    if len(trusted) > 1 and key_file.exists():
+        raise SetupError(
+            f"{folder / 'ca.crt'} has {len(trusted)} authorities already. Finish that change "
+            "first: `kvstore certs renew`, and then `kvstore certs drop-old-authority`"
+        )
+    certificate, key = _new_authority(f"kvstore authority {datetime.now(UTC):%Y-%m-%d}")
+    with _writing(folder):
+        with suppress(FileNotFoundError):
+            key_file.replace(folder / "ca.key.old")
+        _write_pair(folder, "ca", [certificate, *trusted], key)
+    _share_authorities(folder)
+
+
+def drop_old_authorities(folder: Path) -> None:
+    """Trust only the authority that signs.
+
+    Raises:
+        SetupError: a certificate here needs an old authority, or a file cannot be read or written.
+    """
+    signer, _ = _load_authority(folder)
+    for each in (folder, *folders_of_nodes(folder)):
+        for file in sorted(each.glob("*.crt")):
+            if file.stem != "ca" and not _is_signed_by(_load_certificates(file)[0], signer):
+                raise SetupError(
+                    f"{file} is of an old authority, and would be refused: run `kvstore certs "
+                    "renew` first, and copy the new files to the nodes"
+                )
+    with _writing(folder):
+        _replace(folder / "ca.crt", signer.public_bytes(Encoding.PEM), 0o644)
+    _share_authorities(folder)
+
+
+def folders_of_nodes(folder: Path) -> list[Path]:
+    """Return the folders that `kvstore certs node` has made beside an authority."""
+    return sorted(file.parent for file in folder.glob("*/node.crt"))
+
+
+def _share_authorities(folder: Path) -> None:
+    for each in folders_of_nodes(folder):
+        with _writing(each):
+            _replace(each / "ca.crt", (folder / "ca.crt").read_bytes(), 0o644)
+
+
+def _new_authority(common_name: str) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "kvstore authority")])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     certificate = (
         _builder(name, name, key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
         .sign(key, hashes.SHA256())
     )
-    try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _write_pair(folder, "ca", [certificate], key)
-    except OSError as error:
-        raise SetupError(f"cannot write {folder}: {error.strerror}") from error
-    create_certificate(folder, folder, "admin", ADMIN_NAME, ())
+    return certificate, key
 
 
 def create_node_certificate(authority: Path, folder: Path, hosts: Iterable[str]) -> None:
@@ -140,13 +202,10 @@ def create_certificate(
         .add_extension(identifier, critical=False)
         .sign(signer_key, hashes.SHA256())
     )
-    try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    with _writing(folder):
         _write_pair(folder, stem, [certificate, signer], key)
         if folder.resolve() != authority.resolve():
             _replace(folder / "ca.crt", (authority / "ca.crt").read_bytes(), 0o644)
-    except OSError as error:
-        raise SetupError(f"cannot write {folder}: {error.strerror}") from error
 
 
 def renew_certificates(authority: Path, folder: Path) -> list[Shown]:
@@ -172,7 +231,11 @@ def show_certificates(folder: Path) -> list[Shown]:
     files = sorted(folder.glob("*.crt"), key=lambda file: (file.stem != "ca", file.stem))
     if not files:
         raise SetupError(f"{folder} has no certificates (*.crt)")
-    return [read_certificate(file) for file in files]
+    return [
+        _shown(file, certificate)
+        for file in files
+        for certificate in _load_certificates(file)[: None if file.stem == "ca" else 1]
+    ]
 
 
 def read_certificate(file: Path) -> Shown:
@@ -181,7 +244,42 @@ def read_certificate(file: Path) -> Shown:
     Raises:
         SetupError: the file cannot be read, or is no certificate.
     """
-    certificate = _load_certificate(file)
+    return _shown(file, _load_certificates(file)[0])
+
+
+def read_expiry(file: Path) -> Expiry:
+    """Read when a certificate expires, and when the first of the authorities above it does.
+
+    They are in ``ca.crt`` beside it, or follow it in its file. Others in ``ca.crt`` do not count.
+
+    Raises:
+        SetupError: the file cannot be read, or is no certificate.
+    """
+    own, *sent = _load_certificates(file)
+    trusted: list[x509.Certificate] = []
+    with suppress(SetupError):  # OpenSSL takes some forms that `cryptography` does not
+        trusted = _load_certificates(file.with_name("ca.crt"))
+    chain = [own]
+    while not _is_signed_by(chain[-1], chain[-1]):
+        signers = [each for each in (*trusted, *sent) if _is_signed_by(chain[-1], each)]
+        signers = [each for each in signers if each in trusted] or signers  # as OpenSSL chooses
+        signer = max(signers, key=lambda each: each.not_valid_after_utc, default=None)
+        if signer is None or signer in chain:
+            break
+        chain.append(signer)
+    ends = [each.not_valid_after_utc for each in chain]
+    return Expiry(ends[0], min(ends[1:], default=None))
+
+
+def _is_signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(signer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _shown(file: Path, certificate: x509.Certificate) -> Shown:
     names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     hosts: tuple[str, ...] = ()
     with suppress(x509.ExtensionNotFound):
@@ -195,34 +293,41 @@ def read_certificate(file: Path) -> Shown:
 
 
 def _load_authority(folder: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    certificate = _load_certificate(folder / "ca.crt")
+    certificate = _load_certificates(folder / "ca.crt")[0]
+    if certificate.not_valid_after_utc < datetime.now(UTC):
+        raise SetupError(
+            f"the authority in {folder} expired on {certificate.not_valid_after_utc:%Y-%m-%d}, so "
+            f"all that it signs is refused: {NEW_AUTHORITY}"
+        )
     file = folder / "ca.key"
     try:
         key = load_pem_private_key(file.read_bytes(), password=None)
     except OSError as error:
         raise SetupError(
             f"cannot read {file}: {error.strerror}. The authority's key signs certificates: run "
-            "this where `kvstore certs init` made it"
+            f"this where `kvstore certs init` made it. If the key is lost, {NEW_AUTHORITY}"
         ) from error
     except (ValueError, TypeError) as error:
         raise SetupError(f"{file} is no private key without a password") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise SetupError(f"{file} was not made by `kvstore certs init`: sign with your own tool")
-    try:
-        certificate.verify_directly_issued_by(certificate)
-    except (ValueError, TypeError, InvalidSignature) as error:
-        raise SetupError(f"{folder / 'ca.crt'} is no authority of its own") from error
+    if not _is_signed_by(certificate, certificate):
+        raise SetupError(f"{folder / 'ca.crt'} is no authority of its own")
     if certificate.public_key() != key.public_key():
         raise SetupError(f"{file} and ca.crt beside it belong to different authorities")
     return certificate, key
 
 
-def _load_certificate(file: Path) -> x509.Certificate:
+def _load_certificates(file: Path) -> list[x509.Certificate]:
+    """Read the certificates of a file; only the first one if another cannot be read."""
     try:
-        return x509.load_pem_x509_certificate(file.read_bytes())
+        pem = file.read_bytes()
+        with suppress(ValueError, x509.InvalidVersion):
+            return x509.load_pem_x509_certificates(pem)
+        return [x509.load_pem_x509_certificate(pem)]
     except OSError as error:
         raise SetupError(f"cannot read {file}: {error.strerror}") from error
-    except ValueError as error:
+    except (ValueError, x509.InvalidVersion) as error:
         raise SetupError(f"{file} is no certificate (PEM)") from error
 
 
@@ -261,6 +366,16 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.IPAddress(ip_address(host.strip("[]")))
     except ValueError:
         return x509.DNSName(host.encode("idna").decode())
+
+
+@contextmanager
+def _writing(folder: Path) -> Iterator[None]:
+    """Make a folder if it is missing, and explain what fails in writing to it."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        yield
+    except OSError as error:
+        raise SetupError(f"cannot write {folder}: {error.strerror}") from error
 
 
 def _write_pair(

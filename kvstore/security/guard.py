@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from kvstore.security.access import EVERYTHING, access_of
+from kvstore.security.expiry import expiring_tokens, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
 from kvstore.security.tokens import TokenTable, decode_tokens
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from kvstore.security.access import Access
     from kvstore.security.audit import AuditLog
-    from kvstore.security.tokens import TokenList
+    from kvstore.security.tokens import Token, TokenList
 
 FAILURES_FREE: Final = 5
 WAIT_SECONDS_MAX: Final = 60.0
@@ -41,7 +42,10 @@ NOT_READY: Final = (
     "this node has just started and does not know the access tokens yet: try again, or ask another "
     "node"
 )
-WRONG_TOKEN: Final = "this token is not valid: it was mistyped, revoked, or has expired"
+_NEW_TOKEN: Final = "An administrator makes a new one with `kvstore tokens create`"
+WRONG_TOKEN: Final = (
+    f"this token is not valid: it was mistyped, revoked, or has expired. {_NEW_TOKEN}"
+)
 
 
 class Refusal(NamedTuple):
@@ -84,6 +88,10 @@ class Guard:
         """Take the cluster's new list of tokens."""
         self._table = TokenTable(tokens)
 
+    def expiring_tokens(self) -> list[Token]:
+        """Return the tokens that expire soon."""
+        return expiring_tokens(self._table or (), self._unix_s())
+
     def note_change(self, packed: bytes | msgspec.Raw, *, by: str) -> None:
         """Write into the audit log which tokens somebody makes and revokes with a new list."""
         with suppress(ValueError):  # nodes refuse it (`ports.checks`)
@@ -112,6 +120,12 @@ class Guard:
             return Refusal(NO_CREDENTIALS)
         if self._table is None:
             return Refusal(NOT_READY, 1.0, is_for_now=True)
+        if expired := self._table.recognise(token):  # the secret is right, so this is no guess
+            self.audit.write("refused", by=address, why="wrong token", token=expired.name)
+            return Refusal(
+                f"this token is not valid: {expired.name!r} has expired, at "
+                f"{utc_text(expired.expires)}. {_NEW_TOKEN}"
+            )
         failures = self._failures.get(address)
         if failures is not None and now < failures.until_s:
             seconds = failures.until_s - now

@@ -13,19 +13,15 @@ neither               plain connections, every caller may do everything: for loo
 from __future__ import annotations
 
 import time
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from kvstore.security.audit import AuditLog
+from kvstore.security.expiry import days_until, token_warnings
 from kvstore.security.guard import Guard
 from kvstore.security.tls import Credentials
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-
-EXPIRES_SOON_DAYS: Final = 30
-"""A certificate that expires sooner is reported as a problem."""
 
 
 class NodeSecurity:
@@ -56,22 +52,24 @@ class NodeSecurity:
         self.guard = Guard(is_open=self.allows_plain, audit=self.audit, unix_s=time.time)
 
     def certificate_days(self) -> float | None:
-        """Days until the certificate expires; None without one."""
-        if self.credentials is None:
-            return None
-        return (self.credentials.expires - datetime.now(UTC)).total_seconds() / 86_400
+        """Days until the certificate expires, or its authority if that is sooner; None without."""
+        return None if self.credentials is None else days_until(self.credentials.expiry.earliest)
+
+    def authority_days(self) -> float | None:
+        """Days until the authority of the certificate expires; None if there is none."""
+        end = self.credentials.expiry.authority if self.credentials else None
+        return None if end is None else days_until(end)
 
     def problems(self) -> list[str]:
         """List the problems that an operator should solve."""
-        days = self.certificate_days()
-        if self.credentials is None or days is None:
+        if self.credentials is None:
             return []
         refused = self.credentials.refused.by_address().items()
-        problems = [f"this node cannot connect to {address}: {why}" for address, why in refused]
-        if days < EXPIRES_SOON_DAYS:
-            when = f"expires in {days:.0f} days" if days > 0 else "has expired"
-            problems.append(f"this node's certificate {when}: renew it (kvstore certs renew)")
-        return problems
+        return [
+            *(f"this node cannot connect to {address}: {why}" for address, why in refused),
+            *self.credentials.expiry.warnings("this node's"),
+            *token_warnings(self.guard.expiring_tokens()),
+        ]
 
     def refused_addresses(self) -> list[str]:
         """Return the nodes whose certificates this node refuses."""

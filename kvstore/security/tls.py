@@ -1,8 +1,9 @@
 """TLS contexts from a folder of certificates, for nodes and for clients.
 
-The standard library's `ssl` does all of it. When a node's files change, new connections use the new
-certificate and trust the new authorities; open ones stay as they are. A context is never loaded a
-second time: it would keep the old certificate beside the new one if their keys differ in type.
+The standard library's `ssl` does all of it. When the files of a node or a client change, new
+connections use the new certificate and trust the new authorities; open ones stay as they are. A
+context is never loaded a second time: it would keep the old authorities, and the old certificate
+beside the new one if their keys differ in type.
 """
 
 from __future__ import annotations
@@ -10,17 +11,21 @@ from __future__ import annotations
 import os
 import ssl
 import time
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.errors import BadRequest, SetupError
 from kvstore.system import HAS_OWNERS, user_name
 
 if TYPE_CHECKING:
-    from datetime import datetime
+    from collections.abc import Iterable
     from pathlib import Path
 
+    from kvstore.security.expiry import Expiry
+
 _NODE_FILES: Final = ("ca.crt", "node.crt", "node.key")
+_CLIENT_FILES: Final = ("ca.crt", "admin.crt", "admin.key")
 
 REFUSED_SECONDS: Final = 30.0
 """How long a refused certificate is reported after the last attempt."""
@@ -38,7 +43,7 @@ class Credentials:
             certificate but does not demand one, because most callers have a token.
         http: The same without asking for a certificate, because browsers would ask their users.
         peer: The context for connections that this node makes to others.
-        expires: When the certificate expires.
+        expiry: When the certificate and its authority expire.
         refused: What is wrong with certificates of other nodes (`RefusedCertificates`).
 
     Raises:
@@ -46,29 +51,37 @@ class Credentials:
     """
 
     def __init__(self, folder: Path) -> None:
+        from kvstore.security.expiry import WarningLog  # takes long to load
+
         self.refused = RefusedCertificates()
+        self._log = WarningLog()
         self._files = [folder / name for name in _NODE_FILES]
         try:
-            self._seen = self._state()
+            self._seen = _state(self._files)
             self.server, self.http, self.peer = self._load()
-            self.expires = self._read_expiry()
+            self.expiry = self._read_expiry()
         except OSError as error:  # `ssl.SSLError` is one, too
             raise SetupError(_explain(folder, error)) from error
 
     def refresh(self) -> str:
-        """Load the files again if they changed; call it every few seconds.
+        """Load the files again if they changed, and log what expires; call it every few seconds.
 
         Returns:
             What is wrong with the new files, for the log; empty if nothing is. The node then
             goes on with the old ones.
         """
+        problem = self._reload()
+        self._log.write(self.expiry.warnings("this server's"), file=str(self._files[1]))
+        return problem
+
+    def _reload(self) -> str:
         try:
-            state = self._state()
+            state = _state(self._files)
             if state == self._seen:
                 return ""
             self._seen = state
             server, http, peer = self._load()
-            self.expires = self._read_expiry()
+            self.expiry = self._read_expiry()
         except OSError as error:
             return _explain(self._files[0].parent, error)
         except SetupError as error:  # OpenSSL takes some forms that `cryptography` does not
@@ -78,13 +91,10 @@ class Credentials:
         self.peer = peer
         return ""
 
-    def _read_expiry(self) -> datetime:
-        from kvstore.security.certificates import read_certificate  # takes long to load
+    def _read_expiry(self) -> Expiry:
+        from kvstore.security.certificates import read_expiry  # takes long to load
 
-        return read_certificate(self._files[1]).expires
-
-    def _state(self) -> list[tuple[int, int, int]]:
-        return [(s.st_mtime_ns, s.st_size, s.st_ino) for s in (f.stat() for f in self._files)]
+        return read_expiry(self._files[1])
 
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLContext]:
         """Make the contexts `server`, `http` and `peer` from the files as they are now."""
@@ -131,12 +141,13 @@ def _go_on_with(
     channel.context = context
 
 
-def client_context(folder: Path | None) -> ssl.SSLContext:
+def client_context(folder: Path | None, *, as_admin: bool = True) -> ssl.SSLContext:
     """The context of a client.
 
     Args:
         folder: The folder with ``ca.crt``, and for an administrator also ``admin.crt`` and
             ``admin.key``. None trusts the authorities of the operating system.
+        as_admin: Whether to show the administrator's certificate, if the folder has one.
 
     Raises:
         BadRequest: a file is missing, cannot be read, or does not fit the others.
@@ -151,11 +162,55 @@ def client_context(folder: Path | None) -> ssl.SSLContext:
                 "?certs=)"
             )
         context = ssl.create_default_context(cafile=authority)
-        if (folder / "admin.key").exists():
+        if as_admin and (folder / "admin.key").exists():
             context.load_cert_chain(folder / "admin.crt", folder / "admin.key")
     except OSError as error:
         raise BadRequest(_explain(folder, error)) from error
     return context
+
+
+class ReloadingContext(ssl.SSLContext):
+    """Gives each new connection the `client_context` of the files as they are now.
+
+    So a program that runs for years gets a new authority without a restart. While the files cannot
+    be used, it goes on with the last ones that could. This is an `ssl.SSLContext` because asyncio,
+    aiohttp and urllib take nothing else; its own settings have no effect.
+
+    Raises:
+        BadRequest: as for `client_context`.
+    """
+
+    def __new__(cls, *_: object, **__: object) -> Self:
+        """Make the unused context of the base class."""
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, folder: Path, *, as_admin: bool) -> None:
+        folder = folder.absolute()  # the program may change its directory
+        self._files = [folder / name for name in _CLIENT_FILES]
+        self._load = partial(client_context, folder, as_admin=as_admin)
+        self._loaded = self._state(), self._load()
+
+    def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
+        """See `ssl.SSLContext.wrap_socket`."""
+        return self._current().wrap_socket(*arguments, **options)
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        """See `ssl.SSLContext.wrap_bio`."""
+        return self._current().wrap_bio(*arguments, **options)
+
+    def _current(self) -> ssl.SSLContext:
+        with suppress(OSError, BadRequest):
+            if (state := self._state()) != self._loaded[0]:
+                self._loaded = state, self._load()
+        return self._loaded[1]
+
+    def _state(self) -> list[tuple[int, int, int]]:
+        return _state(filter(os.path.exists, self._files))
+
+
+def _state(files: Iterable[Path]) -> list[tuple[int, int, int]]:
+    """Return something that changes when one of the files does."""
+    return [(s.st_mtime_ns, s.st_size, s.st_ino) for s in (file.stat() for file in files)]
 
 
 def _explain(folder: Path, error: OSError) -> str:

@@ -21,7 +21,7 @@ from kvstore.cluster.limits import KEY_BYTES_MAX, NAME_BYTES_MAX
 from kvstore.errors import BadRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
 TOKENS_MAX: Final = 1_000
 PREFIXES_MAX: Final = 100
@@ -155,8 +155,16 @@ class TokenTable:
     def __init__(self, tokens: TokenList | None = None) -> None:
         self._by_id = {token.id: token for token in (tokens or TokenList()).tokens}
 
+    def __iter__(self) -> Iterator[Token]:
+        return iter(self._by_id.values())
+
     def find(self, text: str, now_s: float) -> Token | None:
-        """Return the entry of a valid token, or None.
+        """Return the entry of a valid token, or None."""
+        token = self.recognise(text)
+        return None if token is None or token.is_expired(now_s) else token
+
+    def recognise(self, text: str) -> Token | None:
+        """Return the entry of a token, also if it has expired; None for a wrong text.
 
         This takes the same time for every wrong text, because a hash is compared even if no token
         has this id.
@@ -165,9 +173,7 @@ class TokenTable:
         token = self._by_id.get(identifier)
         expected = token.secret_hash if token is not None else bytes(sha256().digest_size)
         is_right = hmac.compare_digest(_hash(secret), expected)
-        if token is None or not is_right or token.is_expired(now_s):
-            return None
-        return token
+        return token if is_right else None
 
     def name_of(self, text: str) -> str:
         """Return the name of the token that a wrong text begins like; empty if there is none."""

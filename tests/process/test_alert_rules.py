@@ -36,6 +36,8 @@ HEALTHY = {
     'kvstore_problems_by_kind{kind="clocks"}': "0",
     'kvstore_problems_by_kind{kind="cut-links"}': "0",
     "kvstore_certificate_expiry_seconds": "30000000",
+    "kvstore_authority_expiry_seconds": "8000000",
+    "kvstore_tokens_expiring": "0",
 }
 """What a node says: a value each minute, in promtool's notation. One number stays."""
 
@@ -59,6 +61,8 @@ FAULTS = {  # how many of three nodes say something else, and what
     "RingkvClockWrong": (1, {'kvstore_problems_by_kind{kind="clocks"}': "1"}),
     "RingkvLinkCut": (1, {'kvstore_problems_by_kind{kind="cut-links"}': "1"}),
     "RingkvCertificateExpires": (1, {"kvstore_certificate_expiry_seconds": "2000000"}),
+    "RingkvAuthorityExpires": (1, {"kvstore_authority_expiry_seconds": "7000000"}),
+    "RingkvTokenExpires": (3, {"kvstore_tokens_expiring": "1"}),
     "RingkvProblem": (1, {"kvstore_problems": "1"}),
 }
 

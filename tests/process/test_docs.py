@@ -74,7 +74,8 @@ def test_alert_rules_name_metrics_that_exist(fresh):
         families = set(re.findall(r"^# TYPE (\w+)", answer.read().decode(), re.MULTILINE))
     pages = (ROOT / "docs/operate/monitoring.md", ROOT / "deploy/prometheus/ringkv-rules.yml")
     named = {name for page in pages for name in re.findall(r"\bkvstore_\w+", page.read_text())}
-    named.remove("kvstore_certificate_expiry_seconds")  # only nodes with certificates have it
+    # Only nodes with certificates have these.
+    named -= {"kvstore_certificate_expiry_seconds", "kvstore_authority_expiry_seconds"}
     assert {name.removesuffix("_bucket") for name in named} <= families
 
 

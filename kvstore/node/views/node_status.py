@@ -104,7 +104,10 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """See `views.loop_stalls`."""
     loop_stall_longest_ms: float = 0.0
     certificate_days: float | None = None
-    """Until the node's certificate expires; None without one."""
+    """Until the node's certificate expires, or its authority if that is sooner; None without."""
+    authority_days: float | None = None
+    tokens_expiring: int = 0
+    """Access tokens that expire soon (`security.expiry`)."""
     refused_certificates: list[str] = []
     """The addresses of nodes to which this one cannot connect because of a certificate."""
     insecure: bool = False

@@ -380,6 +380,8 @@ def process_status(
         sync_ms_mean=1_000 * commit.sync_seconds_total / commit.syncs if commit.syncs else 0.0,
         problems=security.problems(),
         certificate_days=security.certificate_days(),
+        authority_days=security.authority_days(),
+        tokens_expiring=len(security.guard.expiring_tokens()),
         refused_certificates=security.refused_addresses(),
         insecure=security.insecure,
     )
