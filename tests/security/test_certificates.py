@@ -8,7 +8,6 @@ import shutil
 import socket
 import ssl
 import tempfile
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -29,6 +28,7 @@ from kvstore.security.certificates import (
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME, common_name
 from kvstore.security.listener import TlsListener
 from kvstore.security.tls import Credentials, client_context
+from tests.support.certificates import handshake
 
 
 @pytest.fixture(scope="module")
@@ -225,14 +225,3 @@ def test_a_node_shows_its_new_certificate(tmp_path, monkeypatch, old, new):
         assert common_name(served.getpeercert()) == NODE_NAME
     newest = x509.load_pem_x509_certificate((tmp_path / "node" / "node.crt").read_bytes())
     assert shown[2] == shown[3] == newest.public_bytes(Encoding.DER) != shown[0]
-
-
-def handshake(client_side, server_side):
-    """Connect two contexts in memory."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = client_side.wrap_bio(to_client, to_server, server_hostname="localhost")
-    server = server_side.wrap_bio(to_server, to_client, server_side=True)
-    for side in (client, server, client, server):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    return client, server

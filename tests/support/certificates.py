@@ -1,8 +1,13 @@
 """Certificates, tokens and clients for a cluster with TLS."""
 
 import random
+import ssl
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 import kvstore
 from kvstore.client.credentials import ClientCredentials
@@ -39,3 +44,27 @@ async def make_token(record, name, **scopes):
 def client(site, certs, token):
     url = f"kv://{token}@{site.address}/?certs={certs / 'client'}"
     return kvstore.connect_async(url, timeout=WAIT_S)
+
+
+def handshake(client_side, server_side):
+    """Connect two contexts in memory."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = client_side.wrap_bio(to_client, to_server, server_hostname="localhost")
+    server = server_side.wrap_bio(to_server, to_client, server_side=True)
+    for side in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return client, server
+
+
+def set_authority_days(folder, days):
+    """Sign an authority again with its own key, so that it has so many days left."""
+    old = x509.load_pem_x509_certificate((folder / "ca.crt").read_bytes())
+    key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
+    end = datetime.now(UTC) + timedelta(days=days)
+    begin = end - timedelta(days=3_650)
+    new = x509.CertificateBuilder(
+        old.issuer, old.subject, old.public_key(), old.serial_number, begin, end, [*old.extensions]
+    ).sign(key, hashes.SHA256())
+    for file in folder.rglob("ca.crt"):
+        file.write_bytes(new.public_bytes(serialization.Encoding.PEM))

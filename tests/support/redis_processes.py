@@ -8,9 +8,9 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def gateway(url, *, kill=False):
+def gateway(url, *options, kill=False):
     """Run `kvstore redis`; yields its port. With `kill` it cannot clean up in the end."""
-    command = [sys.executable, "-m", "kvstore", "redis", "--url", url, "--port", "0"]
+    command = [sys.executable, "-m", "kvstore", "redis", "--url", url, "--port", "0", *options]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             ready = process.stderr.readline()
