@@ -174,7 +174,7 @@ class ReloadingContext(ssl.SSLContext):
 
     So a program that runs for years gets a new authority without a restart. While the files cannot
     be used, it goes on with the last ones that could. This is an `ssl.SSLContext` because asyncio,
-    aiohttp and urllib take nothing else; its own settings have no effect.
+    aiohttp and urllib take nothing else; of its own settings only ``sslsocket_class`` counts.
 
     Raises:
         BadRequest: as for `client_context`.
@@ -192,7 +192,9 @@ class ReloadingContext(ssl.SSLContext):
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
         """See `ssl.SSLContext.wrap_socket`."""
-        return self._current().wrap_socket(*arguments, **options)
+        context = self._current()
+        context.sslsocket_class = self.sslsocket_class
+        return context.wrap_socket(*arguments, **options)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         """See `ssl.SSLContext.wrap_bio`."""

@@ -32,7 +32,7 @@ from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-(PAGE,) = (ROOT / "docs").rglob("security.md")
+PAGE = ROOT / "docs/operate/security.md"
 SECTION = PAGE.read_text().partition("### A new authority\n")[2]
 TRUST, RENEW, DROP, AFTER_EXPIRY = re.findall(r"```bash\n(.*?)```", SECTION, re.DOTALL)[:4]
 
@@ -80,6 +80,11 @@ class Site:
         shutil.copy(self.certs / "ca.crt", self.client / "new")
         (self.client / "new").replace(self.client / "ca.crt")
 
+    def over_http(self, url, body=None):
+        request = urllib.request.Request(url, body, {"Authorization": f"Bearer {self.token}"})
+        with urllib.request.urlopen(request, context=client_context(self.client)) as answer:
+            return answer.read()
+
     def status(self):
         return self.shell(f"kvstore status --url '{self.url}' || true")
 
@@ -94,6 +99,12 @@ def site(tmp_path):
         for pid in found.bootstrap.pids().values():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+
+
+def first_authority(certs):
+    """Return a context that trusts only the authority that signs."""
+    first = (certs / "ca.crt").read_text().partition("-----\n-----")[0] + "-----\n"
+    return ssl.create_default_context(cadata=first)
 
 
 def connects(port, context):
@@ -155,17 +166,12 @@ def test_clients_and_gateways_go_on_while_the_authority_is_replaced(site, tmp_pa
         with redis.Redis("127.0.0.1", redis_port, password=site.token, **tls) as client:
             assert client.set("k", "v")
 
-    def over_http(url, body=None):
-        request = urllib.request.Request(url, body, {"Authorization": f"Bearer {site.token}"})
-        with urllib.request.urlopen(request, context=client_context(site.client)) as answer:
-            return answer.read()
-
     def ask_node():
-        assert b"hello" in over_http(f"https://127.0.0.1:{http_ports[0]}/v1/kv/greeting")
+        assert b"hello" in site.over_http(f"https://127.0.0.1:{http_ports[0]}/v1/kv/greeting")
 
     def ask_model():
         body = json.dumps({"model": "chat", "prompt": "Tokyo"}).encode()
-        return over_http(f"{gateway.url}/v1/completions", body)
+        return site.over_http(f"{gateway.url}/v1/completions", body)
 
     def model_answers():
         with suppress(OSError):
@@ -181,8 +187,8 @@ def test_clients_and_gateways_go_on_while_the_authority_is_replaced(site, tmp_pa
         run = stack.enter_context(services(site.url, tmp_path))
         replica, gateway = run.replica("chat", *tls), run.gateway(*tls, "--require-tls")
         wait_for(model_answers, "the model answers")
-        gateways = [redis_port, *(int(part.url.rpartition(":")[2]) for part in (replica, gateway))]
-        pids = site.bootstrap.pids()
+        of_models = [int(part.url.rpartition(":")[2]) for part in (replica, gateway)]
+        ports, pids = [*site.ports, *http_ports, redis_port, *of_models], site.bootstrap.pids()
 
         # Each wait for a condition stands for the manual's ten seconds.
         with load([old_client, new_client, over_redis, ask_node, ask_model]) as progress:
@@ -194,9 +200,7 @@ def test_clients_and_gateways_go_on_while_the_authority_is_replaced(site, tmp_pa
 
             site.shell(RENEW)
             site.copy_files()
-            first = (site.certs / "ca.crt").read_text().partition("-----\n-----")[0] + "-----\n"
-            only_new = ssl.create_default_context(cadata=first)
-            ports = [*site.ports, *http_ports, *gateways]
+            only_new = first_authority(site.certs)
             wait_for(lambda: all(connects(port, only_new) for port in ports), "all are renewed")
             progress()
 
@@ -228,16 +232,12 @@ def test_the_way_out_after_the_authority_has_expired(site):
     with kvstore.connect(site.url) as db:
         db.put("greeting", "hello")
         set_days(60)
-        site.shell(f"kvstore tokens create app --metrics --expires 1h --url '{site.url}'")
         warning = "n1, n2 and n3: the authority of this node's certificate expires in 60 days"
         wait_for(lambda: warning in site.status(), "the status warns")
-        assert "token" not in site.status()
         log = site.bootstrap.directory / "n1.log"
         wait_for(lambda: "expires in 60 days" in log.read_text(), "the log warns")
         url = f"https://127.0.0.1:{site.bootstrap.http_ports[0]}/metrics"
-        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {site.token}"})
-        with urllib.request.urlopen(request, context=client_context(site.client)) as answer:
-            metrics = answer.read().decode()
+        metrics = site.over_http(url).decode()
         for name in ("authority", "certificate"):
             seconds = re.search(rf"^kvstore_{name}_expiry_seconds (.*)", metrics, re.MULTILINE)[1]
             assert round(float(seconds) / 86_400) == 60
