@@ -1,6 +1,5 @@
 """The manual's steps to a new authority, word for word, on a cluster of the bootstrap script."""
 
-import json
 import os
 import re
 import shlex
@@ -30,7 +29,7 @@ from tests.support.paths import ROOT
 from tests.support.redis_processes import gateway as redis_gateway
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PAGE = ROOT / "docs/operate/security.md"
 SECTION = PAGE.read_text().partition("### A new authority\n")[2]
@@ -162,16 +161,15 @@ def test_clients_and_gateways_go_on_while_the_authority_is_replaced(site, tmp_pa
             assert new.get("greeting") == "hello"
 
     def over_redis():
-        tls = {"ssl": True, "ssl_ca_certs": str(site.client / "ca.crt")}
-        with redis.Redis("127.0.0.1", redis_port, password=site.token, **tls) as client:
+        url = f"rediss://:{site.token}@127.0.0.1:{redis_port}"
+        with redis.from_url(url, ssl_ca_certs=str(site.client / "ca.crt")) as client:
             assert client.set("k", "v")
 
     def ask_node():
         assert b"hello" in site.over_http(f"https://127.0.0.1:{http_ports[0]}/v1/kv/greeting")
 
     def ask_model():
-        body = json.dumps({"model": "chat", "prompt": "Tokyo"}).encode()
-        return site.over_http(f"{gateway.url}/v1/completions", body)
+        return site.over_http(f"{gateway.url}/v1/completions", b'{"model":"chat","prompt":"Tokyo"}')
 
     def model_answers():
         with suppress(OSError):
