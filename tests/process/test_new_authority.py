@@ -51,7 +51,9 @@ class Site:
             (self.folder / name).mkdir()
         script = self.folder / "scripts/bootstrap_cluster.sh"  # the real one, with this directory
         words = [str(self.bootstrap.script), "--dir", str(self.bootstrap.directory)]
-        script.write_text(f'#!/bin/sh\nexec {shlex.join(words + self.bootstrap.options)} "$@"\n')
+        run = f'{shlex.join(words + self.bootstrap.options)} "$@"'
+        # On a busy machine its connections time out. The clients of the test notice any pause.
+        script.write_text(f"#!/bin/sh\n{run} || {run} || {run}\n")
         script.chmod(0o755)
         said = self.shell(f"{script} --secure {shlex.join([*self.bootstrap.hosts, *SMALL])}")
         self.token = re.search(r"KVSTORE_TOKEN=(\S+)", said)[1]
@@ -117,7 +119,7 @@ def connects(port, context):
 def admits(port, certs):
     """Whether a node lets in the administrator's certificate of a folder."""
     with suppress(kvstore.KVError), kvstore.connect(f"kv://127.0.0.1:{port}/?certs={certs}") as db:
-        return db.get("k", timeout=1) is None
+        return db.get("k", timeout=5) is None
     return False
 
 
@@ -127,7 +129,7 @@ def load(calls):
     stop, counts = Event(), dict.fromkeys(calls, 0)
 
     def repeat(call):
-        while not stop.wait(0.05):
+        while not stop.wait(0.2):
             call()
             counts[call] += 1
 

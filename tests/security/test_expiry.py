@@ -23,7 +23,7 @@ from kvstore.security.certificates import (
 )
 from kvstore.security.expiry import DAY_S
 from kvstore.security.node_security import NodeSecurity
-from kvstore.security.tls import Credentials
+from kvstore.security.tls import Credentials, client_context
 from kvstore.security.tokens import TokenList, create_token
 from tests.support.certificates import handshake, set_authority_days
 
@@ -150,3 +150,16 @@ def test_only_the_owner_learns_that_a_token_has_expired(folder):
         detail = security.guard.admit(text, "", "here").detail
         assert "'ada' has expired, at" in detail
         assert "kvstore tokens create" in detail
+
+
+def test_a_running_node_stops_trusting_the_old_authority(folder, tmp_path):
+    node, admin = Credentials(folder / "n1"), shutil.copytree(folder, tmp_path / "admin")
+    add_authority(folder)
+    renew(folder)
+    shutil.copy(folder / "ca.crt", admin)
+    assert node.refresh() == ""
+    handshake(client_context(admin), node.server)
+    drop_old_authorities(folder)
+    assert node.refresh() == ""
+    with pytest.raises(ssl.SSLCertVerificationError):
+        handshake(client_context(admin), node.server)
