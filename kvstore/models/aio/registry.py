@@ -36,7 +36,7 @@ from kvstore.names import former_text, name_text, plain_name
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import AsyncIterator, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable
 
     from kvstore.client import AsyncClient
     from kvstore.models.cache import HeldCopy
@@ -170,9 +170,7 @@ class AsyncRegistry:
             NoSuchRevision: there is no such revision.
             BadRequest: it is current, or has an alias.
         """
-        name = await self._stored_name(name)
-        await self._records.change(name, lambda index: index.delete(number))
-        await self._records.remove_garbage(name)
+        await self._remove(name, lambda index: index.delete(number))
 
     async def delete_model(self, name: Name) -> None:
         """Delete a model with all its revisions, also the current one.
@@ -180,8 +178,11 @@ class AsyncRegistry:
         Raises:
             NoSuchRevision: it has none.
         """
+        await self._remove(name, Index.delete_all)
+
+    async def _remove(self, name: Name, change: Callable[[Index], object]) -> None:
         name = await self._stored_name(name)
-        await self._records.change(name, Index.delete_all)
+        await self._records.change(name, change)
         await self._records.remove_garbage(name)
 
     async def rollback(self, name: Name) -> Revision:
@@ -194,8 +195,8 @@ class AsyncRegistry:
         Raises:
             NoSuchRevision: no other revision was current before.
         """
-        name = await self._stored_name(name)
-        refusals, index = await self.refusals(name), await self._records.index(name)
+        name, index = await self._read(name)
+        refusals = await self._refusals(name, index)
         if index.aliases.get(CANARY, 0) == index.current:
             index.roll_back(refusals)  # only to raise its error before anything is changed
             with suppress(KVError):  # the rollback matters more
@@ -204,32 +205,30 @@ class AsyncRegistry:
 
     async def refusals(self, name: Name) -> dict[int, str]:
         """Return the revisions that the replicas of a service have refused, with the reasons."""
-        name = await self._stored_name(name)
-        numbers = [revision.number for revision in await self.revisions(name)]
+        return await self._refusals(*await self._read(name))
+
+    async def _refusals(self, name: str, index: Index) -> dict[int, str]:
+        numbers = [revision.number for revision in index.revisions]
         return await AsyncTrials(self._client, name).refusals(numbers)
 
     async def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        _, index = await self._read(name)
         return index.marked(alias)
 
     async def aliases(self, name: Name) -> dict[str, int]:
         """Return the aliases of a model, with the numbers of their revisions."""
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        _, index = await self._read(name)
         return index.aliases
 
     async def revisions(self, name: Name) -> list[Revision]:
         """List the revisions of a model, oldest first."""
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        _, index = await self._read(name)
         return index.revisions
 
     async def earlier(self, name: Name) -> list[Revision]:
         """List the revisions that were current before the present one, the latest first."""
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        _, index = await self._read(name)
         numbers = dict.fromkeys(reversed(index.earlier))
         return [index.find(number) for number in numbers if number != index.current]
 
@@ -266,8 +265,7 @@ class AsyncRegistry:
 
     async def files(self, name: Name, number: int | str | None = None) -> list[FileInfo]:
         """List the files of a revision; by default of the current one."""
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        _, index = await self._read(name)
         return await self._records.files(index.find(number))
 
     async def open(self, name: Name, path: str, number: int | str | None = None) -> AsyncFile:
@@ -276,8 +274,7 @@ class AsyncRegistry:
         Raises:
             FileNotFoundError: the revision has no such file.
         """
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        name, index = await self._read(name)
         return await self._open(name, index.find(number), path)
 
     async def _open(self, name: str, revision: Revision, path: str) -> AsyncFile:
@@ -303,8 +300,7 @@ class AsyncRegistry:
             BadRequest: there is no such tensor, or the file is of another format.
             CorruptValue: the file lacks bytes of the tensor.
         """
-        name = await self._stored_name(name)
-        index = await self._records.index(name)
+        name, index = await self._read(name)
         revision = index.find(number)
         try:
             opened = await self._open(name, revision, path)
@@ -396,6 +392,11 @@ class AsyncRegistry:
             with suppress(AuthError, BadRequest, CorruptValue):  # models of others
                 await self._records.remove_garbage(name, always=True)
         return await self._downloads.cleaner.clean(limit)
+
+    async def _read(self, name: Name) -> tuple[str, Index]:
+        """Return the stored name of a model, and its index."""
+        text = await self._stored_name(name)
+        return text, await self._records.index(text)
 
     async def _stored_name(self, name: Name) -> str:
         """Return the text of a name, or its former spelling if only that has revisions."""

@@ -36,7 +36,7 @@ from kvstore.names import former_text, name_text, plain_name
 
 if TYPE_CHECKING:
     import os
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from kvstore.client import Client
     from kvstore.models.cache import HeldCopy
@@ -170,9 +170,7 @@ class Registry:
             NoSuchRevision: there is no such revision.
             BadRequest: it is current, or has an alias.
         """
-        name = self._stored_name(name)
-        self._records.change(name, lambda index: index.delete(number))
-        self._records.remove_garbage(name)
+        self._remove(name, lambda index: index.delete(number))
 
     def delete_model(self, name: Name) -> None:
         """Delete a model with all its revisions, also the current one.
@@ -180,8 +178,11 @@ class Registry:
         Raises:
             NoSuchRevision: it has none.
         """
+        self._remove(name, Index.delete_all)
+
+    def _remove(self, name: Name, change: Callable[[Index], object]) -> None:
         name = self._stored_name(name)
-        self._records.change(name, Index.delete_all)
+        self._records.change(name, change)
         self._records.remove_garbage(name)
 
     def rollback(self, name: Name) -> Revision:
@@ -194,8 +195,8 @@ class Registry:
         Raises:
             NoSuchRevision: no other revision was current before.
         """
-        name = self._stored_name(name)
-        refusals, index = self.refusals(name), self._records.index(name)
+        name, index = self._read(name)
+        refusals = self._refusals(name, index)
         if index.aliases.get(CANARY, 0) == index.current:
             index.roll_back(refusals)  # only to raise its error before anything is changed
             with suppress(KVError):  # the rollback matters more
@@ -204,32 +205,30 @@ class Registry:
 
     def refusals(self, name: Name) -> dict[int, str]:
         """Return the revisions that the replicas of a service have refused, with the reasons."""
-        name = self._stored_name(name)
-        numbers = [revision.number for revision in self.revisions(name)]
+        return self._refusals(*self._read(name))
+
+    def _refusals(self, name: str, index: Index) -> dict[int, str]:
+        numbers = [revision.number for revision in index.revisions]
         return Trials(self._client, name).refusals(numbers)
 
     def current(self, name: Name, alias: str | None = None) -> Revision | None:
         """Return the revision that is to be served, or that has an alias; None if there is none."""
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        _, index = self._read(name)
         return index.marked(alias)
 
     def aliases(self, name: Name) -> dict[str, int]:
         """Return the aliases of a model, with the numbers of their revisions."""
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        _, index = self._read(name)
         return index.aliases
 
     def revisions(self, name: Name) -> list[Revision]:
         """List the revisions of a model, oldest first."""
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        _, index = self._read(name)
         return index.revisions
 
     def earlier(self, name: Name) -> list[Revision]:
         """List the revisions that were current before the present one, the latest first."""
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        _, index = self._read(name)
         numbers = dict.fromkeys(reversed(index.earlier))
         return [index.find(number) for number in numbers if number != index.current]
 
@@ -266,8 +265,7 @@ class Registry:
 
     def files(self, name: Name, number: int | str | None = None) -> list[FileInfo]:
         """List the files of a revision; by default of the current one."""
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        _, index = self._read(name)
         return self._records.files(index.find(number))
 
     def open(self, name: Name, path: str, number: int | str | None = None) -> File:
@@ -276,8 +274,7 @@ class Registry:
         Raises:
             FileNotFoundError: the revision has no such file.
         """
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        name, index = self._read(name)
         return self._open(name, index.find(number), path)
 
     def _open(self, name: str, revision: Revision, path: str) -> File:
@@ -301,8 +298,7 @@ class Registry:
             BadRequest: there is no such tensor, or the file is of another format.
             CorruptValue: the file lacks bytes of the tensor.
         """
-        name = self._stored_name(name)
-        index = self._records.index(name)
+        name, index = self._read(name)
         revision = index.find(number)
         try:
             opened = self._open(name, revision, path)
@@ -394,6 +390,11 @@ class Registry:
             with suppress(AuthError, BadRequest, CorruptValue):  # models of others
                 self._records.remove_garbage(name, always=True)
         return self._downloads.cleaner.clean(limit)
+
+    def _read(self, name: Name) -> tuple[str, Index]:
+        """Return the stored name of a model, and its index."""
+        text = self._stored_name(name)
+        return text, self._records.index(text)
 
     def _stored_name(self, name: Name) -> str:
         """Return the text of a name, or its former spelling if only that has revisions."""
