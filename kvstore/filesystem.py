@@ -15,12 +15,13 @@ from __future__ import annotations
 import errno
 import io
 import os
+import re
 import shutil
 from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from glob import has_magic
 from io import UnsupportedOperation
-from itertools import accumulate
+from itertools import takewhile
 from operator import itemgetter
 from pathlib import PurePath
 from typing import Any, ClassVar, Final
@@ -29,13 +30,13 @@ from fsspec import AbstractFileSystem
 from fsspec.compression import compr
 from fsspec.core import get_compression
 from fsspec.spec import AbstractBufferedFile
-from fsspec.utils import stringify_path
+from fsspec.utils import glob_translate, stringify_path
 
 from kvstore.client import ValueReader, connect
-from kvstore.client.listing import Listed, list_all, list_one
+from kvstore.client.file_listing import Listed, NamePattern, Tree, list_one, list_tree
 from kvstore.client.scanning import is_used
 from kvstore.cluster.records import version_numbers
-from kvstore.errors import BadRequest, KVError, VersionConflict
+from kvstore.errors import AuthError, BadRequest, KVError, VersionConflict
 from kvstore.values import version_from_text
 
 Listing = dict[str, dict[str, Any]]
@@ -115,13 +116,13 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         maxdepth: int | None = None,
         withdirs: bool = False,
         detail: bool = False,
-        **_: Any,
+        **hints: Any,
     ) -> Any:
         """List all files below a path, in one pass over the keys."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         path = self._strip_protocol(path)
-        files, folders = self._below(path, maxdepth)
+        files, folders = self._below(path, maxdepth, hints.get("_glob", ""))
         found = {**folders, **files} if withdirs else files
         if files or folders:
             if withdirs and path:
@@ -130,6 +131,11 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
             found[path] = file
         names = sorted(found)
         return {name: found[name] for name in names} if detail else names
+
+    def glob(self, path: str, maxdepth: int | None = None, **kwargs: Any) -> Any:
+        """List what matches a pattern. Folders that cannot match are not read."""
+        # The base class hands further arguments to `find`, and matches what that returns.
+        return super().glob(path, maxdepth, _glob=self._strip_protocol(path), **kwargs)
 
     def ukey(self, path: str) -> str:
         """Return the version of a file, which changes with every write."""
@@ -157,23 +163,23 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         found = self.client._run(list_one, None, path) if path else None
         return None if found is None or found.size is None else _described(found)
 
-    def _below(self, path: str, depth: int | None = None) -> tuple[Listing, Listing]:
+    def _below(self, path: str, depth: int | None, glob: str = "") -> tuple[Listing, Listing]:
         """Describe the files and the folders below a folder, down to some depth.
 
-        Keys with an empty part, as in ``a//b``, are left out: a path cannot name each of them.
+        What does not match ``glob``, a pattern that begins with the folder, may be left out.
         """
-        prefix = f"{path}/" if path else ""
-        files: Listing = {}
-        folders: Listing = {}
-        for found in self.client._run(list_all, None, prefix):
-            parts = found.name.removeprefix(prefix).split("/")
-            if "" in parts:
-                continue
-            if found.size is not None and (depth is None or len(parts) <= depth):
-                files[found.name] = _described(found)
-            for name in accumulate(parts[:-1][:depth], "{}/{}".format):
-                folders.setdefault(prefix + name, _folder(prefix + name))
-        return files, folders
+        folder = f"{path}/" if path else ""
+        patterns = _name_patterns(glob[len(folder) :])
+        tree = Tree(folder, depth, patterns)
+        prefix = folder + patterns[0].head if patterns else folder
+        try:
+            self.client._run(list_tree, None, prefix, tree)
+        except (AuthError, BadRequest):  # no key may be read there, or none is so long
+            if prefix == folder:
+                raise
+            self.client._run(list_tree, None, folder, tree)
+        files = {name: _described(file) for name, file in tree.files.items()}
+        return files, {name: _folder(name) for name in tree.folders}
 
     # -- reading -----------------------------------------------------------------------------
 
@@ -382,6 +388,15 @@ class _Compressed(io.BufferedIOBase):
                 self._file.close()
             finally:
                 super().close()
+
+
+def _name_patterns(glob: str) -> list[NamePattern]:
+    """Return the parts of a pattern up to the first ``**``, behind which any name may match."""
+    parts = takewhile(lambda part: "**" not in part, glob.split("/") if glob else ())
+    return [
+        NamePattern(re.split(r"[*?[]", part)[0], re.compile(glob_translate(part)).match)
+        for part in parts
+    ]
 
 
 def _slice(file: ValueReader, start: int | None, end: int | None) -> bytes:

@@ -24,7 +24,7 @@ from fsspec.tests.abstract import (
 )
 
 from kvstore import BadRequest, ClientClosed, ValueTooLarge, VersionConflict
-from kvstore.client import listing
+from kvstore.client import file_listing
 from kvstore.cluster.large_values import PART_BYTES, SIZE_BYTES_MAX
 from kvstore.cluster.records import HEAD_BYTES_MAX
 from kvstore.filesystem import KVFileSystem
@@ -179,13 +179,13 @@ def test_listings_have_files_and_folders(fs: KVFileSystem) -> None:
 
 
 def test_listings_read_no_values(fs: KVFileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes, usual = [], listing._listed
+    sizes, usual = [], file_listing._listed
 
-    def listed(name: str, record: bytes) -> listing.Listed:
+    def listed(name: str, record: bytes) -> file_listing.Listed:
         sizes.append(len(record))
         return usual(name, record)
 
-    monkeypatch.setattr(listing, "_listed", listed)
+    monkeypatch.setattr(file_listing, "_listed", listed)
     wanted = {"d/0": 0, "d/200": 200, "d/300": 300, "d/99999": 99_999, "d/part": PART_BYTES + 1}
     fs.pipe({name: bytes(size) for name, size in wanted.items()})
     fs.client.put("d/typed", b"1234", content_type="x/" + 200 * "y", ttl=99)

@@ -122,7 +122,6 @@ class Walk:
         values: Whether to fetch the entries too.
         cursor: Where an earlier walk with the same prefix and range stopped.
         within: The range of the keys, from `checked_range`.
-        heads: Fetch only how the records begin. They may be whole all the same.
         skips: Whether to pass over slots that do not answer, and note them in `missing`.
     """
 
@@ -134,13 +133,11 @@ class Walk:
         values: bool,
         cursor: str | None = None,
         within: KeyRange = UNBOUNDED,
-        heads: bool = False,
         skips: bool = False,
     ) -> None:
         self._core = core
         self._prefix = checked_prefix(prefix)
         self._values = values
-        self._heads = heads
         self._within = within
         self._name = within.name_for_cursors(self._prefix)
         self._place = decode_cursor(cursor, self._name) if cursor else _BEGINNING
@@ -186,11 +183,16 @@ class Walk:
         """Return the cursor that continues after a key which the walk has returned."""
         return encode_cursor(ScanPlace(slot_of(key, self._core.table.slot_count), key), self._name)
 
-    def search(self, deadline: float) -> Flow[None]:
-        """Search before the first window, which is cheaper if there are probably no keys."""
+    def search(self, deadline: float) -> Flow[list[int]]:
+        """Search before the first window, which is cheaper if there are probably no keys.
+
+        Returns:
+            The slots that may have keys.
+        """
         yield from self._begin(deadline)
         assert self._end is not None
         yield from self._ask(deadline, self._end, [])
+        return list(filterfalse(self._empty.__contains__, range(self._place.slot, self._end)))
 
     def next_page(self, deadline: float, limit: int, *, partial: bool = False) -> Flow[ScanPage]:
         """Return up to `limit` more keys. Only the last page is empty, unless slots are skipped.
@@ -269,7 +271,7 @@ class Walk:
             self._place = ScanPlace(stop, b"")
             return
         limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
-        what = limit, self._values, self._heads
+        what = limit, self._values
         ops = [Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots]
         if self._within != UNBOUNDED:
             ops = [scan_within(op, *self._within) for op in ops]
@@ -335,8 +337,13 @@ class Walk:
             self._place = ScanPlace(slot + 1, b"")
             return
         check_supported(outcome, self._what)
+        raise self.error(slot, outcome)
+
+    def error(self, slot: int, outcome: Outcome) -> KVError:
+        """Return the error for a slot that gave no page."""
         error = error_of(outcome, f"{self._what} in slot {slot}", reads=True)
-        raise SlotsMissing(str(error), [slot]) if code is Code.UNAVAILABLE else error
+        is_missing = type(outcome) is Failed and outcome.code is Code.UNAVAILABLE
+        return SlotsMissing(str(error), [slot]) if is_missing else error
 
 
 def page_of(

@@ -1,0 +1,167 @@
+"""Lists keys as files and folders, without reading all that is in the folders.
+
+Keys are sorted within a slot, so those of one folder follow each other there. Once a folder is
+known, or cannot match a pattern, the next page of the slot begins behind it (a *skip scan*). Every
+slot has to be asked, because hashing spreads a folder over all of them. So a listing costs a short
+page for each slot and each folder that has many keys there. Where there is little to skip, pages
+grow, and it costs what a scan does.
+
+This needs no index, and nothing of the nodes but ``Scan.after``, which every release knows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvstore.client.outcomes import entry_of, refuse, shown, text_key
+from kvstore.client.scanning import PAGE_KEYS, WINDOW_KEYS, WINDOW_SLOTS_MIN, Walk, checked_prefix
+from kvstore.cluster.limits import KEY_BYTES_MAX
+from kvstore.cluster.operations import Code, Failed, Page, Scan
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.records import is_manifest, record_version, value_at
+from kvstore.values import check_key, version_to_text
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from kvstore.client.core import ClientCore
+    from kvstore.client.exchange import Flow
+
+PAGE_COST_KEYS: Final = 8
+"""Asking for another page costs about as much as reading so many keys."""
+
+_END: Final = b"\xff"
+"""No text has this byte, so a prefix with it is above all text that begins with the prefix."""
+
+_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
+"""The first byte of bytes in MessagePack -> how many bytes have their length."""
+
+
+class Listed(NamedTuple):
+    """A key as a file; ``size`` is None if the value is not bytes: then it is no file."""
+
+    name: str
+    size: int | None
+    version: str
+
+
+class NamePattern(NamedTuple):
+    """What one part of a path has to be like: how it begins, and a test of all of it."""
+
+    head: str
+    matches: Callable[[str], object]
+
+
+class Tree:
+    """Collects the files and the folders below a folder, and says which keys it does not need.
+
+    Keys with an empty part, as in ``a//b``, are left out: a path cannot name each of them.
+
+    Args:
+        folder: With a slash at its end; empty for the root.
+        depth: How many parts the names may have behind the folder; None for any number.
+        patterns: For the first of these parts. Names that do not match may be left out.
+    """
+
+    def __init__(self, folder: str, depth: int | None, patterns: Sequence[NamePattern]) -> None:
+        self.files: dict[str, Listed] = {}
+        self.folders: set[str] = set()
+        self._folder = folder
+        self._depth = depth
+        self._patterns = patterns[:depth]
+
+    def take(self, name: str, record: bytes) -> bytes:
+        """Take a key. Returns the key up to which no further one is needed; empty for none."""
+        parts = name[len(self._folder) :].split("/")
+        for at, (part, pattern) in enumerate(zip(parts, self._patterns, strict=False)):
+            if not pattern.matches(part):
+                return self._passed(name, parts, at)
+        if "" in parts:
+            return b""
+        folders = parts[:-1][: self._depth]
+        innermost = folder = self._folder + "/".join(folders)
+        for _ in folders:
+            if folder in self.folders:
+                break
+            self.folders.add(folder)
+            folder = folder.rpartition("/")[0]
+        if len(folders) == self._depth:
+            return f"{innermost}/".encode() + _END
+        if (file := _listed(name, record)).size is not None:
+            self.files[name] = file
+        return b""
+
+    def _passed(self, name: str, parts: list[str], at: int) -> bytes:
+        """Return how far to skip from a name whose part ``at`` does not match."""
+        parent = "".join([self._folder, *(f"{part}/" for part in parts[:at])])
+        first = parent + self._patterns[at].head
+        if name < first:
+            *bytes_before, last = first.encode()
+            return bytes([*bytes_before, last - 1]) + _END if last else b""
+        if not name.startswith(first):
+            return parent.encode() + _END
+        return f"{parent}{parts[at]}/".encode() + _END if at + 1 < len(parts) else b""
+
+
+def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
+    """Give a tree the keys with a prefix that it needs. The time is for each step."""
+    timeout_s, raw_prefix = deadline - core.now(), checked_prefix(prefix)
+    walk = Walk(core, prefix, values=False)
+    places = deque((slot, b"") for slot in (yield from walk.search(deadline)))
+    window, limit = WINDOW_SLOTS_MIN, PAGE_COST_KEYS
+    while places:
+        window = min(window, len(places), 2 * WINDOW_KEYS // limit)
+        asked = [places.popleft() for _ in range(window)]
+        ops = [Scan(slot, raw_prefix, after, limit, True, heads=True) for slot, after in asked]
+        outcomes = yield from core.execute([*ops], [op.slot for op in ops], core.now() + timeout_s)
+        window, unfinished, needed = 2 * max(window, WINDOW_SLOTS_MIN), [], 0
+        for at, ((slot, after), page) in enumerate(zip(asked, outcomes, strict=True)):
+            if type(page) is not Page:  # fewer pages may fit into an answer, and into the time
+                is_too_much = type(page) is Failed and page.code is Code.OVERLOADED
+                if at == 0 and not (is_too_much and len(asked) > 1):
+                    raise walk.error(slot, page)
+                places.extendleft(reversed(asked[at:]))
+                window = max(1, at)
+                break
+            behind, taken = _take_page(tree, page, after)
+            if page.more:
+                unfinished.append((slot, behind))
+                needed += taken
+        if unfinished:
+            places.extendleft(reversed(unfinished))
+            limit = min(PAGE_COST_KEYS * max(1, needed // len(unfinished)), PAGE_KEYS)
+
+
+def _take_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
+    """Return the key after which the slot's next page begins, and how many keys were needed."""
+    at = taken = 0
+    while at < len(page.keys):
+        key = page.keys[at]
+        name = text_key(key)
+        skip = tree.take(name, page.records[at]) if isinstance(name, str) else b""
+        after = max(key, skip[:KEY_BYTES_MAX])
+        at, taken = bisect_right(page.keys, after, at), taken + 1
+    return after, taken
+
+
+def list_one(core: ClientCore, deadline: float, name: str) -> Flow[Listed | None]:
+    """Return the key with exactly this name, or None."""
+    key = check_key(name)
+    yield from core.ready(deadline)
+    op = Scan(slot_of(key, core.table.slot_count), key, b"", 1, True, heads=True)
+    page = yield from core.execute_one(op, key, deadline)
+    if type(page) is not Page:
+        refuse(page, f"look for {shown(name)}", reads=True)
+    return _listed(name, page.records[0]) if page.keys == [key] else None
+
+
+def _listed(name: str, record: bytes) -> Listed:
+    version = version_to_text(record_version(record))
+    if is_manifest(record):
+        return Listed(name, entry_of(record, name).value.size, version)
+    at = value_at(record)
+    length_bytes = _LENGTH_BYTES.get(record[at], 0)
+    size = int.from_bytes(record[at + 1 : at + 1 + length_bytes], "big")
+    return Listed(name, size if length_bytes else None, version)
