@@ -11,11 +11,10 @@ This needs no index, and nothing of the nodes but ``Scan.after``, which every re
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.client.outcomes import entry_of, refuse, shown, text_key
+from kvstore.client.outcomes import entry_of, refuse, shown, text_keys
 from kvstore.client.scanning import PAGE_KEYS, WINDOW_KEYS, WINDOW_SLOTS_MIN, Walk, checked_prefix
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Code, Failed, Page, Scan
@@ -75,8 +74,8 @@ class Tree:
     def take(self, name: str, record: bytes) -> bytes:
         """Take a key. Returns the key up to which no further one is needed; empty for none."""
         parts = name[len(self._folder) :].split("/")
-        for at, (part, pattern) in enumerate(zip(parts, self._patterns, strict=False)):
-            if not pattern.matches(part):
+        for at, pattern in enumerate(self._patterns[: len(parts)]):
+            if not pattern.matches(parts[at]):
                 return self._passed(name, parts, at)
         if "" in parts:
             return b""
@@ -136,13 +135,12 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
 
 def _take_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
     """Return the key after which the slot's next page begins, and how many keys were needed."""
-    at = taken = 0
-    while at < len(page.keys):
-        key = page.keys[at]
-        name = text_key(key)
-        skip = tree.take(name, page.records[at]) if isinstance(name, str) else b""
-        after = max(key, skip[:KEY_BYTES_MAX])
-        at, taken = bisect_right(page.keys, after, at), taken + 1
+    taken = 0
+    for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):
+        if key > after:
+            after, taken = key, taken + 1
+            if isinstance(name, str) and (skip := tree.take(name, record)):
+                after = max(key, skip[:KEY_BYTES_MAX])
     return after, taken
 
 
