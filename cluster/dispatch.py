@@ -34,6 +34,7 @@ from kvstore.cluster.replication.messages import (
     Gap,
     HandOver,
     Install,
+    More,
     Prepare,
     Promise,
     Pull,
@@ -85,7 +86,7 @@ def dispatch(  # noqa: C901 - one line per message
             on_prepare(slot, sender, message, ctx)
         case Refuse():
             on_refuse(slot, sender, message, ctx)
-        case Gap() | Fetch():
+        case Gap() | Fetch() | More():
             moves.on_content_request(slot, sender, message)
         case Ask():
             takeovers.on_ask(slot, sender, message)

@@ -16,6 +16,7 @@ from kvstore.cluster.operations import READS, Absent, Found, Get, Result, Scan
 from kvstore.cluster.records import BALLOT_BYTES
 from kvstore.cluster.replication.candidate import answer_delayed_ask
 from kvstore.cluster.replication.context import Context
+from kvstore.cluster.replication.difference import forget_stalled
 from kvstore.cluster.replication.evaluate import live_record
 from kvstore.cluster.replication.messages import (
     Accept,
@@ -35,7 +36,7 @@ from kvstore.cluster.replication.outputs import Outputs, Redirect
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.reads import Reads, read_key
 from kvstore.cluster.replication.scan import read_page
-from kvstore.cluster.replication.slot import Call, Candidate, Primary, Slot, SlotRow
+from kvstore.cluster.replication.slot import HELD_CALLS_MAX, Call, Candidate, Primary, Slot, SlotRow
 from kvstore.cluster.replication.slot_config import SlotConfig, shared
 from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.survivors import Rescue, rescue
@@ -44,6 +45,7 @@ from kvstore.cluster.replication.writes import accept, acknowledge, must_renew, 
 from kvstore.cluster.scheduling.catching_up import CatchingUp
 from kvstore.cluster.scheduling.expiry import Expiry
 from kvstore.cluster.scheduling.handovers import Handovers
+from kvstore.cluster.scheduling.key_logs import KeyLogs
 from kvstore.cluster.scheduling.moves import Moves
 from kvstore.cluster.scheduling.scrub import Scrub
 from kvstore.cluster.scheduling.succession import preferred_leader
@@ -60,10 +62,6 @@ if TYPE_CHECKING:
 
 FIRST_QUESTION_MAX = 1 << 48
 """The first question about reads gets a random number below this."""
-
-HELD_CALLS_MAX = 1_024
-"""Requests that a slot holds while its primary changes. `SlotTable.submit` returns further ones,
-and the node has to keep them."""
 
 EXPIRED_PAGE_BYTES = 65_536
 """A page of a scan that has deleted expired records counts like one with so many bytes of results:
@@ -102,6 +100,7 @@ class SlotTable:
         self.watches = Watches(self.slots, self._ctx)
         self.moves = Moves(self.slots, self._ctx, self.handovers)
         self.scrub = Scrub(self.slots, self._ctx, self.handovers)
+        self.key_logs = KeyLogs(self.slots, self._ctx, self._replay)
         self.holds_writes = False
         """While this is set, `submit` returns all writes; reads go on."""
         self.disks = self._ctx.disks
@@ -139,6 +138,8 @@ class SlotTable:
             slot = self.slots[number] = Slot(number, prefix)
             slot.restore(row, prefix, sequence)
             slot.config = shared(slot.config)
+            if slot.long_begin:  # R20: known even of a node that is down now
+                self._ctx.retention.upgraded.update(slot.config.everyone)
             if not slot.holds_state:  # an unfinished copy is useless now
                 store.drop(store.prefix(number, slot.generation + 1))
         self.takeovers.add_orphans(range(self.slot_count))
@@ -366,6 +367,7 @@ class SlotTable:
             or self.handovers.is_busy
             or self.catching_up.under_way
             or self.moves.pending
+            or self.key_logs.is_busy
             or self._expiry.is_behind
             or self.reads.are_waiting
         )
@@ -385,6 +387,9 @@ class SlotTable:
             self._ctx.out.send[peer].append(question)
         self._expiry.tick(self._ctx)
         self.scrub.tick()
+        self.key_logs.tick(may_write=not self.holds_writes)
+        forget_stalled(self._ctx)
+        self.disks.forget_waiting(self._ctx.now_ms)
 
     def take(self) -> Outputs:
         """End the tick and return its outputs."""
@@ -407,6 +412,7 @@ class SlotTable:
             self.watches.limit_memory()
         if ctx.log_lookups:
             ctx.log_lookups.clear()
+        ctx.id_indexes.added = 0
         out, ctx.out = ctx.out, Outputs()
         for node, messages in out.after_fsync.items():
             if len(messages) > 1:
@@ -416,6 +422,7 @@ class SlotTable:
     def _lead_changed(self, number: int) -> None:
         slot = self.slots[number]
         assert slot is not None
+        self.key_logs.on_lead_changed(slot)
         primary = slot.role
         if not isinstance(primary, Primary):
             self.takeovers.add_orphans((number,))

@@ -15,7 +15,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot, NodeId, shared_ballot
-from kvstore.cluster.replication.key_log import add_run, common_sequence, whole_log
+from kvstore.cluster.replication.difference import gather, is_gathering
+from kvstore.cluster.replication.key_log import add_run, common_sequence, outline
 from kvstore.cluster.replication.messages import (
     Ack,
     Ask,
@@ -28,13 +29,12 @@ from kvstore.cluster.replication.messages import (
     Willing,
 )
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.cluster.replication.replica import step_down
+from kvstore.cluster.replication.replica import promise_of, step_down
 from kvstore.cluster.replication.slot import Candidate, Primary
 from kvstore.cluster.replication.transfer import (
     SEND_AGAIN_MS,
-    content_for,
     install,
-    send_first_chunk,
+    send_content,
     touched_keys,
 )
 
@@ -73,13 +73,15 @@ def ask(slot: Slot, ctx: Context) -> None:
 
 
 def is_receiving_copy(slot: Slot, ctx: Context) -> bool:
-    """Return whether this replica is receiving a whole copy that makes progress.
+    """Return whether this replica is receiving a copy or a difference that makes progress.
 
     The sender counts as a primary that this node can reach. It may need this copy to establish its
     ballot, and a copy that takes longer than the usual timeouts must still be completed.
     """
     copy = slot.copy
-    if copy is None or copy.source not in ctx.reachable:
+    if copy is None:
+        return is_gathering(slot, SEND_AGAIN_MS, ctx)
+    if copy.source not in ctx.reachable:
         return False
     return ctx.now_ms - copy.taken_ms <= SEND_AGAIN_MS
 
@@ -130,8 +132,7 @@ def prepare(slot: Slot, ctx: Context) -> Candidate:
     candidate = slot.role = Candidate(ballot, ctx.now_ms, asking=False)
     slot.promised = ballot
     slot.save(ctx)
-    mine = Promise(slot.number, ballot, slot.position, slot.config, slot.runs)
-    ctx.out.after_fsync[ctx.me].append(mine)
+    ctx.out.after_fsync[ctx.me].append(promise_of(slot))
     for node in slot.config.members:
         if node != ctx.me:
             candidate.asked.add(node)
@@ -187,8 +188,8 @@ def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
 
 def pull(slot: Slot, best: NodeId, promise: Promise, ctx: Context) -> None:
     """Ask the best replica for its state (R11)."""
-    common = common_sequence(slot.runs, slot.sequence, promise.runs, promise.position.sequence)
-    common = whole_log(common, promise.position.sequence, slot.sequence)
+    theirs = outline(promise.runs, promise.position.sequence, promise.long_begin)
+    common = common_sequence(theirs, slot.log)
     keys = None if common is None else touched_keys(slot, common, ctx)
     common = None if keys is None else common
     ctx.out.send[best].append(Pull(slot.number, promise.ballot, slot.position, common, keys or []))
@@ -197,11 +198,8 @@ def pull(slot: Slot, best: NodeId, promise: Promise, ctx: Context) -> None:
 def on_pull(slot: Slot, sender: NodeId, message: Pull, ctx: Context) -> None:
     """Send this replica's state to a candidate, if no higher ballot was promised since (R11)."""
     if slot.holds_state and slot.promised == message.ballot:
-        content = content_for(slot, message.common, message.keys, ctx)
-        if content is None:
-            send_first_chunk(slot, message.ballot, sender, ctx)
-            return
-        ctx.out.send[sender].append(Pulled(slot.number, message.ballot, message.position, content))
+        base, common = message.position, message.common
+        send_content(slot, message.ballot, sender, base, common, message.keys, ctx)
 
 
 def on_pulled(slot: Slot, sender: NodeId, message: Pulled, ctx: Context) -> None:
@@ -214,8 +212,10 @@ def on_pulled(slot: Slot, sender: NodeId, message: Pulled, ctx: Context) -> None
     if slot.position != message.base:
         return
     assert message.content.position >= slot.position
-    install(slot, message.content, candidate.ballot, message.content.position.established, ctx)
-    establish(slot, ctx)
+    candidate.since_ms = ctx.now_ms  # it makes progress
+    if (content := gather(slot, sender, message, ctx)) is not None:
+        install(slot, content, candidate.ballot, content.position.established, ctx)
+        establish(slot, ctx)
 
 
 def establish(slot: Slot, ctx: Context) -> None:
@@ -226,7 +226,7 @@ def establish(slot: Slot, ctx: Context) -> None:
     ballot, base = shared_ballot(candidate.ballot), slot.position
     slot.role = primary = Primary(ballot, base, slot.config, ctx.now_ms)
     slot.promised = slot.established = ballot
-    slot.runs = add_run(slot.runs, ballot, slot.sequence)
+    slot.runs = add_run(slot.log, ballot)
     slot.save(ctx)
     ctx.out.after_fsync[ctx.me].append(Ack(slot.number, ballot, slot.sequence))
     for peer in primary.peers:

@@ -9,13 +9,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.limits import COPIES_PER_SECOND_BYTES_DEFAULT
+from kvstore.cluster.replication.id_index import IdIndexes
 from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.replication.outputs import Outputs
+from kvstore.cluster.replication.retention import Retention
 from kvstore.cluster.replication.space import Disks
 from kvstore.cluster.replication.throttle import Throttle
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.replication.difference import Difference
     from kvstore.cluster.replication.key_log import LoggedIds
     from kvstore.cluster.replication.store import Store
 
@@ -24,9 +27,11 @@ class Context:
     """What all slots of a node share."""
 
     __slots__ = (
+        "differences",
         "disks",
         "expiries",
         "expiry_work",
+        "id_indexes",
         "leaders",
         "log_lookups",
         "me",
@@ -34,6 +39,7 @@ class Context:
         "out",
         "reachable",
         "repaired_total",
+        "retention",
         "retiring",
         "store",
         "throttle",
@@ -58,6 +64,10 @@ class Context:
         """Nodes that are about to stop and should lead nothing, possibly including this one."""
         self.leaders = Leaders(self.reachable)
         self.disks = Disks(me, self.reachable)
+        self.retention = Retention(me)
+        self.id_indexes = IdIndexes(store)
+        self.differences: dict[int, Difference] = {}
+        """Slot -> the pages of a difference so far; the oldest difference is first (R11)."""
         # Handlers of slots write these for a part that works in the background.
         self.expiries: dict[int, int] = {}
         """For `scheduling.expiry`: slot that this node leads -> when its next record may expire, in

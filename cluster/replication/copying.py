@@ -7,11 +7,15 @@ one page is on its way whatever the size of the slot, a slow receiver delays nob
 keeps no state.
 
 The primary goes on writing meanwhile. The receiver applies its Accepts to the copy too
-(`replica.follow`), so that the copy stays at the primary's position however long it takes, and
+(`writes.follow`), so that the copy stays at the primary's position however long it takes, and
 needs no second copy and no long key log. Every chunk names the sequence at which it was read. A
 chunk is used only if the copy is at that sequence; otherwise an Accept overtook it, and the chunk
 may have older records than the copy. If an Accept is lost, the copy cannot be completed: the
 receiver gives it up, and the primary starts another.
+
+A copy must not fill the disk, and nobody knows the size of a slot beforehand. So once a copy has
+taken half of the room, the receiver fetches the remaining pages only to count them. If they fit, it
+fetches them again. Otherwise it drops the copy and waits (`replication.space`).
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from typing import TYPE_CHECKING
 from kvstore.cluster.ballot import NO_POSITION, Position, shared_ballot
 from kvstore.cluster.records import is_intact
 from kvstore.cluster.replication.candidate import establish
-from kvstore.cluster.replication.key_log import log_begin
+from kvstore.cluster.replication.difference import stored_bytes
 from kvstore.cluster.replication.messages import Ack, Chunk, Fetch, Refuse
 from kvstore.cluster.replication.replica import step_down
 from kvstore.cluster.replication.slot import Candidate, Copy, Slot
@@ -41,10 +45,12 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
         return
     if not _may_replace_content(slot, sender, chunk, ctx):
         return
-    copy = slot.copy
+    copy, has_to_wait = slot.copy, ctx.disks.goes_on_waiting(slot.number, ctx.now_ms)
     if copy is not None and (copy.ballot, copy.source) != (chunk.ballot, sender):
         copy = slot.copy = None
     if chunk.head is not None and (copy is None or chunk.head.position != copy.content.position):
+        if has_to_wait:
+            return
         copy = slot.copy = begin_copy(slot, sender, chunk, chunk.head, ctx)
     if copy is None:
         return
@@ -55,19 +61,61 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
     if slot.damaged and not all(is_intact(record) for _, record in chunk.changes if record):
         slot.copy = None  # R18: do not replace damage by damage
         return
-    fits = chunk.after == copy.after and chunk.at == copy.content.sequence
+    if _take_page(slot, copy, chunk, ctx) and slot.copy is copy:
+        after = copy.after if copy.counted_to is None else copy.counted_to
+        ctx.out.after_fsync[sender].append(Fetch(slot.number, chunk.ballot, after, copy.logged))
+
+
+def _take_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
+    """Store or count a page if it is the next one; return False for a repeated page."""
+    is_next = chunk.after == copy.after and chunk.at == copy.content.sequence
+    has_records = bool(chunk.changes) or not chunk.more
+    size = stored_bytes(chunk.changes, chunk.entries)
     if copy.logged is not None:  # the key log comes first
-        if fits and _continues_log(copy, copy.logged, chunk):
+        if not ctx.disks.has_room(size):
+            _wait_for_room(slot, copy, size, ctx)
+        elif is_next and _continues_log(copy, copy.logged, chunk):
             take_log(copy, chunk.entries, ctx)
-    elif fits and (chunk.changes or not chunk.more):
+    elif copy.counted_to is not None:
+        if chunk.after != copy.counted_to or not has_records:
+            return chunk.head is not None
+        _count(slot, copy, chunk, size, ctx)
+    elif not (is_next and has_records):
+        return chunk.after == copy.after or chunk.head is not None
+    elif ctx.disks.has_room(size if copy.fits or not chunk.more else copy.stored_bytes + 2 * size):
         ctx.store.fill(copy.content.prefix, chunk.changes, ())
-        if not chunk.more:
+        _note_stored(copy, size, ctx)
+        if chunk.more:
+            copy.after, copy.taken_ms = chunk.changes[-1][0], ctx.now_ms
+        else:
             switch(slot, copy, ctx)
-            return
-        copy.after, copy.taken_ms = chunk.changes[-1][0], ctx.now_ms
-    elif chunk.after != copy.after and chunk.head is None:
-        return  # a repeated page
-    ctx.out.after_fsync[sender].append(Fetch(slot.number, chunk.ballot, copy.after, copy.logged))
+    else:
+        copy.counted_bytes = 0
+        _count(slot, copy, chunk, size, ctx)
+    return True
+
+
+def _note_stored(copy: Copy, size: int, ctx: Context) -> None:
+    copy.stored_bytes += size
+    ctx.disks.use(size)
+
+
+def _count(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> None:
+    """Count a page. After the last one, go on with the copy if all of them fit."""
+    copy.counted_bytes += size
+    copy.taken_ms = ctx.now_ms
+    if chunk.more:
+        copy.counted_to = chunk.changes[-1][0]
+    elif ctx.disks.has_room(copy.counted_bytes):
+        copy.counted_to, copy.fits = None, True
+    else:
+        _wait_for_room(slot, copy, copy.counted_bytes, ctx)
+
+
+def _wait_for_room(slot: Slot, copy: Copy, missing_bytes: int, ctx: Context) -> None:
+    slot.copy = None
+    ctx.store.drop(copy.content.prefix)
+    ctx.disks.wait(slot.number, copy.stored_bytes + missing_bytes, copy.begun_ms, ctx.now_ms)
 
 
 def _may_replace_content(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> bool:
@@ -93,24 +141,28 @@ def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Contex
     content = Slot(slot.number, prefix)
     content.generation = slot.generation + 1
     content.established, content.sequence = head.position
-    content.config, content.runs = head.config, head.runs
+    content.config, content.runs, content.long_begin = head.config, head.runs, head.long_begin
     if not slot.holds_state:
         slot.save(ctx)  # so that a node that restarts knows where an unfinished copy lies
     copy = Copy(chunk.ballot, source, content, ctx.now_ms)
+    if (waiting := ctx.disks.waiting.get(slot.number)) is not None:
+        copy.fits = ctx.disks.has_room(waiting.needs_bytes)
+        copy.counted_to = None if copy.fits else b""  # the slot may have become smaller
     take_log(copy, head.entries, ctx)
     return copy
 
 
 def _continues_log(copy: Copy, logged: int, chunk: Chunk) -> bool:
     """Return whether a page of the key log continues it without a gap. Late pages may overlap."""
-    begin = max(logged + 1, log_begin(copy.content.sequence))
+    begin = max(logged + 1, copy.content.log_begin)
     return bool(chunk.entries) and chunk.entries[0][0] <= begin
 
 
 def take_log(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None:
     """Store the next entries of the source's key log."""
     content = copy.content
-    begin = log_begin(content.sequence)
+    begin = content.log_begin
+    _note_stored(copy, stored_bytes([], entries), ctx)
     ctx.store.fill(content.prefix, (), (entry for entry in entries if entry[0] >= begin))
     if entries:
         last = entries[-1][0]
@@ -132,7 +184,8 @@ def switch(slot: Slot, copy: Copy, ctx: Context) -> None:
     slot.holds_state = True
     slot.generation, slot.prefix = content.generation, content.prefix
     slot.has_leftovers = False
-    slot.sequence, slot.runs = content.sequence, content.runs
+    slot.sequence, slot.runs, slot.long_begin = content.sequence, content.runs, content.long_begin
+    ctx.disks.waiting.pop(slot.number, None)
     slot.config = shared(content.config)
     slot.established, slot.left_at = shared_ballot(content.established), NO_POSITION
     slot.promised = shared_ballot(copy.ballot)

@@ -4,9 +4,9 @@ Each entry has the keys that an operation changed, its operation id and its smal
 log replaces a replicated log of values (`docs/internals/protocol.md`, "State"): replicas catch up
 with it (rule 11), it recognises retries (rule 5), and it feeds watches.
 
-The sequence alone determines where the log begins (`log_begin`), so replicas at equal positions
-hold equal logs. Old entries are removed `KEY_LOG_EVICTION_STEP` at a time, because dropping one
-range is cheaper than deleting many entries.
+Replicas at equal positions hold equal logs (rule 20). The last sequence alone determines where a
+*short* log begins (`log_begin`). A *long* log begins where the primary's operations say
+(`replication.retention`).
 
 *Runs* describe a log in a few numbers. The entries of one ballot are contiguous, so ``((ballot,
 first sequence), ...)`` names exactly the versions that the log holds. An operation's version is
@@ -16,7 +16,8 @@ it. `common_sequence` finds the newest shared entry.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -27,8 +28,14 @@ from kvstore.cluster.operations import Result
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from kvstore.cluster.replication.slot import Slot
+    from kvstore.cluster.replication.store import Store
+
 KEY_LOG_EVICTION_STEP = 64
-"""Entries removed at once. The log holds at most KEY_LOG_ENTRIES_MAX plus this many."""
+"""Entries removed at once. A short log holds at most KEY_LOG_ENTRIES_MAX plus this many."""
+
+LOG_PAGE_BYTES = 131_072
+"""So much of a long log is read at once: some 2,500 entries of one key each."""
 
 OperationId = tuple[int, int]
 """``(client id, number)``; the client chooses both (rule 5)."""
@@ -42,7 +49,8 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     ``result`` is the operation's answer, or None for a plain `Done`. Ignore the version in it,
     which may be empty: the operation's version consists of the entry's ballot and its sequence
-    (`writes.logged_result`).
+    (`writes.logged_result`). ``deleted`` has the places in ``keys`` of those that the operation
+    removed. It is None in entries of releases before 0.5.
     """
 
     ballot_round: int
@@ -51,6 +59,7 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     keys: list[bytes]
     result: Result | None = None
+    deleted: Sequence[int] | None = None
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -79,31 +88,60 @@ class LoggedIds:
         self.entries[entry.client, entry.number] = sequence, entry
 
 
-def log_begin(sequence: int) -> int:
-    """Return the oldest sequence in the log of a slot whose last operation is ``sequence``.
+class Outline(NamedTuple):
+    """The entries of a log: from ``begin`` to ``sequence``, of the ballots in ``runs``."""
 
-    >>> log_begin(5), log_begin(320), log_begin(321)
-    (1, 1, 65)
+    runs: tuple[Run, ...]
+    begin: int
+    sequence: int
+
+
+def log_begin(sequence: int, long_begin: int = 0) -> int:
+    """Return the oldest sequence in the log of a slot whose last operation is ``sequence`` (R20).
+
+    >>> log_begin(5), log_begin(320), log_begin(321), log_begin(321, long_begin=7)
+    (1, 1, 65, 7)
     """
+    if long_begin:
+        return long_begin
     surplus = sequence - KEY_LOG_ENTRIES_MAX - 1
     return 1 if surplus < 0 else surplus // KEY_LOG_EVICTION_STEP * KEY_LOG_EVICTION_STEP + 1
 
 
-def add_run(runs: tuple[Run, ...], ballot: Ballot, sequence: int) -> tuple[Run, ...]:
-    """Return the runs after ``ballot`` was established on content that ends at ``sequence``.
+def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
+    """Return the outline of a log, as a message or a slot describes it."""
+    return Outline(runs, log_begin(sequence, long_begin), sequence)
+
+
+def is_recent(slot: Slot, above: int) -> bool:
+    """Return whether a short log would have all entries after this sequence."""
+    return above + 1 >= log_begin(slot.sequence)
+
+
+def log_page(
+    slot: Slot, above: int, store: Store, size: int | None = None
+) -> list[tuple[int, bytes]]:
+    """Return entries after a sequence: up to ``size`` of recent ones, otherwise one page."""
+    above = max(above, slot.log_begin - 1)
+    if above >= slot.sequence:
+        return []
+    return store.log_entries(slot.prefix, above, size if is_recent(slot, above) else LOG_PAGE_BYTES)
+
+
+def add_run(log: Outline, ballot: Ballot) -> tuple[Run, ...]:
+    """Return the runs after ``ballot`` was established on this log.
 
     Runs without entries, and those that the log no longer reaches, are left out.
     """
-    begin = log_begin(sequence)
-    kept = [run for run in runs if run[1] <= sequence]
-    while len(kept) > 1 and kept[1][1] <= begin:
+    kept = [run for run in log.runs if run[1] <= log.sequence]
+    while len(kept) > 1 and kept[1][1] <= log.begin:
         del kept[0]
-    return (*kept, (ballot, sequence + 1))
+    return (*kept, (ballot, log.sequence + 1))
 
 
-def _spans(runs: tuple[Run, ...], sequence: int) -> dict[Ballot, tuple[int, int]]:
+def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
     """Return the (first, last) entry of each ballot that the log still holds."""
-    begin = log_begin(sequence)
+    runs, begin, sequence = log
     ends = [*(first - 1 for _, first in runs[1:]), sequence][: len(runs)]
     return {
         ballot: (max(first, begin), last)
@@ -112,28 +150,17 @@ def _spans(runs: tuple[Run, ...], sequence: int) -> dict[Ballot, tuple[int, int]
     }
 
 
-def whole_log(common: int | None, source: int, receiver: int) -> int | None:
-    """Lower the common point so that the receiver's log becomes complete (R11).
+def common_sequence(source: Outline, receiver: Outline) -> int | None:
+    """Return the sequence after which a difference begins, or None if there is none (R11).
 
-    ``source`` and ``receiver`` are the last sequences of the two. If the receiver's is higher, the
-    receiver may have dropped old entries that the source's log still holds. The source must send
-    those entries too.
+    That is the newest entry that both logs hold. Two logs that both reach back to the first
+    operation share at least the empty beginning, 0. If the receiver has removed old entries that
+    the source still holds, the difference begins with those.
     """
-    begin = log_begin(source)
-    return min(common, begin - 1) if common is not None and log_begin(receiver) > begin else common
-
-
-def common_sequence(
-    mine: tuple[Run, ...], my_sequence: int, theirs: tuple[Run, ...], their_sequence: int
-) -> int | None:
-    """Return the sequence of the newest entry that both logs hold, or None if there is none.
-
-    Two logs that both reach back to the first operation share at least the empty beginning, 0.
-    """
-    ours, others = _spans(mine, my_sequence), _spans(theirs, their_sequence)
-    best = 0 if log_begin(max(my_sequence, their_sequence)) == 1 else None
+    ours, others = _spans(source), _spans(receiver)
+    best = 0 if source.begin == receiver.begin == 1 else None
     for ballot in ours.keys() & others.keys():
         last = min(ours[ballot][1], others[ballot][1])
         if last >= max(ours[ballot][0], others[ballot][0]) and (best is None or last > best):
             best = last
-    return best
+    return source.begin - 1 if best is not None and receiver.begin > source.begin else best

@@ -5,6 +5,8 @@ new message does not type-check until it is handled. A node sends the messages o
 peer in one frame per tick (`kvstore.wire.protocol.SlotMessages`). Rule numbers refer to
 `docs/internals/protocol.md`.
 
+Releases before 0.5 neither send nor read ``long_begin``, and are never sent a page of a difference.
+
 Any message may be lost, delayed or delivered twice. Every handler must be correct in these cases
 too.
 """
@@ -36,7 +38,10 @@ Change = tuple[bytes, bytes | None]
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """The primary's next operation (R1); ``entry`` is the encoded key-log entry."""
+    """The primary's next operation (R1); ``entry`` is the encoded key-log entry.
+
+    ``long_begin`` is None unless the operation changes it (R20).
+    """
 
     slot: SlotNumber
     ballot: Ballot
@@ -44,6 +49,7 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     entry: bytes
     changes: list[Change]
     config: SlotConfig | None = None
+    long_begin: int | None = None
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -81,6 +87,7 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     position: Position | None
     runs: tuple[Run, ...]
     left_at: Position
+    long_begin: int = 0
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
@@ -122,6 +129,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     runs: tuple[Run, ...]
     damaged: bool = False
     """The sender's content is damaged, so no candidate may copy it (R9, R18)."""
+    long_begin: int = 0
 
 
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -161,9 +169,10 @@ class Tail(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The changes from a common point to the source's state (R11), all read at one moment.
+    """The difference from a common point to the source's state, or a page of it (R11).
 
-    ``entries`` are the ``(sequence, encoded entry)`` after ``common``.
+    ``entries`` are the ``(sequence, encoded entry)`` after ``common``; in a later page, after
+    ``after``. All of it was read at ``position``. If the entries end before that, a page follows.
     """
 
     common: int
@@ -172,6 +181,13 @@ class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
     runs: tuple[Run, ...]
     entries: list[tuple[int, bytes]]
     changes: list[Change]
+    long_begin: int = 0
+    after: int | None = None
+
+    @property
+    def is_last(self) -> bool:
+        """Whether no page follows."""
+        return not self.entries or self.entries[-1][0] >= self.position.sequence
 
 
 class Pulled(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
@@ -192,6 +208,19 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
     content: Content
 
 
+class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
+    """Ask for the next page of a difference: the one after the entry ``after`` (R11).
+
+    Without ``after``, the difference is too large, and the sender asks for a whole copy.
+    """
+
+    slot: SlotNumber
+    ballot: Ballot
+    base: Position
+    common: int
+    after: int | None
+
+
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The beginning of a whole copy (R11).
 
@@ -202,6 +231,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
     config: SlotConfig
     runs: tuple[Run, ...]
     entries: list[tuple[int, bytes]]
+    long_begin: int = 0
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
@@ -305,7 +335,8 @@ class Surplus(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
     """Ask for the digest of the records in ``[begin, end)`` at this position (R18).
 
-    An empty ``end`` means the end of the slot; then the digest covers key log and config too.
+    An empty ``end`` means the end of the slot; then the digest covers config and recent key log
+    too. ``begin`` may also name a page of a long key log (`scheduling.digest`).
     ``rows`` is the number of records that the sender has there.
     """
 
@@ -374,6 +405,7 @@ SlotMessage = (
     | Tail
     | Pulled
     | Install
+    | More
     | Chunk
     | Fetch
     | Establish

@@ -77,6 +77,9 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
     be reached now. Otherwise, if a member that stays is down, the slot could lose its quorum as
     soon as the joint config is applied.
     """
+    newcomers = set(step.everyone).difference(slot.config.everyone)
+    if slot.long_begin and not newcomers <= ctx.retention.upgraded:  # R20: the log is made short
+        return False
     if len(step.sets) == 1:
         return True
     durable = {node for node in primary.durable if is_caught_up(primary, node)}
@@ -109,7 +112,7 @@ def on_drop(slot: Slot, drop: Drop, ctx: Context) -> None:
         ctx.store.drop(ctx.store.prefix(slot.number, slot.generation + 1))
         slot.copy, slot.has_leftovers = None, False
     slot.holds_state = slot.damaged = False
-    slot.established, slot.sequence = NO_BALLOT, 0
+    slot.established, slot.sequence, slot.long_begin = NO_BALLOT, 0, 0
     slot.config, slot.runs = NO_CONFIG, ()
     slot.left_at = drop.position  # `promised` stays: that is the stub
     slot.save(ctx)

@@ -33,7 +33,8 @@ def send_gap(
 ) -> None:
     """Report this replica's position, so that the primary brings it up to date (R11)."""
     position = slot.position if slot.holds_state and not slot.damaged else None  # R18
-    ctx.out.send[sender].append(Gap(slot.number, message.ballot, position, slot.runs, slot.left_at))
+    gap = Gap(slot.number, message.ballot, position, slot.runs, slot.left_at, slot.long_begin)
+    ctx.out.send[sender].append(gap)
 
 
 def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> None:
@@ -48,9 +49,13 @@ def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> No
         step_down(slot, ctx)
         slot.promised = ballot
         slot.save(ctx)
-    ctx.out.after_fsync[sender].append(
-        Promise(slot.number, ballot, slot.position, slot.config, slot.runs, slot.damaged)
-    )
+    ctx.out.after_fsync[sender].append(promise_of(slot))
+
+
+def promise_of(slot: Slot) -> Promise:
+    """Return the newest promise of this replica, with what it holds."""
+    held = slot.position, slot.config, slot.runs, slot.damaged, slot.long_begin
+    return Promise(slot.number, slot.promised, *held)
 
 
 def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context) -> None:
@@ -78,7 +83,7 @@ def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
     step_down(slot, ctx)
     slot.copy = None
     slot.promised = slot.established = shared_ballot(ballot)
-    slot.runs = add_run(slot.runs, ballot, slot.sequence)
+    slot.runs = add_run(slot.log, ballot)
     slot.save(ctx)
 
 

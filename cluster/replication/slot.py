@@ -13,7 +13,9 @@ slot has no role (rule 12). The rules are functions over a slot, one file for ea
 `replication.scan`           a page of keys (6)
 `scheduling.expiry`          removal of expired keys (7)
 `replication.transfer`       bringing a replica up to date (11)
+`replication.difference`     the same in several pages
 `replication.copying`        the same with a whole copy
+`replication.retention`      the length of the key log (20)
 `replication.reconfigure`    changes of members (13 to 15)
 `replication.survivors`      going on after a lost quorum (19)
 `replication.watches`        sending committed changes to watchers
@@ -30,16 +32,20 @@ import msgspec
 from kvstore.cluster.ballot import ERA_ROUNDS, NO_BALLOT, NO_POSITION, Ballot, NodeId, Position
 from kvstore.cluster.operations import Operation, Result
 from kvstore.cluster.records import pack_ballot
-from kvstore.cluster.replication.key_log import OperationId, Run, log_begin
+from kvstore.cluster.replication.key_log import OperationId, Outline, Run, log_begin, outline
 from kvstore.cluster.replication.outputs import Ticket
 from kvstore.cluster.replication.slot_config import NO_CONFIG, SlotConfig
 
 if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.feed import Feed
+    from kvstore.cluster.replication.id_index import IdIndex
     from kvstore.cluster.replication.messages import Ask, Promise
 
 SLOT_ROW_FORMAT = 1
+
+HELD_CALLS_MAX = 1_024
+"""Requests that a slot holds while its primary changes, or builds its index of operation ids."""
 
 
 class SlotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,6 +60,7 @@ class SlotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     runs: tuple[Run, ...]
     left_at: Position
     damaged: bool = False
+    long_begin: int = 0
 
 
 class PendingAnswer(msgspec.Struct, eq=False, gc=False):
@@ -125,8 +132,11 @@ class Primary:
         "feed",
         "handing_to",
         "held_calls",
+        "id_index",
+        "logged_bytes",
         "peers",
         "retried_ids",
+        "review_at",
         "serving",
         "since_ms",
         "transfers",
@@ -151,8 +161,14 @@ class Primary:
         self.waiting: list[PendingAnswer] = []
         """Answers that wait for a commit, in the order of the sequences that they wait for."""
         self.retried_ids: set[OperationId] = set()
+        self.id_index: IdIndex | None = None
+        """Present once a write has needed older entries than a short key log has (R5)."""
+        self.logged_bytes = 0
+        """The size of all key-log entries of this ballot."""
+        self.review_at = 0
+        """The next sequence at which the length of the key log is looked at (R20)."""
         self.held_calls: list[Call] = []
-        """Requests that wait until establishing or a handover is finished (R10)."""
+        """Requests that wait for establishing, a handover (R10), or `id_index`."""
         self.handing_to: NodeId | None = None
         """The successor, while the slot is being handed over (R10)."""
         self.feed: Feed | None = None
@@ -170,12 +186,26 @@ class Copy:
     and a config, but no role.
     """
 
-    __slots__ = ("after", "ballot", "content", "heard_ms", "logged", "source", "taken_ms")
+    __slots__ = (
+        "after",
+        "ballot",
+        "begun_ms",
+        "content",
+        "counted_bytes",
+        "counted_to",
+        "fits",
+        "heard_ms",
+        "logged",
+        "source",
+        "stored_bytes",
+        "taken_ms",
+    )
 
     def __init__(self, ballot: Ballot, source: NodeId, content: Slot, now_ms: int) -> None:
         self.ballot = ballot
         self.source = source
         self.content = content
+        self.begun_ms = now_ms
         self.taken_ms = now_ms
         """When the newest page arrived."""
         self.heard_ms = now_ms
@@ -184,6 +214,12 @@ class Copy:
         """The last key received; empty before the first."""
         self.logged: int | None = None
         """The last key-log entry received, until the key log is complete."""
+        self.stored_bytes = 0
+        self.counted_to: bytes | None = None
+        """The last key counted, while pages are counted instead of stored."""
+        self.counted_bytes = 0
+        self.fits = False
+        """Whether the copy was counted, and the disk had room for it."""
 
 
 class Slot:
@@ -199,6 +235,7 @@ class Slot:
         "has_leftovers",
         "holds_state",
         "left_at",
+        "long_begin",
         "number",
         "prefix",
         "promised",
@@ -220,6 +257,8 @@ class Slot:
         self.sequence = 0
         self.config = NO_CONFIG
         self.runs: tuple[Run, ...] = ()
+        self.long_begin = 0
+        """The oldest sequence in a long key log; 0 while the log is short (R20)."""
         self.left_at = NO_POSITION
         """The position at which this node left the slot: part of the stub (R15)."""
         self.damaged = False
@@ -239,7 +278,18 @@ class Slot:
     @property
     def log_begin(self) -> int:
         """The oldest sequence in the key log."""
-        return log_begin(self.sequence)
+        return log_begin(self.sequence, self.long_begin)
+
+    @property
+    def log(self) -> Outline:
+        """Which entries the key log holds."""
+        return outline(self.runs, self.sequence, self.long_begin)
+
+    @property
+    def serving(self) -> Primary | None:
+        """The role, if this node serves the slot and is not handing it over."""
+        role = self.role
+        return role if type(role) is Primary and role.serving and role.handing_to is None else None
 
     @property
     def may_lead(self) -> bool:
@@ -259,6 +309,7 @@ class Slot:
             self.runs,
             self.left_at,
             self.damaged,
+            self.long_begin,
         )
 
     def restore(self, row: SlotRow, prefix: bytes, sequence: int) -> None:
@@ -275,7 +326,7 @@ class Slot:
         self.config, self.runs, self.left_at = row.config, row.runs, row.left_at
         self.damaged, self.has_leftovers = row.damaged, True
         self.prefix, self.sequence, self.role = prefix, sequence, None
-        self.copy = None
+        self.copy, self.long_begin = None, row.long_begin
 
     def save(self, ctx: Context) -> None:
         """Add the slot's row to the tick's batch."""
@@ -285,6 +336,7 @@ class Slot:
         """Assert the invariants that hold between any two handlers."""
         assert self.established <= self.promised
         assert self.sequence >= 0
+        assert 0 <= self.long_begin <= log_begin(self.sequence)
         assert self.holds_state or (self.role is None and not self.config.sets)
         assert not self.holds_state or 1 <= len(self.config.sets) <= 2
         assert self.holds_state or not self.damaged

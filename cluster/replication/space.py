@@ -19,6 +19,9 @@ it. When that part is used up, the node ignores messages with content, as if the
 until it has room, and slots that need this member wait. Otherwise its disk would fill to the last
 byte and count as lost, and with it the copy that a quorum needs.
 
+The same limit holds for a whole copy on a node that is not full yet (`replication.copying`). One
+that would exceed it *waits* until there is room, and `Disks.waiting` says how much it needs.
+
 Members that have room lead first (`scheduling.succession`), because a full primary would refuse
 writes that a quorum of the others could store.
 
@@ -29,10 +32,12 @@ its quorum, but no promise is broken.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed
-from kvstore.cluster.replication.messages import Chunk, Install, Pulled, Space
+from kvstore.cluster.replication.messages import Install, Pulled, Space
 from kvstore.cluster.replication.quorum import is_quorum
 
 if TYPE_CHECKING:
@@ -46,7 +51,24 @@ if TYPE_CHECKING:
 RETRY_AFTER_MS = 2_000
 """A client should wait this long after a refusal. Nodes check their free space once a second."""
 
+RECOUNT_MS = 10_000
+RECOUNT_FACTOR = 10
+"""A slot may become smaller, so a copy that waits is counted again: after `RECOUNT_MS`, or after so
+many times as long as the last attempt took."""
+
+WAITING_MS_MAX = 30_000
+"""A copy that no source has offered for this time is not needed any more."""
+
 _NO_QUORUM = "the disks of so many of the slot's members are full that no quorum could take it"
+
+
+@dataclass(slots=True)
+class Waiting:
+    """The content of a slot for which this node has no room."""
+
+    needs_bytes: int
+    recount_ms: int
+    offered_ms: int
 
 
 class Disks:
@@ -64,8 +86,10 @@ class Disks:
         """Nodes that are short of disk space, possibly including this one."""
         self.without_reserve: set[NodeId] = set()
         """Full nodes that cannot even store the content that they have missed."""
-        self._spare_bytes = 0
-        """How much missed content this node may still store while it is full."""
+        self.spare_bytes = inf
+        """How much missed content this node may still store."""
+        self.waiting: dict[int, Waiting] = {}
+        """By slot."""
         self._detail = ""
 
     def report(self) -> Space:
@@ -75,7 +99,7 @@ class Disks:
     def set_own(self, *, full: bool, spare_bytes: int, detail: str) -> bool:
         """Note how full this node is; return whether its `report` has changed."""
         before = self.report()
-        self._spare_bytes, self._detail = spare_bytes, detail
+        self.spare_bytes, self._detail = spare_bytes, detail
         self.learn(self._me, Space(full, full and spare_bytes <= 0))
         return self.report() != before
 
@@ -111,12 +135,38 @@ class Disks:
         return Failed(Code.OVERLOADED, detail, RETRY_AFTER_MS)
 
     def take_content(self, message: SlotMessage) -> bool:
-        """Subtract missed content from the spare space; return False if that is too small."""
-        if self._me not in self.full or not isinstance(message, Install | Chunk | Pulled):
+        """Subtract a difference from the spare space; return False if that is too small."""
+        if self._me not in self.full or not isinstance(message, Install | Pulled):
             return True
-        changes = message.changes if isinstance(message, Chunk) else message.content.changes
-        self._spare_bytes -= sum(len(key) + len(record or b"") for key, record in changes)
-        return self._spare_bytes >= 0
+        self.use(sum(len(key) + len(record or b"") for key, record in message.content.changes))
+        return self.has_room(0)
+
+    def has_room(self, size: int) -> bool:
+        """Return whether this node may store so many bytes of missed content."""
+        return size <= self.spare_bytes
+
+    def use(self, size: int) -> None:
+        """Subtract stored content from the spare space, until the node checks its disk again."""
+        self.spare_bytes -= size
+
+    def wait(self, number: int, needs_bytes: int, begun_ms: int, now_ms: int) -> None:
+        """Note that the content of a slot, which began to arrive at ``begun_ms``, does not fit."""
+        pause_ms = max(RECOUNT_MS, RECOUNT_FACTOR * (now_ms - begun_ms))
+        self.waiting[number] = Waiting(needs_bytes, now_ms + pause_ms, now_ms)
+
+    def goes_on_waiting(self, number: int, now_ms: int) -> bool:
+        """Note that a source offers a whole copy; return whether it is known not to fit."""
+        waiting = self.waiting.get(number)
+        if waiting is None:
+            return False
+        waiting.offered_ms = now_ms
+        return not self.has_room(waiting.needs_bytes) and now_ms < waiting.recount_ms
+
+    def forget_waiting(self, now_ms: int) -> None:
+        """Forget the copies that nobody offers any more."""
+        for number, waiting in list(self.waiting.items()):
+            if now_ms - waiting.offered_ms > WAITING_MS_MAX:
+                del self.waiting[number]
 
     def is_needed(self, slot: Slot, peer: NodeId) -> bool:
         """Return whether the slot, which this node leads, has no quorum without this full peer."""

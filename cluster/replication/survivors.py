@@ -121,5 +121,5 @@ def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
     slot.holds_state, slot.copy = True, None
     slot.promised = slot.established = ballot
     slot.config = shared(SlotConfig((order.members,)))
-    slot.runs = ((ballot, slot.sequence),)
+    slot.runs, slot.long_begin = ((ballot, slot.sequence),), 0  # R20: it has nothing older
     slot.save(ctx)

@@ -1,11 +1,11 @@
 """State transfer: bringing a replica to another replica's content in one atomic step (rule 11).
 
-The two key logs are compared by their runs (`replication.key_log`). The source then sends its
-records (or their absence) for every key that *either* side changed after the newest shared entry,
-all read at one moment, together with its log entries. The receiver stores them in one batch of its
-tick, so a crash leaves the old or the new state, and the position tells which. If the logs share no
-entry, or the difference is too large for one message, the source sends a whole copy, page by page
-(`replication.copying`).
+The two key logs are compared by their runs (`replication.key_log`). The source then sends the
+*difference*: its records (or their absence) for every key that *either* side changed after the
+newest shared entry, together with its log entries. A large one goes in pages
+(`replication.difference`). The receiver stores it in one batch of its tick, so a crash leaves the
+old or the new state, and the position tells which. If the logs share no entry, or the difference is
+too large for one batch, the source sends a whole copy (`replication.copying`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot, NodeId, Position, shared_ballot
-from kvstore.cluster.replication.key_log import common_sequence, decode_entry, log_begin, whole_log
+from kvstore.cluster.replication.difference import gather, is_too_long
+from kvstore.cluster.replication.key_log import (
+    common_sequence,
+    decode_entry,
+    log_begin,
+    log_page,
+    outline,
+)
 from kvstore.cluster.replication.messages import (
     Ack,
     Chunk,
@@ -23,6 +30,8 @@ from kvstore.cluster.replication.messages import (
     Gap,
     Head,
     Install,
+    More,
+    Pulled,
     Refuse,
     Tail,
     TailQuery,
@@ -31,6 +40,7 @@ from kvstore.cluster.replication.replica import send_gap, step_down
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.slot_config import shared
 from kvstore.cluster.replication.store import check_intact
+from kvstore.cluster.replication.writes import trim_log
 
 if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
@@ -41,9 +51,11 @@ SEND_AGAIN_MS = 1_000
 """A peer whose position has not changed is sent content again only after this time. The first
 message may be lost."""
 
-DIFFERENCE_BYTES_MAX = 4 * 1_048_576
-"""A larger difference is sent as a whole copy, because a message must fit into a frame. Also the
-size of a page of key-log entries, which the last entry may exceed."""
+PAGE_BYTES = 4 * 1_048_576
+"""Size of a page of a difference or of a key log, which its last entry may exceed."""
+
+MESSAGE_BYTES_MAX = 12 * 1_048_576
+"""A page must fit into a frame. If one entry makes it larger than this, a whole copy is sent."""
 
 NO_COMMON = -1
 """In a `Tail`: the logs share no entry, so a whole copy is needed."""
@@ -58,69 +70,104 @@ CHUNK_ROWS_MAX = 4_096
 
 def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
     """Return the keys that changed after a sequence, or None if they do not fit into a message."""
-    entries = ctx.store.log_entries(slot.prefix, above) if above < slot.sequence else []
+    entries = ctx.store.log_entries(slot.prefix, above, PAGE_BYTES) if above < slot.sequence else []
+    if entries and entries[-1][0] < slot.sequence:
+        return None
     keys = list(dict.fromkeys(key for _, raw in entries for key in decode_entry(raw).keys))
-    return keys if sum(map(len, keys)) <= DIFFERENCE_BYTES_MAX else None
+    return keys if sum(map(len, keys)) <= PAGE_BYTES else None
 
 
 def content_for(
-    slot: Slot, common: int | None, their_keys: list[bytes], ctx: Context
+    slot: Slot, common: int, their_keys: list[bytes], ctx: Context, after: int | None = None
 ) -> Content | None:
-    """Collect the changes since ``common`` for a replica that itself changed ``their_keys`` (R11).
+    """Collect a page of the changes since ``common`` (R11).
+
+    Args:
+        slot: The source.
+        common: Where the difference begins.
+        their_keys: What the receiver itself has changed since; for the first page.
+        ctx: Has the store.
+        after: The last entry of the page before; None for the first page.
 
     Returns:
-        None if a whole copy is needed: there is no common entry, or too much has changed.
+        None if a whole copy is needed: the entries are gone, or too much has changed.
 
     Raises:
         Damage: a record fails its checksum (R18).
     """
-    if common is None:
+    above = common if after is None else after
+    if above + 1 < slot.log_begin or is_too_long(slot.sequence - common):
         return None
-    entries = ctx.store.log_entries(slot.prefix, common) if common < slot.sequence else []
-    mine = (key for _, raw in entries for key in decode_entry(raw).keys)
-    changes: list[Change] = []
-    size = sum(len(raw) for _, raw in entries)
-    for key in dict.fromkeys((*mine, *their_keys)):
-        record = ctx.store.read(slot.prefix + key)
-        if record is not None:
-            check_intact(key, record)  # R18: never copy a damaged record
-        changes.append((key, record))
-        size += len(key) + len(record or b"")
-        if size > DIFFERENCE_BYTES_MAX:
-            return None
-    return Content(common, slot.position, slot.config, slot.runs, entries, changes)
+    records: dict[bytes, bytes | None] = {}
+    entries: list[tuple[int, bytes]] = []
+    size = _add_records(slot, their_keys, records, ctx)
+    for at, raw in log_page(slot, above, ctx.store, PAGE_BYTES):
+        if entries and size > PAGE_BYTES:
+            break
+        entries.append((at, raw))
+        size += len(raw) + _add_records(slot, decode_entry(raw).keys, records, ctx)
+    if size > MESSAGE_BYTES_MAX:
+        return None
+    state = slot.position, slot.config, slot.runs
+    return Content(common, *state, entries, [*records.items()], slot.long_begin, after)
+
+
+def _add_records(
+    slot: Slot, keys: list[bytes], records: dict[bytes, bytes | None], ctx: Context
+) -> int:
+    """Add the records of new keys, and return their size; stop when no message could hold them."""
+    size = 0
+    for key in keys:
+        if key not in records and size <= MESSAGE_BYTES_MAX:
+            record = records[key] = ctx.store.read(slot.prefix + key)
+            if record is not None:
+                check_intact(key, record)  # R18: never copy a damaged record
+            size += len(key) + len(record or b"")
+    return size
 
 
 def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> None:
     """Start a whole copy (R11)."""
-    entries = ctx.store.log_entries(slot.prefix, slot.log_begin - 1, DIFFERENCE_BYTES_MAX)
+    entries = log_page(slot, 0, ctx.store, PAGE_BYTES)
     is_all = slot.sequence == (entries[-1][0] if entries else 0)
     changes, more = page(slot, b"", ctx) if is_all else ([], True)
-    head = Head(slot.position, slot.config, slot.runs, entries)
+    head = Head(slot.position, slot.config, slot.runs, entries, slot.long_begin)
     chunk = Chunk(slot.number, ballot, head, slot.sequence, b"", changes, more)
     ctx.out.send[peer].append(chunk)
     note_copied(slot, peer, changes, ctx)
 
 
-def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
-    """Send the next page of a whole copy, as the primary or as the best replica (R9, R11).
+def _goes_on_sending(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
+    """Return whether the peer gets a next page, from its primary or the best replica (R9, R11).
 
     The best replica sends pages to a candidate until it promises a higher ballot.
     """
     primary = slot.role
-    if isinstance(primary, Primary) and primary.ballot == fetch.ballot:
-        if sender not in slot.config.everyone:  # no longer a member or learner
-            return
-        stood = primary.transfers.get(sender, (None, 0))[0]
-        primary.transfers[sender] = (stood, ctx.now_ms)
-    elif not slot.holds_state or slot.promised != fetch.ballot or fetch.ballot.node != sender:
+    if isinstance(primary, Primary) and primary.ballot == ballot:
+        if peer not in slot.config.everyone:  # no longer a member or learner
+            return False
+        primary.transfers[peer] = (primary.transfers.get(peer, (None, 0))[0], ctx.now_ms)
+        return True
+    return slot.holds_state and slot.promised == ballot and ballot.node == peer
+
+
+def on_more(slot: Slot, sender: NodeId, more: More, ctx: Context) -> None:
+    """Send the next page of a difference, or begin a whole copy instead."""
+    if not slot.damaged and _goes_on_sending(slot, sender, more.ballot, ctx):
+        common = None if more.after is None else more.common
+        send_content(slot, more.ballot, sender, more.base, common, [], ctx, more.after)
+
+
+def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
+    """Send the next page of a whole copy."""
+    if not _goes_on_sending(slot, sender, fetch.ballot, ctx):
         return
     entries: list[tuple[int, bytes]] = []
     if fetch.logged is None:
         changes, more = page(slot, fetch.after, ctx)
     else:
         changes, more = [], True
-        entries = ctx.store.log_entries(slot.prefix, fetch.logged, DIFFERENCE_BYTES_MAX)
+        entries = log_page(slot, fetch.logged, ctx.store, PAGE_BYTES)
     ctx.out.send[sender].append(
         Chunk(slot.number, fetch.ballot, None, slot.sequence, fetch.after, changes, more, entries)
     )
@@ -158,12 +205,13 @@ def install(
     """Replace this replica's state by ``content`` in the tick's batch (R11)."""
     store = ctx.store
     sequence = content.position.sequence
-    begin = log_begin(sequence)
+    begin = log_begin(sequence, content.long_begin)
     store.drop_log(slot.prefix, content.common + 1, slot.sequence + 1)  # replaced, not merged
-    store.drop_log(slot.prefix, slot.log_begin, begin)
+    store.drop_log(slot.prefix, slot.log_begin, min(begin, slot.sequence + 1))
     store.fill(slot.prefix, content.changes, (e for e in content.entries if e[0] >= begin))
     slot.copy = None
-    slot.sequence = sequence
+    ctx.disks.waiting.pop(slot.number, None)
+    slot.sequence, slot.long_begin = sequence, content.long_begin
     slot.config = shared(content.config)
     slot.runs = content.runs
     slot.promised, slot.established = shared_ballot(promised), shared_ballot(established)
@@ -190,13 +238,16 @@ def on_gap(slot: Slot, sender: NodeId, gap: Gap, ctx: Context) -> None:
     if gap.position is None:
         send_first_chunk(slot, primary.ballot, sender, ctx)
         return
-    common = common_sequence(slot.runs, slot.sequence, gap.runs, gap.position.sequence)
-    common = whole_log(common, slot.sequence, gap.position.sequence)
+    theirs = outline(gap.runs, gap.position.sequence, gap.long_begin)
+    if ctx.retention.may_trim(slot, theirs.begin):
+        # A former primary has trimmed its log alone. Without this it would need the whole log.
+        trim_log(slot, primary, theirs.begin, ctx)
+    common = common_sequence(slot.log, theirs)
     # If its log has diverged, ask which keys it has changed.
     if common is not None and gap.position.sequence > common:
         ctx.out.send[sender].append(TailQuery(slot.number, primary.ballot, gap.position, common))
         return
-    send_install(slot, primary, sender, gap.position, common, [], ctx)
+    send_content(slot, primary.ballot, sender, gap.position, common, [], ctx)
 
 
 def on_tail_query(slot: Slot, sender: NodeId, query: TailQuery, ctx: Context) -> None:
@@ -216,27 +267,33 @@ def on_tail_query(slot: Slot, sender: NodeId, query: TailQuery, ctx: Context) ->
 def on_tail(slot: Slot, sender: NodeId, tail: Tail, ctx: Context) -> None:
     """Send the content, because all changed keys are known now."""
     primary = slot.role
-    if isinstance(primary, Primary) and primary.ballot == tail.ballot:
-        common = tail.common if tail.common + 1 >= slot.log_begin else None
-        send_install(slot, primary, sender, tail.position, common, tail.keys, ctx)
+    is_primary = isinstance(primary, Primary) and primary.ballot == tail.ballot
+    if is_primary and sender in slot.config.everyone:  # R20: one that has left may not know it
+        common = None if tail.common == NO_COMMON else tail.common
+        send_content(slot, tail.ballot, sender, tail.position, common, tail.keys, ctx)
 
 
-def send_install(
+def send_content(
     slot: Slot,
-    primary: Primary,
+    ballot: Ballot,
     peer: NodeId,
     base: Position,
     common: int | None,
     keys: list[bytes],
     ctx: Context,
+    after: int | None = None,
 ) -> None:
-    """Send this primary's content to a peer, valid only while the peer is at position ``base``."""
-    content = content_for(slot, common, keys, ctx)
-    if content is None:
-        send_first_chunk(slot, primary.ballot, peer, ctx)
-    else:
-        ctx.out.send[peer].append(Install(slot.number, primary.ballot, base, content))
-        note_copied(slot, peer, content.changes, ctx)
+    """Send a page of the difference, valid only while the peer is at ``base``, or a whole copy.
+
+    The peer is the candidate of ``ballot``, or this node is its primary.
+    """
+    content = None if common is None else content_for(slot, common, keys, ctx, after)
+    if content is None or not (content.is_last or peer in ctx.retention.upgraded):
+        send_first_chunk(slot, ballot, peer, ctx)
+        return
+    kind = Pulled if ballot.node == peer else Install
+    ctx.out.send[peer].append(kind(slot.number, ballot, base, content))
+    note_copied(slot, peer, content.changes, ctx)
 
 
 def on_install(slot: Slot, sender: NodeId, message: Install, ctx: Context) -> None:
@@ -252,6 +309,9 @@ def on_install(slot: Slot, sender: NodeId, message: Install, ctx: Context) -> No
         return
     if Position(ballot, content.position.sequence) <= slot.position:
         return  # R11: never backwards
+    whole = gather(slot, sender, message, ctx)
+    if whole is None:
+        return
     step_down(slot, ctx)
-    install(slot, content, ballot, ballot, ctx)
+    install(slot, whole, ballot, ballot, ctx)
     ctx.out.after_fsync[sender].append(Ack(slot.number, ballot, slot.sequence))

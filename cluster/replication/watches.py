@@ -8,7 +8,8 @@ Watchers only learn committed sequences, and committed operations are the same i
 ballot. So a sequence is enough to continue at any later primary: it replays what the watcher missed
 from the key log. The key log has no values. The newest change of a key is sent with the present
 record; older ones are sent as `SUPERSEDED`, and the change that replaced them follows in the same
-order.
+order. A long log is read in pages. Then the version of the present record shows whether a later
+page changes the key again.
 
 This must also hold across a failover. So a watcher *joins* only when everything that was in flight
 at its request has committed; otherwise a change might be called superseded by one that is lost
@@ -30,9 +31,9 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.large_values import is_hidden
-from kvstore.cluster.records import pack_version
+from kvstore.cluster.records import pack_version, record_version, unpack_version
 from kvstore.cluster.replication.feed import Feed, FeedMemory, Joining, size_bytes
-from kvstore.cluster.replication.key_log import decode_entry
+from kvstore.cluster.replication.key_log import decode_entry, log_page
 from kvstore.cluster.replication.outputs import CommittedChange, WatchNotice, WatchState
 from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot import Primary
@@ -91,17 +92,17 @@ class Watches:
         elif after > primary.committed:  # there is a newer primary
             out.watch_events.append(WatchNotice(watcher, number, WatchState.MOVED, 0))
             return 0
-        elif after + 1 < slot.log_begin:
-            out.watch_events.append(
-                WatchNotice(watcher, number, WatchState.TOO_OLD, primary.committed)
-            )
-            return 0
         else:
             try:
-                joining = self._replay(watcher, slot, after)
+                replayed = self._replay(watcher, slot, after)
             except Damage:  # R18: an undamaged copy is elsewhere, or will be here
                 out.watch_events.append(WatchNotice(watcher, number, WatchState.MOVED, 0))
                 return 0
+            if replayed is None:
+                notice = WatchNotice(watcher, number, WatchState.TOO_OLD, primary.committed)
+                out.watch_events.append(notice)
+                return 0
+            joining = replayed
         if joining.then.state is not WatchState.STARTED and joining.goal <= primary.committed:
             joining.emit(out)
             return joining.size_bytes
@@ -147,33 +148,50 @@ class Watches:
         primary.feed.end(self._ctx.out)
         primary.feed = None
 
-    def _replay(self, watcher: Watcher, slot: Slot, after: int) -> Joining:
-        """Collect what the key log has after a sequence, committed or not, up to `REPLAY_BYTES`."""
-        store, prefix = self._ctx.store, slot.prefix
-        if after == slot.sequence:
-            return _joining(watcher, slot, [], after, WatchState.STARTED, after)
-        entries = [(at, decode_entry(raw)) for at, raw in store.log_entries(prefix, after)]
+    def _replay(self, watcher: Watcher, slot: Slot, after: int) -> Joining | None:
+        """Collect what the key log has after a sequence, committed or not, up to `REPLAY_BYTES`.
+
+        Returns:
+            None if the log does not tell what has happened.
+        """
+        if after + 1 < slot.log_begin:
+            return None
+        store = self._ctx.store
+        entries = [(at, decode_entry(raw)) for at, raw in log_page(slot, after, store)]
+        is_all = not entries or entries[-1][0] == slot.sequence
         newest = {key: at for at, entry in entries for key in entry.keys}
         changed: list[CommittedChange] = []
-        size = needs = 0
+        size, last = 0, after
+        needs = 0 if is_all else slot.sequence
         for at, entry in entries:
             if size > REPLAY_BYTES:
-                last = at - 1
-                return _joining(watcher, slot, changed, max(last, needs), WatchState.MORE, last)
+                break
+            if not is_all and entry.deleted is None:  # an earlier release has written it
+                return None
+            deleted = {entry.keys[place] for place in entry.deleted or ()}
             changes: list[Change] = []
             for key in entry.keys:
                 if is_hidden(key):
                     continue
-                is_newest = newest[key] == at
-                record = store.read(prefix + key) if is_newest else SUPERSEDED
+                record = store.read(slot.prefix + key) if newest[key] == at else SUPERSEDED
                 if record:
                     check_intact(key, record)
+                if not is_all and _is_newer(record, at, is_deleted=key in deleted):
+                    size, record = size + len(record or b""), SUPERSEDED
                 changes.append((key, record))
                 needs = max(needs, newest[key])
             version = pack_version(Ballot(entry.ballot_round, entry.ballot_node), at)
             changed.append(CommittedChange((watcher,), slot.number, version, changes))
-            size += size_bytes(changes)
-        return _joining(watcher, slot, changed, slot.sequence, WatchState.STARTED, slot.sequence)
+            size, last = size + size_bytes(changes), at
+        state = WatchState.STARTED if last == slot.sequence else WatchState.MORE
+        return _joining(watcher, slot, changed, max(last, needs), state, last)
+
+
+def _is_newer(record: bytes | None, at: int, *, is_deleted: bool) -> bool:
+    """Return whether a key's present record, or its absence, is newer than this sequence."""
+    if not record:
+        return not is_deleted
+    return is_deleted or unpack_version(record_version(record)).sequence > at
 
 
 def _joining(

@@ -39,11 +39,11 @@ from kvstore.cluster.records import (
 )
 from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.evaluate import evaluate, expired_keys
-from kvstore.cluster.replication.key_log import LogEntry, LoggedIds, encode_entry
+from kvstore.cluster.replication.key_log import LogEntry, LoggedIds, encode_entry, is_recent
 from kvstore.cluster.replication.messages import Accept, Ack, Refuse
 from kvstore.cluster.replication.quorum import committed_sequence, is_quorum
 from kvstore.cluster.replication.replica import send_gap
-from kvstore.cluster.replication.slot import PendingAnswer, Primary
+from kvstore.cluster.replication.slot import HELD_CALLS_MAX, PendingAnswer, Primary
 from kvstore.cluster.replication.slot_config import shared
 
 if TYPE_CHECKING:
@@ -101,6 +101,12 @@ def _is_settled(slot: Slot, primary: Primary, call: Call, ctx: Context, *, retri
     """Answer a write that was carried out before, or that cannot be carried out now."""
     known = None
     if retried or not call.seen.startswith(primary.ballot_bytes):
+        if not _can_look_up(slot, primary, call, ctx):
+            if len(primary.held_calls) < HELD_CALLS_MAX:
+                primary.held_calls.append(call)
+            else:
+                ctx.out.answers.append((call.ticket, _OVERLOADED))
+            return True
         known = look_up(slot, primary, call, ctx)
     disks = ctx.disks
     if known is None and disks.full and (full := disks.refusal(slot, call.operation)) is not None:  # type: ignore[arg-type]
@@ -115,6 +121,27 @@ def _is_settled(slot: Slot, primary: Primary, call: Call, ctx: Context, *, retri
     return known is not None
 
 
+def _reach(slot: Slot, call: Call) -> tuple[int, int]:
+    """Return the sequence of ``seen``, and the one after which a lookup searches the log (R5).
+
+    A first attempt can start again with a newer ``seen``, which is cheaper than a long search.
+    """
+    seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
+    begin = key_log.log_begin(slot.sequence) if call.seen and not call.retry else slot.log_begin
+    return seen, max(seen, begin - 1)
+
+
+def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool:
+    """Return whether a lookup needs no index of operation ids, or the index is up to date."""
+    if not slot.long_begin or is_recent(slot, above := _reach(slot, call)[1]):
+        return True
+    index = ctx.id_indexes.ask(slot, primary, above, ctx.now_ms, is_regular=not call.seen)
+    if primary.held_calls:  # writes keep their order
+        return False
+    logged = ctx.log_lookups.get(slot.number)
+    return (logged is not None and logged.above <= index.last) or ctx.id_indexes.extend(slot, index)
+
+
 def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int, Result] | None:
     """Look for an earlier attempt of this operation in the key log (R5).
 
@@ -122,15 +149,19 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
         The recorded (sequence, result), or sequence 0 and the reason why the log cannot tell. None
         if the operation must be executed.
     """
-    seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
+    seen, above = _reach(slot, call)
+    index = None if is_recent(slot, above) else primary.id_index
+    unread = above if index is None else max(above, index.last)
     logged = ctx.log_lookups.get(slot.number)
-    if logged is None or seen < logged.above:
-        above = ctx.store.log_entries(slot.prefix, seen) if seen < slot.sequence else ()
-        logged = ctx.log_lookups[slot.number] = LoggedIds(seen, above)
+    if logged is None or unread < logged.above:
+        entries = ctx.store.log_entries(slot.prefix, unread) if unread < slot.sequence else ()
+        logged = ctx.log_lookups[slot.number] = LoggedIds(unread, entries)
     found = logged.entries.get((call.client, call.number))
+    if found is None and index is not None:
+        found = index.find(slot, (call.client, call.number), ctx.store)
     if found is not None:
         return found[0], logged_result(found[1], found[0])
-    if not call.seen or seen + 1 >= slot.log_begin:
+    if not call.seen or seen == above:
         return None  # nothing after `seen` was evicted, or the sender cannot keep `seen`
     if call.retry:
         return 0, _UNKNOWN
@@ -169,6 +200,11 @@ def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context
     propose(slot, primary, 0, 0, [(key, None) for key in keys], None, ctx)
 
 
+def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> None:
+    """Remove the entries below a sequence, or make the log short (0), by an operation (R20)."""
+    propose(slot, primary, 0, 0, [], None, ctx, None, long_begin)
+
+
 def propose(
     slot: Slot,
     primary: Primary,
@@ -178,6 +214,7 @@ def propose(
     result: Result | None,
     ctx: Context,
     config: SlotConfig | None = None,
+    long_begin: int | None = None,
 ) -> None:
     """Give an operation the next sequence, store it and send it to every peer (R1).
 
@@ -187,17 +224,23 @@ def propose(
     if type(result) is Done:  # the entry's place says the version
         result = None if result.existed is None else Done(b"", result.existed)
     round_, node = ballot
-    keys = []
+    keys: list[bytes] = []
+    deleted = []
     for key, record in changes:
-        keys.append(key)
-        if record is not None and record[FLAGS_AT] and (at_ms := expires_at_ms(record)):
+        if record is None:
+            deleted.append(len(keys))
+        elif record[FLAGS_AT] and (at_ms := expires_at_ms(record)):
             note_expiry(slot.number, at_ms, ctx)
             ctx.expiry_work += expiry_work(record)
-    logged = LogEntry(round_, node, client, number, keys, result)
+        keys.append(key)
+    logged = LogEntry(round_, node, client, number, keys, result, deleted)
     entry = encode_entry(logged)
+    primary.logged_bytes += len(entry)
+    if sequence >= primary.review_at and config is None and long_begin is None:
+        long_begin = ctx.retention.review(slot, primary, ctx.now_ms)  # R20
     if ctx.log_lookups and slot.number in ctx.log_lookups:
         ctx.log_lookups[slot.number].add(sequence, logged)
-    accept = Accept(slot.number, ballot, sequence, entry, changes, config)
+    accept = Accept(slot.number, ballot, sequence, entry, changes, config, long_begin)
     peers = primary.peers
     if config is not None:  # R14: a removed member receives this operation, and none after it
         primary.config_at = sequence
@@ -205,7 +248,9 @@ def propose(
         peers = tuple(dict.fromkeys((*peers, *primary.peers)))
     for peer in peers:
         out.send[peer].append(accept)
-    apply(slot, sequence, entry, changes, config, ctx)
+    apply(slot, accept, ctx)
+    if config is not None or long_begin is not None:
+        slot.save(ctx)
     out.after_fsync[ctx.me].append(Ack(slot.number, ballot, sequence))
     if primary.feed is not None:
         primary.feed.add(sequence, changes)
@@ -222,7 +267,9 @@ def accept(slot: Slot, sender: NodeId, message: Accept, ctx: Context) -> None:
         if sequence == slot.sequence + 1:
             if ctx.disks.full and ctx.disks.refuses(message.changes):
                 return
-            apply(slot, sequence, message.entry, message.changes, message.config, ctx)
+            apply(slot, message, ctx)
+            if message.config is not None or message.long_begin is not None:
+                slot.save(ctx)
         ctx.out.after_fsync[sender].append(Ack(slot.number, ballot, slot.sequence))
     elif slot.promised > ballot:
         ctx.out.send[sender].append(Refuse(slot.number, slot.promised))
@@ -232,24 +279,26 @@ def accept(slot: Slot, sender: NodeId, message: Accept, ctx: Context) -> None:
         send_gap(slot, sender, message, ctx)
 
 
-def apply(
-    slot: Slot,
-    sequence: int,
-    entry: bytes,
-    changes: list[Change],
-    config: SlotConfig | None,
-    ctx: Context,
-) -> None:
-    """Add an operation's records, log entry and config to the tick's atomic batch (R1, R2)."""
+def apply(slot: Slot, operation: Accept, ctx: Context) -> None:
+    """Add an operation's records and log entry to the tick's atomic batch (R1, R2).
+
+    If it changes the config or ``long_begin``, the caller saves the slot's row in the same batch.
+    """
+    sequence = operation.sequence
     assert sequence == slot.sequence + 1
-    ctx.store.apply(slot.prefix, sequence, entry, changes)
+    ctx.store.apply(slot.prefix, sequence, operation.entry, operation.changes)
+    if operation.long_begin is not None:  # R20
+        begin = key_log.log_begin(sequence, operation.long_begin)
+        assert slot.log_begin <= begin <= key_log.log_begin(sequence)
+        ctx.store.drop_log(slot.prefix, slot.log_begin, begin)
+        slot.long_begin = operation.long_begin
+    elif not slot.long_begin:
+        step, surplus = key_log.KEY_LOG_EVICTION_STEP, sequence - key_log.KEY_LOG_ENTRIES_MAX - 1
+        if surplus > 0 and not surplus % step:  # `log_begin` has moved
+            ctx.store.drop_log(slot.prefix, surplus - step + 1, surplus + 1)
     slot.sequence = sequence
-    step, surplus = key_log.KEY_LOG_EVICTION_STEP, sequence - key_log.KEY_LOG_ENTRIES_MAX - 1
-    if surplus > 0 and not surplus % step:  # `log_begin` has moved
-        ctx.store.drop_log(slot.prefix, surplus - step + 1, surplus + 1)
-    if config is not None:  # R14: it counts as soon as it is applied
-        slot.config = shared(config)
-        slot.save(ctx)
+    if operation.config is not None:  # R14: it counts as soon as it is applied
+        slot.config = shared(operation.config)
 
 
 def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context) -> None:
@@ -259,8 +308,7 @@ def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context
     """
     content = copy.content
     if message.sequence == content.sequence + 1 and ctx.me not in ctx.disks.without_reserve:
-        apply(content, message.sequence, message.entry, message.changes, None, ctx)
-        content.config = message.config or content.config
+        apply(content, message, ctx)
     elif message.sequence > content.sequence:
         slot.copy = None
         send_gap(slot, sender, message, ctx)

@@ -3,7 +3,8 @@
 Replicas at equal positions have equal content. So their digests of any key range are equal, or a
 copy is damaged. A digest covers each key and the head of its record, which contains checksum and
 version. The checksum is verified at the same time, so the head stands for the whole record. The
-last range of a slot also covers its key log and its config.
+last range of records also covers the config and the recent key log. The older part of a long log
+follows in ranges of its own, whose ``begin`` and ``end`` are `LOG_RANGE` and a sequence.
 
 `judge` compares replicas at one position and concludes:
 
@@ -22,7 +23,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.records import RECORD_HEAD_BYTES, are_intact
+from kvstore.cluster.replication.key_log import is_recent, log_begin
 from kvstore.cluster.replication.store import Damage, check_intact
 
 if TYPE_CHECKING:
@@ -35,6 +38,9 @@ if TYPE_CHECKING:
 
 STRETCH_BYTES = 65_536
 """A range ends above this size: half a millisecond of work on each replica."""
+
+LOG_RANGE = b"\xff" * (KEY_BYTES_MAX + 1)
+"""Above every key."""
 
 _DIGEST_BYTES = 16
 
@@ -67,10 +73,35 @@ def measure(
     return len(found), found[-1][0] + b"\0" if size >= STRETCH_BYTES else b"", size
 
 
+def log_range(slot: Slot, above: int) -> bytes:
+    """Return where the range of the entries after a sequence begins; empty if they are recent."""
+    above = max(above, slot.log_begin - 1)
+    return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
+
+
+def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int]:
+    """Do what `measure` does, for a range of the key log."""
+    entries = _log_stretch(slot, begin, store)
+    end = log_range(slot, entries[-1][0]) if entries else b""
+    return len(entries), end, sum([len(entry) for _, entry in entries])
+
+
+def _log_stretch(slot: Slot, begin: bytes, store: Store) -> list[tuple[int, bytes]]:
+    above = max(int.from_bytes(begin[-8:], "big"), slot.log_begin - 1)
+    return store.log_entries(slot.prefix, above, STRETCH_BYTES)
+
+
+def _joined(entries: list[tuple[int, bytes]]) -> bytes:
+    return b"".join([at.to_bytes(8, "big") + entry for at, entry in entries])
+
+
 def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> RangeDigest:
     """Digest the records in ``[begin, end)``; reads at most one row more than ``rows``."""
     digest = blake2b(digest_size=_DIGEST_BYTES)
     try:
+        if begin.startswith(LOG_RANGE):
+            digest.update(_joined(_log_stretch(slot, begin, ctx.store)))
+            return RangeDigest(digest.digest(), "")
         found = ctx.store.scan(slot.prefix, begin, rows + 1, hidden=True)
         if end:
             found = [row for row in found if row[0] < end]
@@ -86,9 +117,10 @@ def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> Ra
             )
         )
         if not end:
-            entries = ctx.store.log_entries(slot.prefix, slot.log_begin - 1)
-            digest.update(b"".join([at.to_bytes(8, "big") + entry for at, entry in entries]))
+            digest.update(_joined(ctx.store.log_entries(slot.prefix, log_begin(slot.sequence) - 1)))
             digest.update(msgspec.msgpack.encode(slot.config))
+            if slot.long_begin:
+                digest.update(slot.long_begin.to_bytes(8, "big"))
     except Damage as damage:
         return RangeDigest(b"", str(damage))
     return RangeDigest(digest.digest(), "")

@@ -31,10 +31,10 @@ import msgspec
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import MOVES_IN_FLIGHT_MAX
 from kvstore.cluster.replication.candidate import send_establish
-from kvstore.cluster.replication.messages import Chunk, Fetch, Gap, Install
+from kvstore.cluster.replication.messages import Chunk, Fetch, Gap, Install, More, Pulled
 from kvstore.cluster.replication.reconfigure import change, is_ready, is_settled, next_config
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.transfer import SEND_AGAIN_MS, on_fetch, on_gap
+from kvstore.cluster.replication.transfer import SEND_AGAIN_MS, on_fetch, on_gap, on_more
 from kvstore.cluster.scheduling.incoming_copies import IncomingCopies
 from kvstore.cluster.scheduling.surplus import Surpluses
 from kvstore.cluster.scheduling.waves import Waves
@@ -117,7 +117,7 @@ class Moves:
         """Slots that this node leads and that are moving."""
         self._stalled: set[int] = set()
         """Those of `active` that wait for a new member that is unreachable or full."""
-        self._deferred: dict[tuple[int, NodeId], Gap | Fetch] = {}
+        self._deferred: dict[tuple[int, NodeId], Gap | Fetch | More] = {}
         """Requests for content that wait for the throttle, or for another iteration."""
         self._iteration_ms = self._iteration_bytes = 0
         """The time of the last iteration that read content, and how much it has read."""
@@ -268,23 +268,26 @@ class Moves:
         missing = set(self.wanted[slot.number]).difference(slot.config.members)
         return missing <= self._ctx.reachable - self._ctx.disks.full
 
-    def on_content_request(self, slot: Slot, sender: NodeId, message: Gap | Fetch) -> None:
+    def on_content_request(self, slot: Slot, sender: NodeId, message: Gap | Fetch | More) -> None:
         """Send a peer what it lacks; a new member has to wait for the throttle (R13)."""
         waiting = self._deferred.get((slot.number, sender))
         if waiting is not None or not self._may_send(slot, sender):
-            if not isinstance(waiting, Fetch):  # a Gap must not restart a copy
+            if not isinstance(waiting, Fetch | More):  # a Gap must not restart a copy
                 self._deferred[slot.number, sender] = message
             return
         sends = self._ctx.out.send
         before = len(sends.get(sender, ()))
         if isinstance(message, Gap):
             on_gap(slot, sender, message, self._ctx)
+        elif isinstance(message, More):
+            on_more(slot, sender, message, self._ctx)
         else:
             on_fetch(slot, sender, message, self._ctx)
         for answer in sends.get(sender, [])[before:]:
-            if isinstance(answer, Install | Chunk):
-                changes = answer.changes if isinstance(answer, Chunk) else answer.content.changes
-                self._iteration_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * len(changes)
+            if isinstance(answer, Install | Pulled | Chunk):
+                page = answer if isinstance(answer, Chunk) else answer.content
+                changes, keys = page.changes, max(len(page.changes), len(page.entries))
+                self._iteration_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * keys
                 self._iteration_bytes += sum(len(record) for _, record in changes if record)
 
     def _may_send(self, slot: Slot, peer: NodeId) -> bool:

@@ -37,16 +37,24 @@ from kvstore.cluster.operations import Code, Failed, Scan, first_key
 from kvstore.cluster.replication.messages import Compare, Compared, Condemn
 from kvstore.cluster.replication.outputs import Finding, Redirect
 from kvstore.cluster.replication.replica import send_gap
-from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.store import Damage
-from kvstore.cluster.scheduling.digest import STRETCH_BYTES, RangeDigest, examine, judge, measure
+from kvstore.cluster.scheduling.digest import (
+    LOG_RANGE,
+    STRETCH_BYTES,
+    RangeDigest,
+    examine,
+    judge,
+    log_range,
+    measure,
+    measure_log,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from kvstore.cluster.ballot import Ballot, NodeId
     from kvstore.cluster.replication.context import Context
-    from kvstore.cluster.replication.slot import Call, Slot
+    from kvstore.cluster.replication.slot import Call, Primary, Slot
     from kvstore.cluster.scheduling.digest import Verdict
     from kvstore.cluster.scheduling.handovers import Handovers
 
@@ -162,7 +170,7 @@ class Scrub:
         """Compare the next range of the present slot, or go on to the next slot."""
         slot = self._slots[self._at]
         end = b""
-        if slot is not None and (primary := _serving(slot)) is not None:
+        if slot is not None and (primary := slot.serving) is not None:
             if not self._begin:
                 self._allowance -= SLOT_COST_BYTES
             end = self.compare(slot, primary, self._begin)
@@ -178,15 +186,19 @@ class Scrub:
         ctx = self._ctx
         if (slot.number, begin) in self._checks:
             return b""
+        is_log = begin.startswith(LOG_RANGE)
         try:
-            rows, end, size = measure(ctx.store, slot.prefix, begin, hidden=True)
+            if is_log:
+                rows, end, size = measure_log(slot, begin, ctx.store)
+            else:
+                rows, end, size = measure(ctx.store, slot.prefix, begin, hidden=True)
         except Damage as damage:
             self.on_damage(slot, begin, str(damage))
             return b""
         self.bytes_total += size
         self._allowance -= size
         self._start(slot, primary, begin, end, rows, examine(slot, begin, end, rows, ctx))
-        return end
+        return end if end or is_log else log_range(slot, 0)
 
     def _start(
         self, slot: Slot, primary: Primary, begin: bytes, end: bytes, rows: int, own: RangeDigest
@@ -205,7 +217,7 @@ class Scrub:
     def on_damage(self, slot: Slot, begin: bytes, detail: str) -> bool:
         """Handle damage in this node's copy; return whether another node may have a good one."""
         ctx = self._ctx
-        primary = _serving(slot)
+        primary = slot.serving
         if slot.number in self.unrepairable:
             return False
         if primary is not None:
@@ -261,7 +273,7 @@ class Scrub:
     def _on_compared(self, slot: Slot, sender: NodeId, answer: Compared) -> None:
         """Collect the answers. If a member reports damage on its own, compare the range at once."""
         check = self._checks.get((slot.number, answer.begin))
-        primary = _serving(slot)
+        primary = slot.serving
         if primary is None or primary.ballot != answer.ballot:
             return
         if check is None:
@@ -302,7 +314,7 @@ class Scrub:
     def _conclude(self, check: Check) -> None:
         del self._checks[check.slot.number, check.begin]
         slot, me = check.slot, self._ctx.me
-        if slot.role is not check.primary or _serving(slot) is None:
+        if slot.role is not check.primary or slot.serving is None:
             return
         verdict = judge(check.answers)
         complete = len(check.answers) == len(slot.config.members)
@@ -368,7 +380,7 @@ class Scrub:
     def _recheck(self, finding: Finding) -> None:
         """Compare again where damage was found, if something can have changed."""
         slot, ctx = self._slots[finding.slot], self._ctx
-        primary = None if slot is None else _serving(slot)
+        primary = None if slot is None else slot.serving
         if slot is not None and primary is not None:
             if finding.node not in (NOBODY, *slot.config.everyone):  # it has left the slot
                 del self.findings[finding.slot, finding.node]
@@ -379,13 +391,7 @@ class Scrub:
             self.unrepairable.pop(finding.slot, None)
 
 
-def _serving(slot: Slot) -> Primary | None:
-    """Return the role if this node leads the slot and is not handing it over."""
-    role = slot.role
-    if isinstance(role, Primary) and role.serving and role.handing_to is None:
-        return role
-    return None
-
-
 def _covers(check: Check, finding: Finding) -> bool:
+    if finding.begin.startswith(LOG_RANGE) and not check.begin.startswith(LOG_RANGE):
+        return False
     return check.begin <= finding.begin and (not check.end or finding.begin < check.end)

@@ -182,7 +182,6 @@ class Sweep:
             return send_establish(slot, primary, peer, ctx)
         stands = Position(primary.ballot, at)
         with suppress(Damage):  # R18: the scrub finds it
-            on_gap(
-                slot, peer, Gap(slot.number, primary.ballot, stands, slot.runs, NO_POSITION), ctx
-            )
+            gap = Gap(slot.number, primary.ballot, stands, slot.runs, NO_POSITION, slot.long_begin)
+            on_gap(slot, peer, gap, ctx)
         return True

@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
+from kvstore.cluster.ballot import ERA_ROUNDS
 from kvstore.cluster.gossip.members import MemberState
 from kvstore.cluster.limits import (
     FRAME_BYTES_MAX,
@@ -21,15 +22,14 @@ from kvstore.cluster.limits import (
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication.key_log import decode_entry
 from kvstore.cluster.replication.reconfigure import next_config
-from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.slot_table import HELD_CALLS_MAX
+from kvstore.cluster.replication.slot import HELD_CALLS_MAX, Primary
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.node.loop import CoreLoop
 from kvstore.values import version_from_text
 from tests.simulation.checkers import Conflicted
 from tests.simulation.holdings import REST_ENTRIES_MAX, holdings
 from tests.simulation.process_loop import Violation
-from tests.simulation.witness import Life, Witness
+from tests.simulation.witness import Life, Witness, check_log
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -145,7 +145,11 @@ class Auditor:
         """Digest the records, key log and config of a replica."""
         records = node.store.scan(slot.prefix, b"", 10_000)
         log = node.store.log_entries(slot.prefix, 0)
-        return blake2b(repr((records, log, slot.config)).encode(), digest_size=16).digest()
+        if slot.established.round < ERA_ROUNDS:  # R19: an era begins with a single entry
+            check_log(slot, log)
+        return blake2b(
+            repr((records, log, slot.long_begin, slot.config)).encode(), digest_size=16
+        ).digest()
 
     def _bounded(self, machine: Machine, node: Any) -> None:
         """Check that no queue of a node exceeds its limit."""

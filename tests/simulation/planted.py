@@ -205,11 +205,10 @@ def transfer_one_side(patch: pytest.MonkeyPatch) -> None:
     """R11: the keys that only the strayed replica changed stay unchanged."""
     good = transfer.content_for
 
-    def bad(slot: Slot, common: int | None, keys: list[bytes], ctx: Context) -> Content | None:
-        return good(slot, common, [], ctx)
+    def bad(slot: Slot, common: int, keys: list[bytes], *rest: Any) -> Content | None:
+        return good(slot, common, [], *rest)
 
     patch.setattr("kvstore.cluster.replication.transfer.content_for", bad)
-    patch.setattr("kvstore.cluster.replication.candidate.content_for", bad)
 
 
 def transfer_merges_logs(patch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,7 @@ from kvstore.storage.tick_store import TickStore
 from kvstore.wire.protocol import FROM_NOW
 from tests.simulation import planted
 from tests.simulation.planted import PLANTS
+from tests.simulation.planted_logs import OF_LOGS
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
@@ -393,7 +394,7 @@ AROUND: list[Plant] = [
     no_refutation,
 ]
 
-ALL: list[Plant] = [*PLANTS, *AROUND]
+ALL: list[Plant] = [*PLANTS, *OF_LOGS, *AROUND]
 
 CHEAP: list[Plant] = [
     planted.accept_gap,

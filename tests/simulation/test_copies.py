@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
 import pytest
 
 from kvstore.cluster.ballot import NO_POSITION, Ballot
@@ -30,7 +31,7 @@ KEYS = tuple(b"key-%d" % n for n in range(7))
 @pytest.fixture(autouse=True)
 def everything_is_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 1)
-    monkeypatch.setattr(transfer, "DIFFERENCE_BYTES_MAX", 1)
+    monkeypatch.setattr(transfer, "PAGE_BYTES", 1)
     monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 1)
     monkeypatch.setattr(walk, "KEYS", KEYS)
 
@@ -50,7 +51,7 @@ def test_the_walk_notices_an_accept_that_does_not_reach_the_copy(
     def follow(slot: Slot, copy: Copy, sender: int, accept: Accept, ctx: Context) -> None:
         """Count an Accept without applying its changes."""
         if accept.sequence == copy.content.sequence + 1:
-            writes.apply(copy.content, accept.sequence, accept.entry, [], None, ctx)
+            writes.apply(copy.content, msgspec.structs.replace(accept, changes=[]), ctx)
 
     monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 1)
     monkeypatch.setattr(writes, "follow", follow)

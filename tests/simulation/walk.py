@@ -42,7 +42,7 @@ from kvstore.node.recovery import stored_slots
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 from tests.simulation.process_loop import Violation
-from tests.simulation.witness import Life, Witness
+from tests.simulation.witness import Life, Witness, check_log
 
 if TYPE_CHECKING:
     from kvstore.cluster.replication.outputs import CommittedChange, Redirect, WatchNotice
@@ -430,7 +430,9 @@ class World:
         slot = node.table.slots[SLOT]
         assert slot is not None
         records = node.store.scan(slot.prefix, b"", 100)
-        return (tuple(records), tuple(node.store.log_entries(slot.prefix, 0)), slot.config)
+        log = node.store.log_entries(slot.prefix, 0)
+        check_log(slot, log)
+        return (tuple(records), tuple(log), slot.long_begin, slot.config)
 
     def check(self) -> None:
         for node in self.nodes:

@@ -7,6 +7,7 @@ from random import Random
 from unittest.mock import patch
 
 from kvstore.cluster.replication import key_log, transfer
+from tests.simulation.long_logs import walk_with_long_logs
 from tests.simulation.moving import MovingWorld
 from tests.simulation.read_walk import ReadWalk
 from tests.simulation.test_rot import RottingWorld
@@ -20,7 +21,7 @@ READ_WALKS = 5
 
 
 def walk(seed: int) -> None:
-    """Run one walk.
+    """Run one walk with short key logs, and one with long ones.
 
     Raises:
         AssertionError: a promise was broken.
@@ -33,11 +34,12 @@ def walk(seed: int) -> None:
             (key_log, "KEY_LOG_ENTRIES_MAX", rng.choice((1, 3))),
             (key_log, "KEY_LOG_EVICTION_STEP", 1),
             (transfer, "CHUNK_BYTES", 1),
-            (transfer, "DIFFERENCE_BYTES_MAX", rng.choice((1, 1_000_000))),
+            (transfer, "PAGE_BYTES", rng.choice((1, 1_000_000))),
         ]
     with ExitStack() as stack:
         for module, name, value in sizes:
             stack.enter_context(patch.object(module, name, value))
         kind(seed).run()
+    walk_with_long_logs(seed)
     if seed % READ_WALKS == 0:
         ReadWalk(seed).run()

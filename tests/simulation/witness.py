@@ -207,6 +207,17 @@ class Witness:
                 )
 
 
+def check_log(slot: Slot, entries: list[tuple[int, bytes]]) -> None:
+    """Check that a key log has exactly the entries that it claims to have (R20).
+
+    Raises:
+        Violation: it has others.
+    """
+    held = [at for at, _ in entries]
+    if held != [*range(slot.log_begin, slot.sequence + 1)]:
+        raise Violation(f"slot {slot.number} claims {slot.log_begin} to {slot.sequence}: {held}")
+
+
 def _single(said: Mapping[NodeId, Iterable[SlotMessage]]) -> Iterator[Iterable[SlotMessage]]:
     """Yield all messages, with single acknowledgements in the place of columns."""
     for receiver, messages in said.items():

@@ -1,0 +1,119 @@
+"""Finds an operation id in a long key log without reading the log (rule 5).
+
+Few writes need that: those without ``seen``, and retries after many other writes. So the index is
+neither stored nor updated by writes. A primary builds it from its log when a write first needs it,
+a bounded part in each tick, and that write waits meanwhile (`scheduling.key_logs`). A primary's log
+only grows at its end and shrinks at its beginning, so the index is right for the whole ballot.
+
+The index has 12 bytes for each entry: a hash of the id, and the sequence. A hit is checked against
+the entry itself.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from struct import Struct
+from typing import TYPE_CHECKING
+
+from kvstore.cluster.replication.key_log import decode_entry, log_page
+
+if TYPE_CHECKING:
+    from kvstore.cluster.replication.key_log import LogEntry, OperationId
+    from kvstore.cluster.replication.slot import Primary, Slot
+    from kvstore.cluster.replication.store import Store
+
+TICK_ENTRIES_MAX = 8_192
+"""No further page is added to any index once a tick has added so many entries."""
+
+BUCKETS = 61
+"""A lookup searches one of them: 100 KB in the longest log."""
+
+_HASH_BYTES = 4
+_HASH_MASK = (1 << 8 * _HASH_BYTES) - 1
+_ROW = Struct(">IQ")
+
+
+class IdIndex:
+    """The operation ids of the entries with ``above < sequence <= last``."""
+
+    __slots__ = ("_buckets", "_trimmed_to", "above", "asked_ms", "is_regular", "last")
+
+    def __init__(self, above: int) -> None:
+        self.above = self.last = self._trimmed_to = above
+        self.asked_ms = 0
+        self.is_regular = False
+        """Whether writes without ``seen`` use it. Unlike retries, they are likely to come again."""
+        self._buckets: defaultdict[int, bytearray] = defaultdict(bytearray)
+
+    def add(self, entries: list[tuple[int, bytes]]) -> None:
+        """Add the next entries of the log."""
+        buckets, pack = self._buckets, _ROW.pack
+        for sequence, raw in entries:
+            entry = decode_entry(raw)
+            code = hash((entry.client, entry.number))
+            buckets[code % BUCKETS] += pack(code & _HASH_MASK, sequence)
+        self.last = entries[-1][0]
+
+    def trim(self, begin: int) -> None:
+        """Forget the entries below a sequence."""
+        if begin <= self._trimmed_to:
+            return
+        self._trimmed_to = begin
+        for bucket in self._buckets.values():
+            del bucket[: _ROW.size * _rows_below(bucket, begin)]
+
+    def find(self, slot: Slot, wanted: OperationId, store: Store) -> tuple[int, LogEntry] | None:
+        """Return the sequence and the entry of an operation, if the log still has it."""
+        code = hash(wanted)
+        bucket, pattern = self._buckets[code % BUCKETS], (code & _HASH_MASK).to_bytes(_HASH_BYTES)
+        at = -1
+        while (at := bucket.find(pattern, at + 1)) >= 0:
+            if at % _ROW.size or (sequence := _ROW.unpack_from(bucket, at)[1]) < slot.log_begin:
+                continue
+            entry = decode_entry(store.log_entries(slot.prefix, sequence - 1, 1)[0][1])
+            if (entry.client, entry.number) == wanted:
+                return sequence, entry
+        return None
+
+
+def _rows_below(bucket: bytearray, sequence: int) -> int:
+    places = range(0, len(bucket), _ROW.size)
+    return bisect_left(places, sequence, key=lambda at: _ROW.unpack_from(bucket, at)[1])
+
+
+class IdIndexes:
+    """The indexes of the slots that one node leads."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.numbers: dict[int, None] = {}
+        """The slots whose primary may have an index."""
+        self.added = 0
+        """Entries that this tick has added."""
+
+    def ask(
+        self, slot: Slot, primary: Primary, above: int, now_ms: int, *, is_regular: bool
+    ) -> IdIndex:
+        """Return an index that begins early enough for the entries after a sequence."""
+        index = primary.id_index
+        if index is None or above < index.above:
+            # Twice as far back as needed, so that ever older retries cause few new beginnings.
+            index = primary.id_index = IdIndex(max(2 * above - slot.sequence, slot.log_begin - 1))
+            self.numbers[slot.number] = None
+        index.asked_ms = now_ms
+        index.is_regular |= is_regular
+        return index
+
+    def extend(self, slot: Slot, index: IdIndex) -> bool:
+        """Add as many entries as this tick allows; return whether the index has them all.
+
+        Raises:
+            Damage: the log cannot be read.
+        """
+        index.trim(slot.log_begin)
+        while index.last < slot.sequence and self.added < TICK_ENTRIES_MAX:
+            entries = log_page(slot, index.last, self._store)
+            index.add(entries)
+            self.added += len(entries)
+        return index.last == slot.sequence

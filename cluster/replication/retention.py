@@ -1,0 +1,161 @@
+"""How far back the key logs reach that this node leads: the primary's choice in rule 20.
+
+A log becomes long before it would lose its first entry. From then on the primary notes the age and
+the size of its *segments*, each with up to a thousand entries. The oldest segment is removed
+
+- by a write to the slot, once it is older than `Retention.age_ms_max`, or the log is too long;
+- by an operation of its own, while all logs together are over the budget (`scheduling.key_logs`).
+  The oldest segment of all slots goes first, so a busy slot gets more of the budget.
+
+So an idle slot stays unchanged while there is room, and a backup need not read it again.
+
+A node also holds the logs of slots that others lead. So each log counts once for every copy. If all
+nodes lead equal shares, each of them holds about its budget.
+
+Nothing here is replicated. A new primary measures the log that it finds, and takes it for new.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvstore.cluster.replication import key_log
+
+if TYPE_CHECKING:
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.replication.slot import Primary, Slot
+    from kvstore.cluster.replication.store import Store
+
+BUDGET_BYTES_DEFAULT = 256 * 1_048_576
+"""Some four million entries of one key each."""
+
+MINUTES_DEFAULT = 10
+"""After that time, other nodes take the slots of a dead one anyway."""
+
+CLUSTER_ENTRIES_MIN = 256 * 4_096
+"""What the logs of all slots together keep at least, however few slots there are."""
+
+SLOT_ENTRIES_MAX = 524_288
+"""A longer log would hold more than a difference may have, and its index would take too long."""
+
+SEGMENT_ENTRIES = 1_024
+SEGMENT_MS = 30_000
+"""A segment ends at the first review at which it has reached one of these, or an eighth of its
+log. Until then it is not counted."""
+
+ENTRY_OVERHEAD_BYTES = 14
+"""The key under which an entry is stored."""
+
+SAMPLE_BYTES = 512
+"""So much of each segment is read to estimate the size of a log that was written earlier."""
+
+
+class Segment(NamedTuple):
+    """Entries of a log up to, but without, ``end``. The size is that of all copies."""
+
+    end: int
+    ended_ms: int
+    size_bytes: int
+
+
+class Segments(deque[Segment]):
+    """The segments of one log, the oldest first."""
+
+    def __init__(self, end: int, now_ms: int, logged_bytes: int) -> None:
+        super().__init__()
+        self.open = end, now_ms, logged_bytes
+        """Where the next segment begins: sequence, time and `Primary.logged_bytes`."""
+
+
+def _segment_entries(slot: Slot) -> int:
+    eighth = (slot.sequence - slot.log_begin) // 8
+    return min(max(eighth, key_log.KEY_LOG_EVICTION_STEP), SEGMENT_ENTRIES)
+
+
+class Retention:
+    """The settings of one node, and the sizes of the long logs that it leads."""
+
+    def __init__(self, me: NodeId) -> None:
+        self._me = me
+        self.budget_bytes = BUDGET_BYTES_DEFAULT
+        self.age_ms_max = MINUTES_DEFAULT * 60_000
+        self.entries_min = 0
+        """Of each log; see `CLUSTER_ENTRIES_MIN`."""
+        self.upgraded: set[NodeId] = set()
+        """Nodes that are known to follow rule 20. A node never leaves this set."""
+        self.has_earlier = False
+        """Whether the cluster has a node of an earlier release."""
+        self.logs: dict[int, Segments] = {}
+        self.unmeasured: dict[int, None] = {}
+        """Slots with a long log that are not in `logs` yet."""
+        self.size_bytes = 0
+        """Of all segments."""
+
+    def review(self, slot: Slot, primary: Primary, now_ms: int) -> int | None:
+        """Return the ``long_begin`` that the next operation sets, or None if it stays (R20)."""
+        primary.review_at = slot.sequence + 1 + key_log.KEY_LOG_EVICTION_STEP
+        if not slot.long_begin:
+            is_due = slot.sequence >= key_log.KEY_LOG_ENTRIES_MAX
+            if not is_due or not self.may_be_long(slot):
+                return None
+            self.unmeasured[slot.number] = None
+            return slot.log_begin
+        segments = self.logs.get(slot.number)
+        if segments is None:
+            return None
+        self._end_segment(slot, primary, segments, now_ms)
+        oldest = self.oldest(slot)
+        if oldest is None:
+            return None
+        is_too_long = slot.sequence - slot.long_begin >= SLOT_ENTRIES_MAX
+        return oldest.end if is_too_long or now_ms - oldest.ended_ms > self.age_ms_max else None
+
+    def may_be_long(self, slot: Slot) -> bool:
+        """Return whether every node that receives this slot's operations follows rule 20."""
+        return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
+
+    def may_trim(self, slot: Slot, begin: int) -> bool:
+        """Return whether this node serves a long log that may begin at this later sequence."""
+        highest = min(slot.sequence + 1 - self.entries_min, key_log.log_begin(slot.sequence))
+        return 0 < slot.long_begin < begin <= highest and slot.serving is not None
+
+    def oldest(self, slot: Slot) -> Segment | None:
+        """Forget the segments that are gone; return the oldest one if it may be removed."""
+        segments = self.logs[slot.number]
+        while segments and segments[0].end <= slot.log_begin:
+            self.size_bytes -= segments.popleft().size_bytes
+        return segments[0] if segments and self.may_trim(slot, segments[0].end) else None
+
+    def _end_segment(self, slot: Slot, primary: Primary, segments: Segments, now_ms: int) -> None:
+        begin, begun_ms, bytes_before = segments.open
+        entries, size = slot.sequence + 1 - begin, primary.logged_bytes - bytes_before
+        if entries >= _segment_entries(slot) or now_ms - begun_ms >= SEGMENT_MS:
+            segments.open = slot.sequence + 1, now_ms, primary.logged_bytes
+            self._add(slot, slot.sequence + 1, now_ms, size + entries * ENTRY_OVERHEAD_BYTES)
+
+    def _add(self, slot: Slot, end: int, now_ms: int, size: int) -> None:
+        size *= len(slot.config.members)
+        self.logs[slot.number].append(Segment(end, now_ms, size))
+        self.size_bytes += size
+
+    def measure(self, slot: Slot, primary: Primary, store: Store, now_ms: int) -> int:
+        """Divide a log into segments, and estimate their sizes; return how many there are.
+
+        Raises:
+            Damage: the log cannot be read. Its further segments are not counted.
+        """
+        self.forget(slot.number)
+        self.logs[slot.number] = Segments(slot.sequence + 1, now_ms, primary.logged_bytes)
+        begins = range(slot.log_begin, slot.sequence + 1, _segment_entries(slot))
+        for begin in begins:
+            end = min(begin + begins.step, slot.sequence + 1)
+            sample = store.log_entries(slot.prefix, begin - 1, SAMPLE_BYTES)
+            mean = sum(len(raw) for _, raw in sample) // max(len(sample), 1)
+            self._add(slot, end, now_ms, (mean + ENTRY_OVERHEAD_BYTES) * (end - begin))
+        return len(begins)
+
+    def forget(self, number: int) -> None:
+        """Stop counting a log: it is short now, or its primary has changed."""
+        self.unmeasured.pop(number, None)
+        self.size_bytes -= sum(segment.size_bytes for segment in self.logs.pop(number, ()))

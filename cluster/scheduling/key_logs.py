@@ -1,0 +1,166 @@
+"""Work on long key logs that no write carries out, a bounded amount in each tick (rules 5 and 20).
+
+- Measure the logs that have become long, or that this node has taken over.
+- Remove the oldest segments while the logs are over the budget (`replication.retention`).
+- Make all logs short while the cluster has a node of an earlier release.
+- Build the indexes of operation ids that writes wait for (`replication.id_index`).
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from heapq import heapify, heappop, heappush
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from kvstore.cluster.replication import retention
+from kvstore.cluster.replication.key_log import log_begin
+from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.slot import Primary
+from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.writes import trim_log
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.replication.context import Context
+    from kvstore.cluster.replication.slot import Call, Slot
+
+TRIMMED_ENTRIES_MAX = 8_192
+"""Entries that one tick removes: 160,000 a second, more than a node writes."""
+
+TRIM_COST_ENTRIES = 128
+"""An operation costs as much as removing so many entries."""
+
+MEASURED_SEGMENTS_MAX = 128
+"""No further log is measured once a tick has read samples of so many segments."""
+
+RETRY_MS = 1_000
+"""If no log could be trimmed, the next attempt comes after this time."""
+
+INDEX_LAG_ENTRIES = 1_024
+"""An index in regular use is extended in the background when it lacks so many entries."""
+
+INDEX_UNUSED_MS = 600_000
+"""An index is dropped if no write has needed it for this time."""
+
+
+class KeyLogs:
+    """Looks after the long logs of the slots that one node leads.
+
+    Args:
+        slots: By number, with the system slot; None where this node holds nothing.
+        ctx: The node's context.
+        replay: Carries out writes that have waited.
+    """
+
+    def __init__(
+        self, slots: Sequence[Slot | None], ctx: Context, replay: Callable[[list[Call]], None]
+    ) -> None:
+        self._slots = slots
+        self._ctx = ctx
+        self._replay = replay
+        self.retention = ctx.retention
+        self.retention.entries_min = retention.CLUSTER_ENTRIES_MIN // max(len(slots) - 1, 1)
+        self._trim_at_ms = 0
+        self._has_trimmed = False
+
+    def set_releases(self, upgraded: Iterable[NodeId], *, has_earlier: bool) -> None:
+        """Note which nodes follow rule 20, and whether the cluster has one that does not."""
+        self.retention.upgraded.update(upgraded)
+        self.retention.has_earlier = has_earlier
+
+    def on_lead_changed(self, slot: Slot) -> None:
+        """Note that this node has begun or ceased to serve a slot."""
+        self.retention.forget(slot.number)
+        if slot.long_begin and isinstance(slot.role, Primary):
+            self.retention.unmeasured[slot.number] = None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `tick` has work left. Writes that wait for an index keep the node busy anyway."""
+        return self._has_trimmed or bool(self.retention.unmeasured)
+
+    def tick(self, *, may_write: bool) -> None:
+        """Do the work of one tick."""
+        ctx, kept = self._ctx, self.retention
+        self._measure()
+        self._has_trimmed = False
+        is_due = kept.has_earlier or kept.size_bytes > kept.budget_bytes
+        if is_due and may_write and ctx.now_ms >= self._trim_at_ms:
+            self._has_trimmed = self._shorten() if kept.has_earlier else self._trim_oldest()
+            self._trim_at_ms = 0 if self._has_trimmed else ctx.now_ms + RETRY_MS
+        for number in list(ctx.id_indexes.numbers):
+            self._look_after_index(number)
+
+    def _measure(self) -> None:
+        kept, segments = self.retention, 0
+        for number in list(islice(kept.unmeasured, MEASURED_SEGMENTS_MAX)):
+            slot = self._slots[number]
+            if slot is None or not slot.long_begin or not isinstance(slot.role, Primary):
+                kept.forget(number)
+            elif segments < MEASURED_SEGMENTS_MAX:
+                with suppress(Damage):  # R18: the scrub finds it
+                    segments += kept.measure(slot, slot.role, self._ctx.store, self._ctx.now_ms)
+
+    def _writable(self) -> list[tuple[Slot, Primary]]:
+        """Return the slots with a long log in which an operation can commit now."""
+        slots = (self._slots[number] for number in self.retention.logs)
+        return [
+            (slot, primary)
+            for slot in slots
+            if slot is not None
+            and (primary := slot.serving) is not None
+            and is_quorum(self._ctx.reachable, slot.config)
+        ]
+
+    def _trim_oldest(self) -> bool:
+        """Remove the oldest segments of all slots; return whether there were any."""
+        kept, room = self.retention, TRIMMED_ENTRIES_MAX
+        heap = [
+            (oldest.ended_ms, slot.number, oldest.end, slot, primary)
+            for slot, primary in self._writable()
+            if (oldest := kept.oldest(slot)) is not None
+        ]
+        heapify(heap)
+        while heap and room > 0 and kept.size_bytes > kept.budget_bytes:
+            _, _, end, slot, primary = heappop(heap)
+            room -= TRIM_COST_ENTRIES + end - slot.log_begin
+            trim_log(slot, primary, end, self._ctx)
+            if (oldest := kept.oldest(slot)) is not None:
+                heappush(heap, (oldest.ended_ms, slot.number, oldest.end, slot, primary))
+        return room < TRIMMED_ENTRIES_MAX
+
+    def _shorten(self) -> bool:
+        """Take the next steps towards short logs; return whether there were any."""
+        room = TRIMMED_ENTRIES_MAX
+        for slot, primary in self._writable():
+            if room <= 0:
+                break
+            surplus = log_begin(slot.sequence + 1) - slot.log_begin
+            trim_log(slot, primary, slot.log_begin + room if surplus > room else 0, self._ctx)
+            room -= TRIM_COST_ENTRIES + surplus
+            if not slot.long_begin:
+                self.retention.forget(slot.number)
+        return room < TRIMMED_ENTRIES_MAX
+
+    def _look_after_index(self, number: int) -> None:
+        """Extend an index if it is needed, and let the writes go on that wait for it."""
+        ctx, slot = self._ctx, self._slots[number]
+        primary = slot.role if slot is not None else None
+        if slot is None or not isinstance(primary, Primary) or primary.id_index is None:
+            del ctx.id_indexes.numbers[number]
+            return
+        index = primary.id_index
+        if primary.held_calls and slot.serving is not None:
+            with suppress(Damage):  # R18: the writes meet it too, and report it
+                if not ctx.id_indexes.extend(slot, index):
+                    return
+            held, primary.held_calls = primary.held_calls, []
+            self._replay(held)
+        elif ctx.now_ms - index.asked_ms > INDEX_UNUSED_MS:
+            primary.id_index = None
+        elif index.is_regular and slot.sequence - index.last >= INDEX_LAG_ENTRIES:
+            with suppress(Damage):  # R18: the scrub finds it
+                ctx.id_indexes.extend(slot, index)
