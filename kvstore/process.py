@@ -169,8 +169,14 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         )
         if not is_founded:
             await port.serve()  # the other founders ask this node whether it is founded
-        space, scrub = _space(settings, directory, store), settings.scrub_bytes_per_s
-        node = await _unless(stop, Node.start(startup, space=space, scrub_bytes_per_s=scrub))
+        starting = Node.start(
+            startup,
+            space=_space(settings, directory, store),
+            scrub_bytes_per_s=settings.scrub_bytes_per_s,
+            key_log_bytes=settings.key_log_bytes,
+            key_log_minutes=settings.key_log_minutes,
+        )
+        node = await _unless(stop, starting)
         if node is None:
             return 0
         app.hand_over(node)

@@ -209,6 +209,11 @@ def parse_slot_count(value: object) -> int:
     return count
 
 
+def parse_minutes(value: object) -> int:
+    """Parse a time in minutes, up to a year."""
+    return whole_number(value, 0, 365 * 24 * 60, "the number of minutes")
+
+
 def parse_weight(value: object) -> float:
     """Parse a weight."""
     allowed = f"a weight is a number from {NODE_WEIGHT_MIN} to {NODE_WEIGHT_MAX}"

@@ -39,6 +39,7 @@ from kvstore.cluster.limits import (
     REPLICAS_DEFAULT,
     SLOT_COUNT_DEFAULT,
 )
+from kvstore.cluster.replication.retention import MINUTES_DEFAULT
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.errors import SetupError
 from kvstore.setting_values import (
@@ -53,6 +54,7 @@ from kvstore.setting_values import (
     parse_cache,
     parse_file,
     parse_host,
+    parse_minutes,
     parse_name,
     parse_origins,
     parse_pace,
@@ -210,6 +212,16 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
         "SIZE",
         "compare the copies of all keys in the background at this rate per second; 0: never [1MiB]",
     ] = BYTES_PER_S_DEFAULT
+    key_log_bytes: Annotated[
+        int | None,
+        parse_reserve,
+        "SIZE",
+        "disk space for the key logs, with which a restarted node catches up [half of the "
+        "disk's reserve, 4MiB to 256MiB]",
+    ] = None
+    key_log_minutes: Annotated[
+        int, parse_minutes, "N", "how far back the key logs reach within that space [10]"
+    ] = MINUTES_DEFAULT
     certs: Annotated[
         Path | None,
         parse_path,

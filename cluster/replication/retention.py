@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 BUDGET_BYTES_DEFAULT = 256 * 1_048_576
 """Some four million entries of one key each."""
 
+SMALL_BUDGET_BYTES = 4 * 1_048_576
+
 MINUTES_DEFAULT = 10
 """After that time, other nodes take the slots of a dead one anyway."""
 
@@ -66,6 +68,11 @@ class Segments(deque[Segment]):
         super().__init__()
         self.open = end, now_ms, logged_bytes
         """Where the next segment begins: sequence, time and `Primary.logged_bytes`."""
+
+
+def default_budget(reserve_bytes: int) -> int:
+    """Return the budget of a node with this reserve on its disk: less on a small disk."""
+    return min(max(reserve_bytes // 2, SMALL_BUDGET_BYTES), BUDGET_BYTES_DEFAULT)
 
 
 def _segment_entries(slot: Slot) -> int:

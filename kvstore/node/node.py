@@ -23,6 +23,7 @@ import msgspec
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.gossip.swim import Swim
 from kvstore.cluster.replication.messages import Confirmed
+from kvstore.cluster.replication.retention import MINUTES_DEFAULT, default_budget
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.cluster.topology.system_slot import owners
@@ -300,6 +301,8 @@ class Node:
         *,
         space: DiskSpace | None = None,
         scrub_bytes_per_s: int = BYTES_PER_S_DEFAULT,
+        key_log_bytes: int | None = None,
+        key_log_minutes: int = MINUTES_DEFAULT,
     ) -> Node:
         """Take part in the cluster: from the disk, by founding it, or by joining it.
 
@@ -309,6 +312,8 @@ class Node:
             startup: Finds the cluster.
             space: The free space of the data directory; None without one.
             scrub_bytes_per_s: How fast copies are compared.
+            key_log_bytes: The budget of the key logs; None for one that suits the disk.
+            key_log_minutes: How far back they reach within that budget.
 
         Raises:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
@@ -316,6 +321,10 @@ class Node:
         topology, founding = await startup.arrive()
         node = cls(startup, topology, founding=founding, space=space)
         node.table.scrub.bytes_per_s = scrub_bytes_per_s
+        if key_log_bytes is None:
+            key_log_bytes = default_budget(space.reserve_bytes if space is not None else 0)
+        retention = node.table.key_logs.retention
+        retention.budget_bytes, retention.age_ms_max = key_log_bytes, key_log_minutes * 60_000
         node._run()
         return node
 

@@ -116,7 +116,9 @@ class Startup:
         """
         me, entry, dialler = self.me, self.entry, self.deps.dialler
         who = entry.cluster_name, me.id, me.name
-        hello = Hello(PROTOCOL_VERSION, "node", "", *who, knows_primary_zone=True)
+        hello = Hello(
+            PROTOCOL_VERSION, "node", "", *who, knows_primary_zone=True, knows_long_logs=True
+        )
         topology, founding = await self.arrival.arrive(hello)
         former_address, listed = self.arrival.former_address, topology.node(me.id)
         if former_address and listed is not None:

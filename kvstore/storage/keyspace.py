@@ -55,6 +55,9 @@ PREFIX_BYTES = _PREFIX.size
 ABOVE_ALL = b"\xff" * PREFIX_BYTES
 """Above every key of every table: generations never get this far."""
 
+DELETES_MAX = 8_192
+"""More entries of a key log are removed as one range."""
+
 _NODE_ROW = b"n"
 _SLOT_ROW = b"s"
 PART_ROW = b"p"
@@ -175,6 +178,9 @@ def drop_log(batch: Batch, prefix: bytes, first: int, end: int) -> None:
 
     A reader that begins at the oldest existing sequence steps over no tombstones.
     """
+    if end - first > DELETES_MAX:  # rare: a long log is replaced
+        batch.delete_range(Table.LOG, log_key(prefix, first), log_key(prefix, end))
+        return
     delete, pack, log = batch.delete, _SEQUENCE.pack, Table.LOG
     for sequence in range(first, end):
         delete(log, prefix + pack(sequence))

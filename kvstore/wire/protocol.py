@@ -45,8 +45,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
     ``role`` is "client", "node" or "gossip". ``node`` is the member id, and 0 for a client.
     ``cluster_id`` may be empty for a client, and for a node that is not founded yet;
     ``cluster_name`` is the name that the user typed. ``token`` is a client's access token.
-    ``takes_answers`` (`ports.peers.Peers.answer`) and ``knows_primary_zone`` (a field of the
-    topology) are False for nodes of older releases.
+    ``takes_answers`` (`ports.peers.Peers.answer`), ``knows_primary_zone`` (a field of the
+    topology) and ``knows_long_logs`` (rule 20) are False for nodes of older releases.
     """
 
     version: int
@@ -58,6 +58,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
     token: str = ""
     takes_answers: bool = False
     knows_primary_zone: bool = False
+    knows_long_logs: bool = False
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):

@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 from kvstore.client import retry
 from kvstore.client.watch import watch
 from kvstore.cluster.gossip.settings import SwimSettings
-from kvstore.cluster.replication import key_log, transfer, writes
+from kvstore.cluster.replication import key_log, retention, transfer, writes
 from kvstore.cluster.scheduling import scrub
 from kvstore.cluster.scheduling.digest import STRETCH_BYTES
 from kvstore.node import node, ticker, watching
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from types import ModuleType
 
     from tests.simulation.plan import Knobs
 
@@ -35,11 +34,13 @@ def turned(knobs: Knobs) -> Iterator[None]:
         probe_timeout_ms=50 * slow,
         relay_timeout_ms=30 * slow,
     )
-    values: list[tuple[ModuleType, str, object]] = [
+    values: list[tuple[object, str, object]] = [
         (ticker, "TICK_INTERVAL_S", 0.05 * min(slow, 3)),
         (node, "SwimSettings", swim),
         (key_log, "KEY_LOG_ENTRIES_MAX", knobs.log_entries),
         (key_log, "KEY_LOG_EVICTION_STEP", knobs.log_step),
+        (key_log, "LOG_PAGE_BYTES", knobs.log_page_bytes),
+        (retention, "CLUSTER_ENTRIES_MIN", knobs.log_entries_min),
         (watch, "finalize", lambda *_: None),  # it would keep every finished cluster alive
         (watching, "PROGRESS_STEP", min(watching.PROGRESS_STEP, _power_below(knobs))),
         (transfer, "CHUNK_ROWS_MAX", knobs.chunk_rows),
@@ -47,6 +48,8 @@ def turned(knobs: Knobs) -> Iterator[None]:
         (scrub, "SLOT_COST_BYTES", STRETCH_BYTES),
         (scrub, "BURST_BYTES", STRETCH_BYTES // 2),
     ]
+    if not knobs.long_logs:
+        values.append((retention.Retention, "may_be_long", lambda *_: False))
     if knobs.crowded:
         values += [(writes, "SLOT_OPERATIONS_IN_FLIGHT_MAX", 1), (retry, "CREDITS_MAX", 0.0)]
     before = [(module, name, getattr(module, name)) for module, name, _ in values]

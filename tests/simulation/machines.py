@@ -62,6 +62,8 @@ class MachineSettings(NamedTuple):
     sync_seconds: float
     slow_sync_chance: float
     scrub_bytes_per_s: int
+    key_log_bytes: int | None = None
+    key_log_minutes: float = 10
 
 
 class Machine:
@@ -153,8 +155,13 @@ class Machine:
             await startup.port.bind(self.host, PORT, "--port")  # in the order of `kvstore.process`
             if not (is_founded := startup.is_founded):
                 await startup.port.serve()
-            scrub = settings.scrub_bytes_per_s
-            self.node = await Node.start(startup, space=space, scrub_bytes_per_s=scrub)
+            self.node = await Node.start(
+                startup,
+                space=space,
+                scrub_bytes_per_s=settings.scrub_bytes_per_s,
+                key_log_bytes=settings.key_log_bytes,
+                key_log_minutes=settings.key_log_minutes,
+            )
             if is_founded:
                 await startup.port.serve()
 

@@ -36,6 +36,7 @@ LATER_FAULTS = (
 
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
+LONG_LOGS_SHARE = 0.75
 LATER_FAULTS_A_ROUND = 1.0
 
 CHAOS_SECONDS = (8.0, 15.0, 15.0, 40.0)
@@ -72,6 +73,13 @@ class Knobs(NamedTuple):
     scrub_bytes_per_s: int
     crowded: bool
     """One write at a time fills a slot, and clients have no credit for retries."""
+    long_logs: bool = True
+    """Without them, logs stay short as during an upgrade (R20)."""
+    log_entries_min: int = 0
+    """Of all slots together."""
+    log_bytes: int = 0
+    log_minutes: float = 0
+    log_page_bytes: int = 131_072
 
 
 @dataclass(frozen=True)
@@ -157,10 +165,19 @@ def draw_plan(seed: int) -> Plan:
     )
     # A wrong repetition after a lost answer shows only if nodes forward it, or if the slot is full.
     kinds = {fault.kind for fault in plan.faults}
+    logs = rng_of(seed, "key logs")
+    knobs = plan.knobs._replace(
+        crowded=plan.knobs.crowded or "deafclient" in kinds,
+        long_logs=logs.random() < LONG_LOGS_SHARE,
+        log_entries_min=logs.choice((0, 0, 100)),
+        log_bytes=logs.choice((0, 2_000, 1 << 20, 1 << 20)),
+        log_minutes=logs.choice((0, 0.05, 10, 10)),
+        log_page_bytes=logs.choice((1, 200, 131_072)),
+    )
     return replace(
         plan,
         balanced=plan.balanced or "deafnode" in kinds,
-        knobs=plan.knobs._replace(crowded=plan.knobs.crowded or "deafclient" in kinds),
+        knobs=knobs,
     )
 
 

@@ -75,7 +75,8 @@ class World:
             slow_chance=plan.slow_chance,
         )
         settings = MachineSettings(
-            SLOT_COUNT, plan.sync_seconds, plan.slow_sync_chance, plan.knobs.scrub_bytes_per_s
+            *(SLOT_COUNT, plan.sync_seconds, plan.slow_sync_chance, plan.knobs.scrub_bytes_per_s),
+            *(plan.knobs.log_bytes, plan.knobs.log_minutes),
         )
         self.machines = [
             Machine(

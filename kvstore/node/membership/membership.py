@@ -141,6 +141,14 @@ class Membership:
 
     def _remember_nodes(self, topology: Topology) -> None:
         self.old_copies.adopt({node.id for node in topology.nodes})
+        self._note_releases()
+
+    def _note_releases(self) -> None:
+        """Tell the core which members know long key logs, as far as they have said (R20)."""
+        hellos = [self.hellos[node.id] for node in self.topology.nodes if node.id in self.hellos]
+        upgraded = [hello.node for hello in hellos if hello.knows_long_logs]
+        has_earlier = len(upgraded) < len(hellos)
+        self._table.key_logs.set_releases([self._me, *upgraded], has_earlier=has_earlier)
 
     # -- handshakes ------------------------------------------------------------------------------
 
@@ -149,8 +157,20 @@ class Membership:
         cluster = self.topology.cluster_id, self.topology.cluster_name
         me = self._me, self.name
         return Hello(
-            PROTOCOL_VERSION, role, *cluster, *me, takes_answers=True, knows_primary_zone=True
+            PROTOCOL_VERSION,
+            role,
+            *cluster,
+            *me,
+            takes_answers=True,
+            knows_primary_zone=True,
+            knows_long_logs=True,
         )
+
+    def on_hello(self, hello: Hello) -> None:
+        """Note how another node has greeted this one."""
+        before, self.hellos[hello.node] = self.hellos.get(hello.node), hello
+        if before is None or before.knows_long_logs != hello.knows_long_logs:
+            self._note_releases()
 
     def welcome(self, guest: NodeId) -> Welcome:
         """Make the answer to a `Hello`.

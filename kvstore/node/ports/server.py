@@ -180,7 +180,7 @@ class Server:
         connection.shed_load(self._admission, partial(self._load_shedder.refuse, connection))
         if not connection.is_client:
             self._peers.heard_from(hello.node)
-            self._membership.hellos[hello.node] = hello
+            self._membership.on_hello(hello)
         if hello.role == "node" and hello.takes_answers:
             self._peers.answer_over(connection)
 

@@ -18,12 +18,14 @@ from kvstore.cluster.scheduling.scrub import NOBODY
 from kvstore.log import get_logger
 from kvstore.node.views.node_status import FULL, SPENT
 from kvstore.setting_values import DISK_RESERVE_BYTES_MAX
+from kvstore.units import human_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.replication.outputs import Finding
+    from kvstore.cluster.replication.space import Disks
     from kvstore.cluster.slot_table import SlotTable
     from kvstore.node.clock import Clock
     from kvstore.node.views.node_status import NodeStatus
@@ -155,6 +157,8 @@ class Health:
             )
         if space is not None and space.gone:
             found.append(_gone(space))
+        if self._table.disks.waiting:
+            found.append(_lacks_room(self._table.disks))
         return found
 
     def _describe(self, finding: Finding) -> str:
@@ -163,6 +167,19 @@ class Health:
             return f"{where}: {finding.detail}. Write the key again"
         name = self._name_of(finding.node)
         return f"{where}: the copy on {name} is damaged ({finding.detail}) and is being replaced"
+
+
+def _lacks_room(disks: Disks) -> str:
+    """Describe the largest copy that waits. Each one frees the space of the copy before it."""
+    number = max(disks.waiting, key=lambda slot: disks.waiting[slot].needs_bytes)
+    others = len(disks.waiting) - 1
+    return (
+        f"slot {number} is not up to date on this node: its copy needs "
+        f"{human_bytes(disks.waiting[number].needs_bytes)} of disk space, and "
+        f"{human_bytes(max(disks.spare_bytes, 0))} can be used"
+        + (f"; {others} more slots wait too" if others else "")
+        + ". Make room, or replace the node: an empty disk needs no room for the old copy"
+    )
 
 
 def _gone(space: DiskSpace) -> str:
