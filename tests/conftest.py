@@ -73,6 +73,14 @@ def _logging_as_before():
 
 
 @pytest.fixture
+def short_logs(monkeypatch):
+    """Nodes in this process keep 256 to 320 entries of a key log, as during an upgrade."""
+    monkeypatch.setattr(
+        "kvstore.cluster.replication.retention.Retention.may_be_long", lambda *_: False
+    )
+
+
+@pytest.fixture
 def interrupts():
     """Let SIGINT raise KeyboardInterrupt; programs that a shell starts with ``&`` ignore it."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)

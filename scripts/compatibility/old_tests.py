@@ -48,6 +48,7 @@ PASSED_MIN: Final = 445
 CORRECTED: Final[dict[str, str]] = {
     "tests/kvstore/test_models.py::test_promote_and_rollback": 'revision "3" was not revision 3',
     "tests/process/test_model_serving.py::test_limits_and_use": "--tokens lifted the other limit",
+    "tests/kvstore/test_watch.py::test_a_token_that_is_too_old": "a reset after 400 changes",
 }
 """Tests that expect a wrong result, each with that result. Nothing else excuses a failure."""
 

@@ -201,6 +201,16 @@ def test_values_that_were_overwritten_before_a_resume_are_superseded(db: Client)
         assert nothing_more(watch)
 
 
+def test_a_watch_resumes_after_more_changes_than_a_short_log_has(db: Client) -> None:
+    with db.watch("{long}") as watch:
+        token = watch.token
+    for number in range(400):
+        db.put(f"{{long}}{number}", number)
+    with db.watch("{long}", resume=token) as watch:
+        assert plain(take(watch, 400)) == [("put", f"{{long}}{n}", n) for n in range(400)]
+
+
+@pytest.mark.usefixtures("short_logs")
 def test_a_token_that_is_too_old_brings_a_reset_and_the_present_state(db: Client) -> None:
     with db.watch("a:") as watch:
         token = watch.token
@@ -220,6 +230,7 @@ def test_a_token_that_is_too_old_brings_a_reset_and_the_present_state(db: Client
         assert plain(take(watch, 1)) == [("put", "a:hot", 400)]
 
 
+@pytest.mark.usefixtures("short_logs")
 def test_a_rare_prefix_in_a_busy_slot_is_never_too_old(db: Client) -> None:
     """Other changes in the slot advance the position of the watch."""
     with db.watch("{t}rare") as watch:

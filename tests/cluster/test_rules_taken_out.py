@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.cluster import test_long_logs as logs
 from tests.cluster import test_rules_membership as membership
 from tests.cluster import test_rules_operating as operating
 from tests.cluster import test_rules_takeover as takeover
 from tests.cluster.scheduling import test_scrub as content
-from tests.simulation import planted
+from tests.simulation import planted, planted_logs
 from tests.simulation import planted_around as around
 from tests.support.paths import ROOT
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from tests.simulation.planted import Plant
 
 CORRECTNESS = ROOT / "docs" / "internals" / "correctness.md"
-RULES = [*range(1, 16), 18]
+RULES = [*range(1, 16), 18, 20]
 
 FAILS: dict[Plant, Callable[[], None]] = {
     planted.flight_not_judged: operating.test_r1_a_condition_is_checked_against_writes_in_flight,
@@ -48,6 +49,7 @@ FAILS: dict[Plant, Callable[[], None]] = {
     around.joint_old_only: membership.test_r14_while_joint_both_sets_decide,
     around.drop_without_stub: membership.test_r15_the_stub_outlives_a_crash,
     around.rot_not_looked_for: content.test_a_record_that_should_not_exist_is_found,
+    planted_logs.long_before_upgrade: logs.test_r20_a_log_is_short_until_all_members_are_upgraded,
 }
 
 

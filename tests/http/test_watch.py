@@ -130,6 +130,7 @@ async def test_changes_come_as_json_with_an_id_that_resumes() -> None:
         assert harness.raised == []
 
 
+@pytest.mark.usefixtures("short_logs")
 async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
     async with running() as harness, harness.client() as good:
         async with stream(harness, "k") as events:
@@ -145,6 +146,7 @@ async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
 
 @pytest.mark.parametrize("kept_bytes", [1_000, 1_000_000])
 @pytest.mark.parametrize("prefix", [b"{t}", b""])
+@pytest.mark.usefixtures("short_logs")
 async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -> None:
     """Whichever id of the reset a stream comes with, it gets the reset and all keys."""
     monkeypatch.setattr(shared_watch, "KEPT_BYTES_MAX", kept_bytes)
@@ -186,6 +188,7 @@ async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -
             assert rest == keys[1:]
 
 
+@pytest.mark.usefixtures("short_logs")
 async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) -> None:
     """The node loses its watchers of a slot, as in a failover, and they come back too late."""
     monkeypatch.setattr(WatchSession, "_on_changed", lambda *_: None)

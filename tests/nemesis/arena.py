@@ -41,7 +41,7 @@ POLL_SECONDS: Final = 0.1
 FETCH_SECONDS: Final = 5.0
 SETTINGS: Final = (
     *("--scrub-bytes-per-s", "4MiB", "--disk-reserve-bytes", str(RESERVE_BYTES), "--insecure"),
-    *("--log-format", "text"),
+    *("--log-format", "text", "--key-log-bytes", "2MiB"),
 )
 
 

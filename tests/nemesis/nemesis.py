@@ -1,10 +1,11 @@
 """`make nemesis`: real node processes under real faults, checked like the simulation.
 
 A run has five nodes, sixty clients of three kinds that use all operations, clients that watch all
-keys, a bank that runs transactions, and faults drawn from a seed (`tests.nemesis.faults`). After
-the last fault, all slots must serve again and all replicas must become equal, within the time
-limits below. Then each key is read once more, and the history of all clients must be linearizable
-for each key: no order of operations explains a write that was lost, applied twice or undone.
+keys, a bank that runs transactions, counters under one busy tag, and faults drawn from a seed
+(`tests.nemesis.faults`). After the last fault, all slots must serve again and all replicas must
+become equal, within the time limits below. Then each key is read once more, and the history of all
+clients must be linearizable for each key: no order of operations explains a write that was lost,
+applied twice or undone.
 
 The same seed draws the same faults and operations. Their timing depends on the machine. After a
 violation the histories and logs are kept, and their directory is printed.
@@ -35,6 +36,8 @@ from scripts.common.cluster import exit_on_signals
 from scripts.faults.load import one_key_per_slot
 from tests.nemesis.altered_node import NOTHING, PLANTED
 from tests.nemesis.arena import POLL_SECONDS, SLOT_COUNT, Arena
+from tests.nemesis.busy_tag import KEYS as BUSY_KEYS
+from tests.nemesis.busy_tag import run_counters
 from tests.nemesis.clients import ClientSettings, look, run_process
 from tests.nemesis.faults import HEAVY, LIGHT, SKEW_MS_MAX, Nemesis
 from tests.nemesis.judge import LOOK, Times, Verdict, judge_chunk
@@ -130,6 +133,9 @@ class LoadProcesses:
         self.transactions = context.Value("q", 0)
         tellers = (url, plan.seed, plan.plant, self._stop, self.transactions, self._errors)
         self._clients.append(context.Process(target=run_tellers, args=tellers, daemon=True))
+        self.increments = context.Value("q", 0)
+        counters = (url, self._stop, self.increments, self._errors)
+        self._clients.append(context.Process(target=run_counters, args=counters, daemon=True))
         self.watching = Watching(url, OBSERVERS, SLOT_COUNT, plan.seed, directory)
         watch = (self.watching, self._judge, self._results)
         self._watchers = context.Process(target=run_watchers, args=watch, daemon=True)
@@ -143,7 +149,7 @@ class LoadProcesses:
         for process in [self._watchers, *self._clients]:
             process.start()
         deadline = time.monotonic() + END_SECONDS
-        while not all(total.value for total in [*self._totals, self.transactions]):
+        while not all(total.value for total in [*self._totals, self.transactions, self.increments]):
             if time.monotonic() > deadline:
                 raise Unavailable(f"not all clients have begun after {END_SECONDS:g} s")
             time.sleep(POLL_SECONDS)
@@ -164,7 +170,7 @@ class LoadProcesses:
         with suppress(Empty):
             while True:
                 found.append(f"a client saw: {self._errors.get(timeout=POLL_SECONDS)}")
-        for process, kind in zip(self._clients, (*KINDS, "bank"), strict=True):
+        for process, kind in zip(self._clients, (*KINDS, "bank", "busy tag"), strict=True):
             if process.is_alive() or process.exitcode:
                 found.append(f"the {kind} clients do not end (status {process.exitcode})")
         return found
@@ -233,6 +239,7 @@ def run(plan: Plan, directory: Path) -> Outcome:
             state |= asyncio.run(look(arena.cluster.url, BANK_KEYS, END_SECONDS))
             outcome.violations += bank.faults_of(state)
             outcome.transactions = load.transactions.value
+            state |= asyncio.run(look(arena.cluster.url, BUSY_KEYS, END_SECONDS))
             faults, outcome.resets = load.ask_watchers(state)
             outcome.violations += faults
         except KVError as error:

@@ -120,7 +120,7 @@ class LongLogs(World):
             if not self.is_upgraded(node.me) and rng.random() < 0.3:
                 node.crash()
                 self.releases[node.me] = True
-            self.inform(node, of_earlier=rng.random() < 0.3)
+            self.inform(node, of_earlier=rng.random() < 0.5)
             node.table.set_full(full=False, spare_bytes=rng.choice((300, 1_000, PLENTY, PLENTY)))
         if rng.random() < REPEAT_RATE:
             self.repeat()
@@ -199,7 +199,11 @@ class LongBusyWorld(LongLogs, BusyWorld):
 class LongMovingWorld(LongLogs, MovingWorld):
     """Slots move, also to nodes of an earlier release."""
 
-    earlier_shares = (0, 0.3)
+    earlier_shares = (0, 0.7)
+
+    def is_upgraded(self, me: int) -> bool:
+        """The first owners are, so that the log is long when it has to move."""
+        return me in self.first_owners() or super().is_upgraded(me)
 
 
 class LongRottingWorld(LongLogs, RottingWorld):

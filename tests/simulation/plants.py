@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 import pytest
 
+from tests.simulation.long_logs import walk_with_long_logs
 from tests.simulation.planted_around import ALL
 from tests.simulation.shrink import run
 from tests.simulation.simulate import quiet
@@ -72,6 +73,7 @@ def _faults(seeds_max: int) -> Iterator[tuple[bool, int, str]]:
 def _walk_fault(seed: int) -> str:
     try:
         walk(seed)
+        walk_with_long_logs(seed)
     except AssertionError as error:
         return f"{type(error).__name__}: {error}"
     except Exception as error:

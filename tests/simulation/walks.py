@@ -7,7 +7,6 @@ from random import Random
 from unittest.mock import patch
 
 from kvstore.cluster.replication import key_log, transfer
-from tests.simulation.long_logs import walk_with_long_logs
 from tests.simulation.moving import MovingWorld
 from tests.simulation.read_walk import ReadWalk
 from tests.simulation.test_rot import RottingWorld
@@ -21,7 +20,7 @@ READ_WALKS = 5
 
 
 def walk(seed: int) -> None:
-    """Run one walk with short key logs, and one with long ones.
+    """Run one walk.
 
     Raises:
         AssertionError: a promise was broken.
@@ -40,6 +39,5 @@ def walk(seed: int) -> None:
         for module, name, value in sizes:
             stack.enter_context(patch.object(module, name, value))
         kind(seed).run()
-    walk_with_long_logs(seed)
     if seed % READ_WALKS == 0:
         ReadWalk(seed).run()

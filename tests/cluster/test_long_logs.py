@@ -1,0 +1,379 @@
+"""Rule 20, and what reads a long key log: lookups, differences, whole copies, watches, digests."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.cluster.operations import Code, Delete, Incr, Stale
+from kvstore.cluster.replication import difference, id_index, key_log, retention, space, transfer
+from kvstore.cluster.replication.messages import Chunk, Install, More
+from kvstore.cluster.replication.survivors import Rescue, held_copy
+from kvstore.storage import keyspace
+from kvstore.storage.engine import Table
+from tests.cluster.test_watches import MORE, STARTED, Watcher
+from tests.support.core_harness import MEMBERS, SLOT, Cluster
+
+
+@pytest.fixture(autouse=True)
+def small_sizes(monkeypatch):
+    monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 4)
+    monkeypatch.setattr(key_log, "KEY_LOG_EVICTION_STEP", 2)
+    monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", 300)
+    monkeypatch.setattr(retention, "CLUSTER_ENTRIES_MIN", 0)
+    monkeypatch.setattr(id_index, "TICK_ENTRIES_MAX", 10)
+
+
+def upgraded(nodes=MEMBERS, **options):
+    c = Cluster(**options)
+    greet(c, nodes)
+    return c
+
+
+def greet(c, nodes=MEMBERS, *, has_earlier=False):
+    for me in nodes:
+        c.nodes[me].table.key_logs.set_releases(nodes, has_earlier=has_earlier)
+
+
+def kept(c, at=1):
+    return c.nodes[at].table.key_logs.retention
+
+
+def write(c, count, *, at=1, slot=SLOT, keys=1):
+    for number in range(count):
+        c.submit(at, c.new(Incr(b"%d" % (number % keys), 1), slot=slot, seen=seen(c, at, slot)))
+    c.nodes[at].end_tick()
+    c.settle()
+
+
+def seen(c, at, slot):
+    return c.nodes[at].table.led_of([slot])[0][1]
+
+
+def miss(c, count, *, node=3, keys=1):
+    c.isolate(node)
+    write(c, count, keys=keys)
+    c.drop(1, node)
+
+
+def assert_equal(c, nodes=MEMBERS):
+    first, *others = nodes
+    assert len(c.log(first)) == c.slot(first).sequence + 1 - c.slot(first).log_begin
+    for node in others:
+        assert c.content(node) == c.content(first)
+        assert c.slot(node).long_begin == c.slot(first).long_begin
+
+
+def count_reads(c, at, monkeypatch):
+    """Return a list that gets the number of entries of each read of a node's log."""
+    store, counts = c.nodes[at].store, []
+    read = store.log_entries
+
+    def counted(*arguments):
+        counts.append(len(found := read(*arguments)))
+        return found
+
+    monkeypatch.setattr(store, "log_entries", counted)
+    return counts
+
+
+def test_r20_a_log_keeps_its_entries_also_after_a_restart():
+    c = upgraded()
+    write(c, 50)
+    c.crash(2)
+    assert len(c.log(1)) == 50
+    assert_equal(c)
+
+
+def test_r20_a_log_is_short_until_all_members_are_upgraded():
+    c = upgraded((1, 2))
+    write(c, key_log.KEY_LOG_ENTRIES_MAX + 2 * key_log.KEY_LOG_EVICTION_STEP)
+    begin = c.slot(1).log_begin
+    assert begin > 1
+    assert not c.slot(1).long_begin
+    greet(c)
+    write(c, 20)
+    assert begin <= c.slot(1).long_begin <= begin + 2
+    assert_equal(c)
+
+
+def test_r20_the_log_is_made_short_before_an_earlier_release_gets_the_slot():
+    c = upgraded(ids=(1, 2, 3, 4))
+    write(c, 50)
+    c.want((1, 2, 4))
+    c.calm_down()
+    assert not c.holds(4)
+    greet(c, has_earlier=True)
+    c.calm_down()
+    assert c.slot(4).config.members == (1, 2, 4)
+    assert not c.slot(1).long_begin
+    assert_equal(c, (1, 2, 4))
+
+
+def test_r20_a_write_removes_old_entries_down_to_the_minimum_and_an_idle_slot_stays(monkeypatch):
+    monkeypatch.setattr(retention, "CLUSTER_ENTRIES_MIN", 30)
+    c = upgraded()
+    write(c, 100)
+    c.pass_time(0)
+    c.pass_time(kept(c).age_ms_max + 1)
+    assert len(c.log(1)) == c.slot(1).sequence == 100
+    write(c, 30)
+    assert 30 <= len(c.log(1)) <= 50
+    assert_equal(c)
+
+
+def test_r20_the_budget_holds_and_a_busy_slot_gets_more_of_it():
+    c = upgraded(owners=[MEMBERS] * 2)
+    kept(c).budget_bytes = 3 * 10_000
+    for _ in range(60):
+        write(c, 20)
+        write(c, 2, slot=1)
+        c.pass_time(100)
+    c.settle()
+    for node in c.nodes.values():
+        busy, quiet = (node.store.log_entries(slot.prefix, 0) for slot in node.table.slots)
+        assert len(busy) > 5 * len(quiet) > 50
+        size = sum(len(raw) + retention.ENTRY_OVERHEAD_BYTES for _, raw in busy + quiet)
+        assert 8_000 < size < 12_000
+
+
+def test_r19_a_new_era_begins_with_a_short_log():
+    c = upgraded()
+    first = c.incr(1, b"once")
+    write(c, 50)
+    for lost in (2, 3):
+        c.isolate(lost)
+    c.nodes[1].table.rescue(Rescue(SLOT, 1, (1,), held_copy(c.slot(1))))
+    c.calm_down()
+    assert c.retry(1, first).answer.code is Code.UNKNOWN
+    assert c.value(1, b"once") == 1
+
+
+@pytest.mark.parametrize("has_seen", [True, False], ids=["a retry", "an Idempotency-Key"])
+def test_r5_an_old_id_is_found_by_a_new_primary_that_reads_its_log_in_pages(has_seen, monkeypatch):
+    c = upgraded()
+    first = c.ask(1, Incr(b"once", 1), seen=None if has_seen else b"")
+    write(c, 200)
+    c.depose(1)
+    reads = count_reads(c, 2, monkeypatch)
+    c.submit(2, first, retry=has_seen)
+    assert sum(reads) < 30
+    c.calm_down()
+    assert first.answers[1] == first.answers[0]
+    assert max(reads) < 20
+    reads.clear()
+    for _ in range(10):
+        c.ask(2, Incr(b"once", 1), seen=b"" if not has_seen else None)
+    c.settle()
+    assert c.value(2, b"once") == 11
+    assert sum(reads) <= 10, "a further lookup reads only what is new"
+
+
+def test_r5_writes_that_wait_for_the_index_keep_their_order():
+    c = upgraded()
+    write(c, 35)
+    calls = [c.ask(1, Incr(b"n", 1), seen=b"") for _ in range(8)]
+    c.calm_down()
+    assert [call.answer.value for call in calls] == [*range(1, 9)]
+
+
+def test_r5_a_first_attempt_with_an_old_position_needs_no_index():
+    c = upgraded()
+    write(c, 50)
+    assert isinstance(c.ask(1, Incr(b"n", 1), seen=bytes(20)).answer, Stale)
+    assert c.primary(1).id_index is None
+
+
+def test_r11_a_difference_comes_in_pages_and_is_stored_in_one_step(monkeypatch):
+    c = upgraded()
+    write(c, 10, keys=10)
+    before = c.content(3)
+    miss(c, 100, keys=7)
+    reads = count_reads(c, 1, monkeypatch)
+    c.reconnect(3)
+    c.deliver(1, 3)
+    for pages in range(100):
+        c.deliver(3, 1)
+        c.incr(1, b"%d" % (pages % 7))
+        c.deliver(1, 3)
+        if c.content(3) != before:
+            break
+        c.pass_time(1)
+    assert c.position(3) == c.position(1)
+    assert pages > 10
+    assert max(reads) < 20
+    assert c.slot(3).generation == 0
+    c.settle()
+    assert_equal(c)
+
+
+def test_r11_a_difference_goes_on_after_a_lost_page():
+    c = upgraded()
+    miss(c, 100)
+    c.reconnect(3)
+    for _ in range(3):
+        c.deliver(1, 3)
+        c.deliver(3, 1)
+    (lost,) = c.drop(1, 3, Install)
+    c.pass_time(transfer.SEND_AGAIN_MS)
+    c.incr(1, b"n")
+    for _ in range(2):
+        c.deliver(3, 1)
+        c.deliver(1, 3)
+    assert [more.after for more in c.sent(3, 1, More)] == [lost.content.after]
+
+
+def test_r11_a_page_that_was_read_before_the_last_one_is_not_taken():
+    c = upgraded()
+    miss(c, 12)
+    c.reconnect(3)
+    c.deliver(1, 3)
+    c.deliver(3, 1)
+    c.deliver(1, 3, Install)
+    c.deliver(3, 1, More)
+    (late,) = c.drop(1, 3, Install)
+    assert late.content.is_last
+    c.pass_time(difference.FORGET_MS + 1, nodes=[3])
+    c.incr(1, b"0")
+    c.deliver(1, 3)
+    c.deliver(3, 1)
+    c.deliver(1, 3, Install)
+    assert c.sent(3, 1, More)[-1].after == late.content.after
+    c.inject(1, 3, late)
+    assert c.slot(3).sequence == 0
+
+
+def test_r11_a_candidate_takes_a_difference_in_pages():
+    c = upgraded()
+    miss(c, 100, node=2, keys=30)
+    c.isolate(1)
+    c.release(2, 3)
+    c.nodes[3].table.peer_up(2)
+    c.calm_down()
+    assert c.serves(2)
+    assert c.slot(2).generation == 0
+    assert_equal(c, (2, 3))
+
+
+@pytest.mark.parametrize("size", [1_000, 15_000], ids=["the source sees it", "the receiver does"])
+def test_r11_too_large_a_difference_becomes_a_whole_copy(size, monkeypatch):
+    monkeypatch.setattr(difference, "DIFFERENCE_BYTES_MAX", size)
+    c = upgraded()
+    miss(c, 100, keys=100)
+    c.reconnect(3)
+    c.calm_down()
+    assert c.slot(3).generation == 1
+    assert len(c.log(3)) == 100
+    assert_equal(c)
+
+
+def test_r11_a_primary_that_has_trimmed_alone_needs_no_whole_log():
+    c = upgraded()
+    write(c, 100)
+    c.pass_time(0)
+    c.depose(1)
+    kept(c).budget_bytes = kept(c).size_bytes // 2
+    c.pass_time(0, nodes=[1])
+    begin = c.slot(1).long_begin
+    assert begin > c.slot(2).long_begin
+    for other in (2, 3):
+        c.drop(1, other)
+    kept(c).budget_bytes = retention.BUDGET_BYTES_DEFAULT
+    c.reconnect(1)
+    c.calm_down()
+    assert c.slot(1).long_begin == begin
+    assert_equal(c)
+
+
+def behind_with_room(spare_bytes, monkeypatch):
+    """Return a cluster in which node 3 needs a whole copy of some 3,000 bytes."""
+    monkeypatch.setattr(transfer, "CHUNK_BYTES", 200)
+    c = Cluster()
+    miss(c, 100, keys=100)
+    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
+    c.reconnect(3)
+    c.calm_down()
+    return c
+
+
+def test_a_whole_copy_that_needs_more_than_half_of_the_room_is_counted_and_taken(monkeypatch):
+    assert_equal(behind_with_room(3_500, monkeypatch))
+
+
+def test_a_whole_copy_waits_for_room_and_says_how_much(monkeypatch):
+    c = behind_with_room(2_000, monkeypatch)
+    node = c.nodes[3]
+    assert node.table.disks.spare_bytes >= 900, "it has used about half of the room"
+    assert not node.store.scan(node.store.prefix(SLOT, 1), b"", 1)
+    needs = node.table.disks.waiting[SLOT].needs_bytes
+    records = c.nodes[1].store.scan(c.slot(1).prefix, b"", 1_000)
+    assert 0 <= needs - sum(len(key) + len(record) for key, record in records) < 400
+    node.table.set_full(full=False, spare_bytes=needs)
+    c.calm_down()
+    assert_equal(c)
+    assert not node.table.disks.waiting
+
+
+def test_a_whole_copy_that_waits_is_taken_when_the_slot_has_become_smaller(monkeypatch):
+    c = behind_with_room(2_000, monkeypatch)
+    for number in range(90):
+        c.delete(1, b"%d" % number)
+    c.nodes[3].table.set_full(full=False, spare_bytes=2_000)
+    c.pass_time(space.RECOUNT_MS)
+    c.calm_down()
+    assert_equal(c)
+
+
+def test_a_whole_copy_brings_a_long_log_in_pages():
+    c = upgraded((1, 2, 3, 4), ids=(1, 2, 3, 4))
+    write(c, 100)
+    c.hold(1, 4)
+    c.want((1, 2, 4))
+    c.settle()
+    c.deliver(1, 4)
+    c.deliver(4, 1)
+    assert 0 < len(c.sent(1, 4, Chunk)[0].head.entries) < 20
+    c.release(1, 4)
+    c.calm_down()
+    assert len(c.log(4)) > 100
+    assert_equal(c, (1, 2, 4))
+
+
+def test_a_watcher_replays_a_long_log_in_pages(monkeypatch):
+    c = upgraded()
+    for key in (b"stays", b"changes", b"goes", b"returns", b"absent"):
+        c.put(1, key, 1)
+    c.ask(1, Delete(b"returns"))
+    c.ask(1, Delete(b"absent"))
+    write(c, 50)
+    c.put(1, b"changes", 2)
+    c.put(1, b"returns", 2)
+    c.delete(1, b"goes")
+    c.settle()
+    reads, heard, state, after = count_reads(c, 1, monkeypatch), [], MORE, 0
+    while state is MORE:
+        *events, (state, after) = Watcher(c, 1, after).take_events()
+        heard += [change for _, changes in events for change in changes if change[0] != b"0"]
+    assert (state, after) == (STARTED, 60)
+    assert heard == [
+        (b"stays", 1),
+        *((key, "superseded") for key in (b"changes", b"goes", b"returns", b"absent", b"returns")),
+        (b"absent", "gone"),
+        *((b"changes", 2), (b"returns", 2), (b"goes", "gone")),
+    ]
+    assert max(reads) < 20
+
+
+def test_r18_an_old_entry_that_differs_is_found(monkeypatch):
+    monkeypatch.setattr("kvstore.cluster.scheduling.digest.STRETCH_BYTES", 300)
+    c = upgraded()
+    write(c, 100)
+    engine = c.nodes[3].engine
+    batch = engine.batch()
+    batch.delete(Table.LOG, keyspace.log_key(c.slot(3).prefix, 50))
+    engine.write(batch)
+    reads = count_reads(c, 1, monkeypatch)
+    for _ in range(3):
+        c.calm_down()
+    assert c.nodes[3].table.scrub.repaired_total == 1
+    assert max(reads) < 20
+    assert_equal(c)
