@@ -212,6 +212,7 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
             assert (await second.changes(1))[0][0]["key"] == "{t}new"
 
 
+@pytest.mark.usefixtures("short_logs")
 async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_watch, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(shared_watch, "LATE_SECONDS", 0.01)
