@@ -108,8 +108,7 @@ EXPIRY_KEY_BYTES = 8_192
 """To read so many bytes of an expired value counts as one more key."""
 
 KEY_LOG_ENTRIES_MAX = 256
-"""Entries of a slot's key log. More entries recognise older retries and catch up older replicas,
-but make each write more expensive."""
+"""Entries of a short key log, and the least of a long one (rule 20)."""
 
 RETRIED_OPERATIONS_MAX = 1_024
 """Ids of retries remembered for each slot and ballot. When they are full, the primary takes a new

@@ -49,7 +49,7 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
     if copy is not None and (copy.ballot, copy.source) != (chunk.ballot, sender):
         copy = slot.copy = None
     if chunk.head is not None and (copy is None or chunk.head.position != copy.content.position):
-        if has_to_wait:
+        if has_to_wait or not ctx.disks.has_room(stored_bytes([], chunk.head.entries)):
             return
         copy = slot.copy = begin_copy(slot, sender, chunk, chunk.head, ctx)
     if copy is None:

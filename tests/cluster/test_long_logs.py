@@ -8,9 +8,13 @@ from kvstore.cluster.operations import Code, Delete, Incr, Stale
 from kvstore.cluster.replication import difference, id_index, key_log, retention, space, transfer
 from kvstore.cluster.replication.messages import Chunk, Install, More
 from kvstore.cluster.replication.survivors import Rescue, held_copy
+from kvstore.node.views.health import Health
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
+from kvstore.units import human_bytes
 from tests.cluster.test_watches import MORE, STARTED, Watcher
+from tests.simulation.machines import SimClock
+from tests.simulation.process_loop import Universe
 from tests.support.core_harness import MEMBERS, SLOT, Cluster
 
 
@@ -307,6 +311,8 @@ def test_a_whole_copy_waits_for_room_and_says_how_much(monkeypatch):
     needs = node.table.disks.waiting[SLOT].needs_bytes
     records = c.nodes[1].store.scan(c.slot(1).prefix, b"", 1_000)
     assert 0 <= needs - sum(len(key) + len(record) for key, record in records) < 400
+    (problem,) = Health(node.table, None, node.engine, str, SimClock(Universe())).problems()
+    assert f"its copy needs {human_bytes(needs)} of disk space" in problem
     node.table.set_full(full=False, spare_bytes=needs)
     c.calm_down()
     assert_equal(c)

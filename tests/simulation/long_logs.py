@@ -120,7 +120,7 @@ class LongLogs(World):
             if not self.is_upgraded(node.me) and rng.random() < 0.3:
                 node.crash()
                 self.releases[node.me] = True
-            self.inform(node, of_earlier=rng.random() < 0.5)
+            self.inform(node, of_earlier=self.repeated > 10 and rng.random() < 0.7)
             node.table.set_full(full=False, spare_bytes=rng.choice((300, 1_000, PLENTY, PLENTY)))
         if rng.random() < REPEAT_RATE:
             self.repeat()
@@ -145,7 +145,7 @@ class LongLogs(World):
 
     def heal(self) -> None:
         for node in self.nodes:
-            self.inform(node, of_earlier=True)
+            self.inform(node, of_earlier=bool(self.history))  # not before the walk
             node.table.set_full(full=False, spare_bytes=PLENTY)
         super().heal()
 

@@ -107,9 +107,11 @@ def page_keeps_older_record(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Difference, "add", bad)
 
 
-def page_out_of_order(patch: pytest.MonkeyPatch) -> None:
-    """R11: a page of a difference is taken although it does not continue the one before."""
-    patch.setattr(Difference, "is_continued_by", lambda known, page: True)
+def page_taken_for_all(patch: pytest.MonkeyPatch) -> None:
+    """R11: the first page of a difference is stored as if it were the whole."""
+    for module in ("transfer", "candidate"):
+        name = f"kvstore.cluster.replication.{module}.gather"
+        patch.setattr(name, lambda slot, sender, message, ctx: message.content)
 
 
 def index_not_complete(patch: pytest.MonkeyPatch) -> None:
@@ -139,7 +141,7 @@ OF_LOGS: list[Plant] = [
     long_before_upgrade,
     earlier_release_learns_long_log,
     page_keeps_older_record,
-    page_out_of_order,
+    page_taken_for_all,
     index_not_complete,
     watch_sees_one_page,
 ]

@@ -127,7 +127,7 @@ class World:
             self._suffer()
             self._heal(tasks)
             self._look_back()
-        self._judge()
+            self._judge()
         return self.trace
 
     @property

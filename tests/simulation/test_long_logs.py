@@ -1,0 +1,34 @@
+"""The walks with long key logs over fixed seeds, and with planted bugs, which they must find."""
+
+import pytest
+
+from tests.simulation import planted_logs
+from tests.simulation.long_logs import walk_with_long_logs
+from tests.simulation.seeds import chunks
+
+PLANTED_SEEDS_MAX = 100
+
+
+def walk(seeds):
+    for seed in seeds:
+        walk_with_long_logs(seed)
+
+
+@pytest.mark.parametrize("seeds", chunks(30, size=10, quick=10))
+def test_every_promise_is_kept(seeds):
+    walk(seeds)
+
+
+@pytest.mark.parametrize(
+    "plant",
+    [
+        planted_logs.log_claims_lost_entries,
+        planted_logs.begin_not_in_difference,
+        planted_logs.begin_not_in_copy,
+        planted_logs.begin_survives_rescue,
+    ],
+)
+def test_a_planted_bug_is_noticed(plant, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(AssertionError):
+        walk(range(PLANTED_SEEDS_MAX))
