@@ -1,17 +1,19 @@
-"""Compare Celery on `kvstore redis` with Celery on Redis: ``make bench NAME=redis``.
+"""Compare `kvstore redis` with Redis and with the last release: ``make bench NAME=redis``.
 
-Everything runs on this machine. Clients send tasks that add two numbers, and wait for all results:
-first one client and one worker of four threads, then two clients and four such workers. The servers
-take turns, so that all meet the same other load:
+Everything runs on this machine. First one client sends the loads of `scripts.redis_loads`. Then
+Celery's clients send tasks that add two numbers, and wait for all results: one client and one
+worker of four threads, then two clients and four such workers. The servers take turns, so that all
+meet the same other load:
 
 =======  =========================================================================
 always   Redis that syncs each write to its disk (``appendfsync always``)
-replica  the same with a replica; the client waits for it after each write (WAIT)
-kvstore  three nodes and a gateway
+replica  the same with a replica; Celery waits for it after each write (WAIT)
+release  three nodes and a gateway of the last release
+kvstore  three nodes and a gateway of this checkout
 =======  =========================================================================
 
-The CPU time is that of the servers. This needs Linux and
-`redis-server`.
+The CPU time is that of the servers. This needs Linux and `redis-server`. ``ARGS="600 5"`` gives the
+number of jobs in a round, and of rounds.
 """
 
 from __future__ import annotations
@@ -19,30 +21,42 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
 from statistics import median
-from typing import Final
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Final
 
 import psutil
 from redis import Redis
 
-from scripts.redis_suites import (
-    KVSTORE,
-    PYTHON,
-    ROOT,
-    is_alone,
-    pip,
-    run_alone,
-    running,
-    wait_until_ready,
-)
+from scripts.build_gets import compile_gets
+from scripts.common.earlier_release import LAST_RELEASE, running_from, source_of
+from scripts.common.figures import columns
+from scripts.redis_loads import EVENTS, fill_events, jobs, pushes, sets
+from scripts.redis_suites import PYTHON, ROOT, is_alone, pip, run_alone, running, wait_until_ready
 
-TASKS: Final = int(sys.argv[1]) if len(sys.argv) > 1 else 600
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
+
+    Case = Callable[[str], AbstractContextManager[Callable[[], float]]]
+    """Prepares a load on a server. The function runs a round, and returns its jobs a second."""
+
+JOBS: Final = int(sys.argv[1]) if len(sys.argv) > 1 else 600
 ROUNDS: Final = int(sys.argv[2]) if len(sys.argv) > 2 else 5
-LOADS: Final = (1, 1), (4, 2)
+LOADS: Final[dict[str, Callable[[Redis, int], None]]] = {
+    "SET": sets,
+    "LPUSH and BRPOP": pushes,
+    "a job of three scripts": jobs,
+    f"the same with {EVENTS:,} events": partial(jobs, events=EVENTS),
+}
+CELERY_LOADS: Final = (1, 1), (4, 2)
 """How many workers and clients run at the same time."""
-PORTS: Final = {"always": 16390, "replica": 16391, "kvstore": 16392}
-REPLICA_PORT: Final = 16393
+PORTS: Final = {"always": 16390, "replica": 16391, "release": 16392, "kvstore": 16393}
+REPLICA_PORT: Final = 16394
 
 PROGRAM: Final = """
 import os, sys, time
@@ -88,69 +102,109 @@ if __name__ == "__main__":
 
 def main() -> None:
     """Measure in turns, and print the medians."""
-    folder = ROOT / "celery-tasks"
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "tasks.py").write_text(PROGRAM)
-    cluster = "up", "--dir", str(folder / "data"), "--port=17411", "--http-port=18411", "--no-load"
-    gateway = "redis", "--url", "kv://127.0.0.1:17411", "--port", str(PORTS["kvstore"])
     with ExitStack() as stack:
-
-        def start(*command: str) -> int:
-            return stack.enter_context(running(command)).pid
-
-        def redis(port: int, *options: str) -> int:
-            (folder / str(port)).mkdir(exist_ok=True)
-            place = "--port", str(port), "--dir", str(folder / str(port)), "--save", ""
-            synced = "--appendonly", "yes", "--appendfsync", "always"
-            return start("redis-server", *place, *synced, *options)
-
-        copy = "--replicaof", "127.0.0.1", str(PORTS["replica"])
-        servers = {
-            "always": [redis(PORTS["always"])],
-            "replica": [redis(PORTS["replica"]), redis(REPLICA_PORT, *copy)],
-            "kvstore": [start(str(KVSTORE), *cluster), start(str(KVSTORE), *gateway)],
-        }
-        for port in PORTS.values():
-            wait_until_ready(port)
-        for workers, clients in LOADS:
-            print(f"workers: {workers}, clients: {clients}")
-            with Redis(port=PORTS["kvstore"]) as client:
-                before = client.info("stats")
-                _compare(servers, workers, clients)
-                after = client.info("stats")
-            reads, batches = (
-                (after[name] - before[name]) / ROUNDS / TASKS
-                for name in ("kvstore_reads", "kvstore_batches")
-            )
-            print(f"for a task the gateway read {reads:.1f} times and wrote {batches:.1f} batches")
+        folder = Path(stack.enter_context(TemporaryDirectory(dir=ROOT)))
+        (folder / "tasks.py").write_text(PROGRAM)
+        servers = _start_servers(stack, folder)
+        without_replica = {name: pids for name, pids in servers.items() if name != "replica"}
+        for name in without_replica:
+            with Redis(port=PORTS[name], socket_timeout=None) as client:
+                fill_events(client)
+        for title, load in LOADS.items():
+            _compare(title, without_replica, partial(_one_client, load))
+        for workers, clients in CELERY_LOADS:
+            title = f"a task of Celery, workers: {workers}, clients: {clients}"
+            _compare(title, servers, partial(_celery, folder, workers, clients))
 
 
-def _compare(servers: dict[str, list[int]], workers: int, clients: int) -> None:
-    """Measure all servers in turns, and print the medians."""
-    rates: dict[str, list[float]] = {name: [] for name in servers}
-    costs: dict[str, list[float]] = {name: [] for name in servers}
-    for _ in range(ROUNDS):
-        for name, pids in servers.items():
-            rate, cost = _measure(name, pids, workers, clients)
-            rates[name].append(rate)
-            costs[name].append(cost)
-            print(f"{name:8} {rate:6.0f} tasks a second, {cost:5.1f} ms each", flush=True)
-    print(f"medians of {ROUNDS} rounds:")
-    for name in servers:
-        rate = median(rates[name])
-        print(
-            f"{name:8} {rate:6.0f} tasks a second, {rate / median(rates['always']):4.2f} times "
-            f"'always', {median(costs[name]):5.1f} ms of CPU time each"
-        )
+def _start_servers(stack: ExitStack, folder: Path) -> dict[str, list[int]]:
+    """Start all servers; returns their processes, first the one that the clients speak to."""
+
+    def start(*command: str) -> int:
+        return stack.enter_context(running(command)).pid
+
+    def redis(port: int, *options: str) -> int:
+        (folder / str(port)).mkdir()
+        place = "--port", str(port), "--dir", str(folder / str(port)), "--save", ""
+        synced = "--appendonly", "yes", "--appendfsync", "always"
+        return start("redis-server", *place, *synced, *options)
+
+    def ours(name: str, port: int, *prefix: str) -> list[int]:
+        kvstore = *prefix, sys.executable, "-m", "kvstore"
+        place = f"--dir={folder / name}", f"--port={port}", f"--http-port={port + 1_000}"
+        return [
+            start(*kvstore, "redis", f"--url=kv://127.0.0.1:{port}", f"--port={PORTS[name]}"),
+            start(*kvstore, "up", *place, "--no-load"),
+        ]
+
+    source = source_of(LAST_RELEASE, folder / "source")
+    compile_gets(source)
+    copy = "--replicaof", "127.0.0.1", str(PORTS["replica"])
+    servers = {
+        "always": [redis(PORTS["always"])],
+        "replica": [redis(PORTS["replica"]), redis(REPLICA_PORT, *copy)],
+        "release": ours("release", 17_411, *running_from(source)),
+        "kvstore": ours("kvstore", 17_421),
+    }
+    for port in PORTS.values():
+        wait_until_ready(port)
+    return servers
 
 
-def _measure(name: str, pids: list[int], workers: int, clients: int) -> tuple[float, float]:
-    """Return the tasks a second, and the milliseconds of the servers' CPU time for each."""
+def _compare(title: str, servers: dict[str, list[int]], case: Case) -> None:
+    """Measure the servers in turns, and print the medians."""
+    rounds: dict[str, list[list[float]]] = {name: [] for name in servers}
+    with ExitStack() as stack:
+        runs = {name: stack.enter_context(case(name)) for name in servers}
+        for name, pids in [*servers.items()] * ROUNDS:
+            before = _counters(name, pids)
+            rate = runs[name]()
+            pairs = zip(before, _counters(name, pids), strict=True)
+            rounds[name].append([rate, *[(after - begin) / JOBS for begin, after in pairs]])
+    lines = [["SERVER", "A SECOND", "CPU MS", "OF THE NODES", "READS", "BATCHES"]]
+    for name, figures in rounds.items():
+        lines.append([name, *[f"{median(one):,.1f}" for one in zip(*figures, strict=True)]])
+    print(f"{title}\n{columns(lines)}\n", flush=True)
+
+
+def _counters(name: str, pids: list[int]) -> list[float]:
+    """Return the CPU time of a server and of its nodes, and the requests of its gateway."""
+    with Redis(port=PORTS[name]) as client:
+        stats = client.info("stats")
+    requests = [stats.get(one, 0) for one in ("kvstore_reads", "kvstore_batches")]
+    first, *others = map(_cpu_ms, pids)
+    return [first + sum(others), sum(others), *requests]
+
+
+@contextmanager
+def _one_client(load: Callable[[Redis, int], None], name: str) -> Iterator[Callable[[], float]]:
+    def run() -> float:
+        begin = time.perf_counter()
+        load(client, JOBS)
+        return JOBS / (time.perf_counter() - begin)
+
+    with Redis(port=PORTS[name], socket_timeout=None) as client:
+        load(client, 5)  # starts the process for scripts
+        yield run
+
+
+@contextmanager
+def _celery(folder: Path, workers: int, clients: int, name: str) -> Iterator[Callable[[], float]]:
     environment = {**os.environ, "URL": f"redis://127.0.0.1:{PORTS[name]}/0"}
     environment |= {"PYTHONWARNINGS": "ignore", "WAITS": "1" if name == "replica" else ""}
-    folder = ROOT / "celery-tasks"
     celery = str(PYTHON), "-m", "celery", "-A", "tasks"
     options = "-c", "4", "-P", "threads", "--loglevel", "ERROR"
+
+    def run() -> float:
+        program = [str(PYTHON), "tasks.py", str(JOBS // clients)]
+        sending = [
+            subprocess.Popen(
+                program, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
+            )
+            for _ in range(clients)
+        ]
+        return sum(float(one.communicate()[0]) for one in sending)
+
     with ExitStack() as stack:
         for number in range(workers):
             worker = *celery, "worker", "-n", f"worker{number}", *options
@@ -162,27 +216,14 @@ def _measure(name: str, pids: list[int], workers: int, clients: int) -> tuple[fl
             )
             if answer.stdout.count("pong") == workers:
                 break
-        before = _seconds(pids)
-        program = [str(PYTHON), "tasks.py", str(TASKS // clients)]
-        sending = [
-            subprocess.Popen(
-                program, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
-            )
-            for _ in range(clients)
-        ]
-        rate = sum(float(one.communicate()[0]) for one in sending)
-        return rate, 1_000 * (_seconds(pids) - before) / TASKS
+        yield run
 
 
-def _seconds(pids: list[int]) -> float:
-    """Return the CPU time of these processes and their children."""
-    total = 0.0
-    for pid in pids:
-        process = psutil.Process(pid)
-        for one in (process, *process.children(recursive=True)):
-            times = one.cpu_times()
-            total += times.user + times.system
-    return total
+def _cpu_ms(pid: int) -> float:
+    """Return the CPU time of a process and its children, with those that have ended."""
+    process = psutil.Process(pid)
+    family = process, *process.children(recursive=True)
+    return 1_000 * sum(sum(one.cpu_times()[:4]) for one in family)
 
 
 if __name__ == "__main__":
