@@ -128,8 +128,13 @@ COPIES_PER_SECOND_BYTES_MIN = 65_536
 """A lower rate would take a day for a few gigabytes. It is a mistaken unit, or a pause was
 meant."""
 
+FOUNDING_SLOT_COUNT_DEFAULT = 256
+"""Slots of a new cluster. 24 nodes can share them evenly. With more slots, batches, scans, watches
+and joins cost more."""
+
 SLOT_COUNT_DEFAULT = 4_096
-"""Slots of a new cluster. 300 nodes can share them evenly; more slots make joining slower."""
+"""Slots of clusters that releases up to 0.4 founded by default, and so what `slot_of` assumes if it
+gets no count."""
 
 SLOT_COUNT_MAX = 32_768
 """Slot numbers have two bytes, and the system slot needs one number beyond the power of two."""
@@ -206,9 +211,11 @@ assert (
     < TOPOLOGY_BYTES_MAX
 )
 assert NODES_MAX < 65_535, "a routing table's node index has two bytes, one value means unknown"
-assert SLOT_COUNT_DEFAULT <= SLOT_COUNT_MAX
+assert FOUNDING_SLOT_COUNT_DEFAULT <= SLOT_COUNT_DEFAULT <= SLOT_COUNT_MAX
 assert SLOT_COUNT_MAX + 1 <= 65_536, "a slot number has two bytes, the system slot is the last"
-assert SLOT_COUNT_DEFAULT & (SLOT_COUNT_DEFAULT - 1) == 0, "hash mod count must be unbiased"
+assert FOUNDING_SLOT_COUNT_DEFAULT & (FOUNDING_SLOT_COUNT_DEFAULT - 1) == 0, (
+    "a hash must not be biased"
+)
 assert SLOT_COUNT_MAX & (SLOT_COUNT_MAX - 1) == 0
 assert 1 <= REPLICAS_DEFAULT <= REPLICAS_MAX
 assert SYSTEM_SLOT_VOTERS_MAX % 2 == 1, "an even number of voters survives no more than one less"

@@ -35,9 +35,9 @@ from typing import (
 import msgspec
 
 from kvstore.cluster.limits import (
+    FOUNDING_SLOT_COUNT_DEFAULT,
     NODE_WEIGHT_DEFAULT,
     REPLICAS_DEFAULT,
-    SLOT_COUNT_DEFAULT,
 )
 from kvstore.cluster.replication.retention import MINUTES_DEFAULT
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
@@ -185,8 +185,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
         int,
         parse_slot_count,
         "COUNT",
-        "for a new cluster: number of slots, a power of two [4096]",
-    ] = SLOT_COUNT_DEFAULT
+        "for a new cluster: number of slots, a power of two, at least ten for each node [256]",
+    ] = FOUNDING_SLOT_COUNT_DEFAULT
     durability: Annotated[
         Literal["disk", "os"],
         "acknowledge a write when it is on disk, or when the operating system has it [disk]",

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.limits import (
     ADDRESS_BYTES_MAX,
+    FOUNDING_SLOT_COUNT_DEFAULT,
     REPLICAS_DEFAULT,
     REPLICAS_MAX,
-    SLOT_COUNT_DEFAULT,
     SLOT_COUNT_MAX,
 )
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
@@ -62,7 +62,7 @@ def test_the_defaults_make_a_single_node_on_loopback() -> None:
         zone="",
         weight=1.0,
         replicas=REPLICAS_DEFAULT,
-        slot_count=SLOT_COUNT_DEFAULT,
+        slot_count=FOUNDING_SLOT_COUNT_DEFAULT,
         durability="disk",
         engine="rocksdb",
         cache_bytes=CACHE_BYTES_DEFAULT,

@@ -17,7 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Self
 
 import kvstore
-from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
+from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import KVError, PartialFailure
 from scripts.faults.pauses import Call, Observation, observe
@@ -59,7 +59,7 @@ class Load:
     def __init__(
         self,
         url: str,
-        slot_count: int = SLOT_COUNT_DEFAULT,
+        slot_count: int = FOUNDING_SLOT_COUNT_DEFAULT,
         rest_s: float = 0.0,
         *,
         small: bool = False,

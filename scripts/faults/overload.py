@@ -248,7 +248,7 @@ def busiest_node(cluster: LocalCluster) -> tuple[LocalNode, set[int]]:
     """Return the node that leads the most slots with keys of the load, and these slots."""
     led: defaultdict[str, set[int]] = defaultdict(set)
     primaries = leaders(cluster)
-    for slot in {slot_of(key) for key in KEYS}:
+    for slot in {slot_of(key, len(primaries)) for key in KEYS}:
         led[primaries[slot]].add(slot)
     victim = max(cluster.nodes, key=lambda node: len(led[node.name]))
     return victim, led[victim.name]

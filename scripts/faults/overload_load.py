@@ -32,7 +32,7 @@ from kvstore.client.address import parse_url
 from kvstore.client.routing import NOBODY, RoutingTable
 from kvstore.client.transport.greeting import Greeting
 from kvstore.cluster.operations import Code, Done, Failed, Put
-from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import VERSION_BYTES
 from kvstore.wire.frames import LENGTH_BYTES, decode_frame, encode_frame
 from kvstore.wire.protocol import Request, Response, RouteQuery, Routes
@@ -185,7 +185,8 @@ class Load:
         self._parts = Parts(secrets.randbits(63))
         self._numbers = count(FIRST_NUMBER)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._ops = list(zip(self._parts.bodies, map(slot_of, KEYS), strict=True))
+        self._ops: list[tuple[bytes, int]] = []
+        """The body of each request, and its slot."""
 
     async def connect(self) -> None:
         """Connect to every node, and wait for the first routing table."""
@@ -193,6 +194,8 @@ class Load:
             channels = self.channels[address] = [Channel(self, address) for _ in range(CONNECTIONS)]
             self._tasks |= {asyncio.create_task(channel.run()) for channel in channels}
         await self._known.wait()
+        slots = slots_of(KEYS, self.table.slot_count)
+        self._ops = list(zip(self._parts.bodies, slots, strict=True))
 
     def welcomed(self, channel: Channel) -> None:
         """Ask for the routing table: after a new connection, primaries may have changed."""

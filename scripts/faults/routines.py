@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
+from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from scripts.common import network_namespaces, secure_cluster
 from scripts.common.cluster import READY_TIMEOUT_S
 from scripts.common.earlier_release import LAST_RELEASE, source_of
@@ -307,7 +307,9 @@ def table(rows: list[Row]) -> str:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--slots", default=SLOT_COUNT_DEFAULT, show_default=True, help="Number of slots.")
+@click.option(
+    "--slots", default=FOUNDING_SLOT_COUNT_DEFAULT, show_default=True, help="Number of slots."
+)
 @page_option
 def main(slots: int, page: Path | None) -> None:
     """Run all routines of an operator on a cluster under load, and show the pauses."""

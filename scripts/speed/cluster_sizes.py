@@ -82,7 +82,7 @@ def sharing(cluster: LocalCluster) -> dict[str, float]:
 def measure(directory: Path, size: int, seconds: float) -> dict[str, float]:
     """Run a cluster of this size, and return its figures."""
     with (
-        running(new_cluster(directory, nodes=size)) as cluster,
+        running(new_cluster(directory, "--slot-count", "4096", nodes=size)) as cluster,
         kvstore.connect(cluster.url, timeout=CLIENT_TIMEOUT_S) as db,
     ):
         db.put_many(KEYS)

@@ -20,6 +20,7 @@ import msgpack
 
 import kvstore
 from kvstore.cluster.placement.slots import slot_of
+from scripts.common.cluster import leaders
 from scripts.common.figures import MIB
 from scripts.common.loops import PhaseFailed
 from scripts.faults.moves import wait_moved
@@ -98,7 +99,8 @@ class Events:
         """Kill node 3 and read a key of every slot in one call; then start the node again."""
         victim = self.cluster.nodes[2]
         wait_back(self.cluster)
-        of_slot = {slot_of(key.encode()): key for key in self._keys}
+        count = len(leaders(self.cluster))
+        of_slot = {slot_of(key.encode(), count): key for key in self._keys}
         led = self._slots("slots_led", victim)
         assert victim.process is not None
         survivors = [pid for pid in self._pids() if pid != victim.process.pid]

@@ -33,6 +33,7 @@ def test_every_limit_says_why() -> None:
 def test_documented_limits_have_not_changed() -> None:
     assert limits.KEY_BYTES_MAX == 4_096
     assert limits.VALUE_BYTES_MAX == 1024 * 1024 + 5
+    assert limits.FOUNDING_SLOT_COUNT_DEFAULT == 256
     assert limits.SLOT_COUNT_DEFAULT == 4_096
     assert limits.REPLICAS_DEFAULT == 3
     assert limits.KEY_LOG_ENTRIES_MAX == 256

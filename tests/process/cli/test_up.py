@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore.cli.local.dashboard import KEYS_HELP
-from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
+from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from scripts.common.cluster import free_ports
 from tests.support.cluster_processes import command, command_here, make_cluster
 from tests.support.local_up import up
@@ -62,7 +62,7 @@ def test_status_waits_until_all_keys_can_be_used(tmp_path):
 def test_first_run_loads_and_second_keeps(tmp_path: Path) -> None:
     """Another `kvstore up` cannot use the same ports, or the same directory for five nodes."""
     directory = tmp_path / "var"
-    with up(directory, "--demo", slot_count=SLOT_COUNT_DEFAULT) as first:
+    with up(directory, "--demo", slot_count=FOUNDING_SLOT_COUNT_DEFAULT) as first:
         first.wait_for("Try these")
         loaded = re.search(r"loading cities: ([\d,]+) keys", first.text)
         assert loaded is not None
