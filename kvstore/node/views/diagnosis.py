@@ -168,7 +168,7 @@ def _refuses(node: NodeRow, other: NodeRow) -> bool:
         return False
     if other.address in node.figures.refused_certificates:
         return True
-    in_words = f"cannot connect to {other.address}:"  # all that releases before 2301cee7 report
+    in_words = f"cannot connect to {other.address}:"  # all that releases before 0.3 report
     return any(in_words in problem for problem in node.figures.problems)
 
 
@@ -415,7 +415,7 @@ def _releases(report: ClusterReport) -> list[Diagnosis]:
 def _reported(report: ClusterReport) -> list[Diagnosis]:
     """What nodes report of themselves: disk, damaged copies, certificates."""
     reporters: defaultdict[str, list[str]] = defaultdict(list)
-    # Release 168cff4 also says whom it takes for dead. This report knows better.
+    # Release 0.2 also says whom it takes for dead. This report knows better.
     states = tuple(f"{node.name} is " for node in report.nodes)
     for node in report.nodes:
         for text in node.figures.problems if node.figures is not None else ():
