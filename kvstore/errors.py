@@ -252,8 +252,8 @@ def _refused_certificate(why: str) -> str:
     if "expired" in why:
         return (  # `ssl` does not tell which certificate of the chain it is
             "its certificate has expired: make a new one with `kvstore certs renew`. If `kvstore "
-            'certs show` says that the authority has expired, see docs/security.md, "A new '
-            'authority"'
+            "certs show` says that the authority has expired, see docs/operate/security.md, "
+            '"A new authority"'
         )
     if "not yet valid" in why:
         return "its certificate is not valid yet: is the clock of this machine behind?"

@@ -61,6 +61,12 @@ def test_troubleshooting_quotes_messages_that_exist():
     assert [message for message in quoted if not re.search(patterns[message], source)] == []
 
 
+def test_the_code_names_only_pages_that_exist():
+    files = [file for folder in ("kvstore", "cluster") for file in (ROOT / folder).rglob("*.py")]
+    named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
+    assert {page for page in named if not (ROOT / page).exists()} == set()
+
+
 def test_the_reference_has_every_name_that_releases_must_keep():
     pages = "".join((DOCS / "reference" / name).read_text() for name in ("api.md", "errors.md"))
     listed = set(re.findall(r"^#+ (?:Module )?`([\w.]+)`", pages, re.MULTILINE))

@@ -95,7 +95,7 @@ def add_authority(folder: Path) -> None:
     """Begin to replace the authority: make a new one, and trust it beside the old one.
 
     For an authority that expires, and after the loss of a key. The cluster keeps serving.
-    docs/security.md has all steps, under "A new authority".
+    docs/operate/security.md has all steps, under "A new authority".
     """
     from kvstore.security import certificates
 

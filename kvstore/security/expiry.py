@@ -26,7 +26,7 @@ WARNING_DAYS: Final = 30
 AUTHORITY_WARNING_DAYS: Final = 90
 """A new authority takes longer than a new certificate, because it has to reach every client."""
 
-NEW_AUTHORITY: Final = 'make a new one as in docs/security.md, "A new authority"'
+NEW_AUTHORITY: Final = 'make a new one as in docs/operate/security.md, "A new authority"'
 
 
 class Expiry(NamedTuple):
