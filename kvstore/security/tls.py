@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.security.expiry import Expiry
 
 _NODE_FILES: Final = ("ca.crt", "node.crt", "node.key")
-_CLIENT_FILES: Final = ("ca.crt", "admin.crt", "admin.key")
+_ADMIN_FILES: Final = ("ca.crt", "admin.crt", "admin.key")
 
 REFUSED_SECONDS: Final = 30.0
 """How long a refused certificate is reported after the last attempt."""
@@ -173,8 +173,9 @@ class ReloadingContext(ssl.SSLContext):
     """Gives each new connection the `client_context` of the files as they are now.
 
     So a program that runs for years gets a new authority without a restart. While the files cannot
-    be used, it goes on with the last ones that could. This is an `ssl.SSLContext` because asyncio,
-    aiohttp and urllib take nothing else; of its own settings only ``sslsocket_class`` counts.
+    be used, it goes on with the last ones that could. Whether it is an administrator is settled at
+    the start. This is an `ssl.SSLContext` because asyncio, aiohttp and urllib take nothing else; of
+    its own settings only ``sslsocket_class`` counts.
 
     Raises:
         BadRequest: as for `client_context`.
@@ -186,9 +187,13 @@ class ReloadingContext(ssl.SSLContext):
 
     def __init__(self, folder: Path, *, as_admin: bool) -> None:
         folder = folder.absolute()  # the program may change its directory
-        self._files = [folder / name for name in _CLIENT_FILES]
+        as_admin = as_admin and os.path.exists(folder / "admin.key")
+        self._files = [folder / name for name in (_ADMIN_FILES if as_admin else ("ca.crt",))]
         self._load = partial(client_context, folder, as_admin=as_admin)
-        self._loaded = self._state(), self._load()
+        state = None
+        with suppress(OSError):  # loading says what is wrong
+            state = _state(self._files)
+        self._loaded = state, self._load()
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
         """See `ssl.SSLContext.wrap_socket`."""
@@ -202,12 +207,9 @@ class ReloadingContext(ssl.SSLContext):
 
     def _current(self) -> ssl.SSLContext:
         with suppress(OSError, BadRequest):
-            if (state := self._state()) != self._loaded[0]:
+            if (state := _state(self._files)) != self._loaded[0]:
                 self._loaded = state, self._load()
         return self._loaded[1]
-
-    def _state(self) -> list[tuple[int, int, int]]:
-        return _state(filter(os.path.exists, self._files))
 
 
 def _state(files: Iterable[Path]) -> list[tuple[int, int, int]]:

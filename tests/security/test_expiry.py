@@ -118,6 +118,20 @@ def test_a_running_client_follows_its_files(folder, tmp_path):
         handshake(context, old)
 
 
+def test_a_running_administrator_stays_one_when_its_key_is_removed(folder):
+    context, node = ClientCredentials(certs=folder).context, Credentials(folder / "n1")
+    (folder / "admin.key").unlink()
+    assert "kvstore-admin" in str(handshake(context, node.server)[1].getpeercert())
+
+
+def test_a_running_client_does_not_become_an_administrator(folder):
+    hidden = (folder / "admin.key").rename(folder / "hidden")
+    context, node = ClientCredentials(certs=folder).context, Credentials(folder / "n1")
+    hidden.rename(folder / "admin.key")
+    add_authority(folder)
+    assert handshake(context, node.server)[1].getpeercert() is None
+
+
 def with_token(folder, life_days, left_days):
     security, end = NodeSecurity(folder / "n1"), int(time.time() + left_days * DAY_S)
     tokens, text = create_token(
