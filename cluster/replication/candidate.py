@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot, NodeId, shared_ballot
-from kvstore.cluster.replication.difference import gather, is_gathering
+from kvstore.cluster.replication.difference import gather
 from kvstore.cluster.replication.key_log import add_run, common_sequence, outline
 from kvstore.cluster.replication.messages import (
     Ack,
@@ -72,18 +72,19 @@ def ask(slot: Slot, ctx: Context) -> None:
             ctx.out.send[node].append(Ask(slot.number, ballot, slot.position))
 
 
-def is_receiving_copy(slot: Slot, ctx: Context) -> bool:
-    """Return whether this replica is receiving a copy or a difference that makes progress.
+def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) -> bool:
+    """Return whether this replica is receiving a whole copy or a difference that makes progress.
 
     The sender counts as a primary that this node can reach. It may need this copy to establish its
     ballot, and a copy that takes longer than the usual timeouts must still be completed.
     """
-    copy = slot.copy
-    if copy is None:
-        return is_gathering(slot, SEND_AGAIN_MS, ctx)
-    if copy.source not in ctx.reachable:
-        return False
-    return ctx.now_ms - copy.taken_ms <= SEND_AGAIN_MS
+    return any(
+        pages is not None
+        and pages.source != not_from
+        and pages.source in ctx.reachable
+        and ctx.now_ms - pages.taken_ms <= SEND_AGAIN_MS
+        for pages in (slot.copy, ctx.differences.get(slot.number))
+    )
 
 
 def on_ask(slot: Slot, sender: NodeId, message: Ask, ctx: Context) -> None:
@@ -92,9 +93,9 @@ def on_ask(slot: Slot, sender: NodeId, message: Ask, ctx: Context) -> None:
     If this node can still reach the primary, it stores the question instead of answering: the
     sender may only be the first to notice that the primary died (`answer_delayed_ask`).
     """
-    leader, copy = ctx.leaders.of(slot.number), slot.copy
+    leader = ctx.leaders.of(slot.number)
     led = isinstance(slot.role, Primary) or leader not in (None, sender)
-    led = led or (copy is not None and copy.source != sender and is_receiving_copy(slot, ctx))
+    led = led or is_receiving_copy(slot, ctx, not_from=sender)
     if led:
         slot.delayed_ask = (sender, message)
     elif slot.holds_state and (
@@ -116,11 +117,11 @@ def answer_delayed_ask(slot: Slot, ctx: Context) -> None:
 
 
 def on_willing(slot: Slot, sender: NodeId, message: Willing, ctx: Context) -> None:
-    """Prepare once a quorum is willing to promise."""
+    """Prepare once a quorum is willing to promise, unless pages have begun to arrive meanwhile."""
     candidate = slot.role
     if isinstance(candidate, Candidate) and candidate.asking and candidate.ballot == message.ballot:
         candidate.willing.add(sender)
-        if is_quorum(candidate.willing, slot.config):
+        if is_quorum(candidate.willing, slot.config) and not is_receiving_copy(slot, ctx):
             prepare(slot, ctx)
 
 

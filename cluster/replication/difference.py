@@ -116,14 +116,6 @@ def _has_memory(slot: Slot, ctx: Context) -> bool:
     return taken_bytes <= DIFFERENCE_BYTES_MAX or next(iter(ctx.differences)) == slot.number
 
 
-def is_gathering(slot: Slot, within_ms: int, ctx: Context) -> bool:
-    """Return whether a reachable source has sent a page of this slot within this time."""
-    known = ctx.differences.get(slot.number)
-    if known is None or known.source not in ctx.reachable:
-        return False
-    return ctx.now_ms - known.taken_ms <= within_ms
-
-
 def forget_stalled(ctx: Context) -> None:
     """Free the memory of differences whose source has stopped."""
     for number, known in list(ctx.differences.items()):

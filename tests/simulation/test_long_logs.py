@@ -19,6 +19,10 @@ def test_every_promise_is_kept(seeds):
     walk(seeds)
 
 
+def test_a_candidate_does_not_depose_the_sender_of_a_long_difference():
+    walk([101])
+
+
 @pytest.mark.parametrize(
     "plant",
     [
