@@ -166,7 +166,7 @@ class Exchange:
         """Choose a replica that was not asked yet."""
         replicas, call = self._upstream.replicas, self._call
         if call.replica:
-            only = replicas.named(self._model, call.replica)
+            only = replicas.named(self._model, call.replica, name=call.name)
             return None if only in self._asked else only
         return replicas.choose(
             self._model, self._conversation, self._asked, name=call.name, where=where

@@ -146,13 +146,14 @@ class Replicas:
             owners = list(filter(self.exists, owners))
         return owners[0] if len(owners) == 1 and not self.exists(name) else name
 
-    def named(self, model: str, name: str) -> KnownReplica | None:
-        """Return a certain replica of a model, if it takes requests."""
-        replica = self._by_model.get(model, {}).get(name)
-        return replica if replica is not None and self._takes_requests(replica.record) else None
+    def named(self, model: str, replica: str, *, name: str = "") -> KnownReplica | None:
+        """Return a certain replica of a model, if it takes requests; ``name`` as for `choose`."""
+        known = self._by_model.get(model, {}).get(replica)
+        return known if known is not None and self._takes_requests(known.record, name) else None
 
-    def _takes_requests(self, record: ReplicaRecord) -> bool:
-        return bool(record.revision) and (record.has_tls or not self.require_tls)
+    def _takes_requests(self, record: ReplicaRecord, name: str) -> bool:
+        has_name = name in ("", record.model) or name in record.names
+        return bool(record.revision) and has_name and (record.has_tls or not self.require_tls)
 
     def choose(
         self,
@@ -175,8 +176,7 @@ class Replicas:
         able = [
             replica
             for replica in self._by_model.get(model, {}).values()
-            if self._takes_requests(replica.record)
-            and (name in ("", model) or name in replica.record.names)
+            if self._takes_requests(replica.record, name)
             and (where is None or where(replica.record))
         ]
         current = [replica for replica in able if not replica.record.alias]

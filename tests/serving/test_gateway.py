@@ -144,6 +144,17 @@ async def test_a_request_that_the_engine_forbids_is_not_sent_again(service):
     assert not replica.rests
 
 
+async def test_a_response_cannot_go_on_with_an_adapter_that_its_replica_lacks(service):
+    await service.start(Limits(), wait_s=0)
+    await service.engine()
+    previous = json.loads((await service.ask("Tokyo", "responses"))[1])["id"]
+    await service.engine("two", record={"names": ["adapter"]})
+    status, text = await service.ask(
+        "Tokyo", "responses", model="adapter", previous_response_id=previous
+    )
+    assert (status, "previous_response_not_found" in text) == (400, True)
+
+
 async def test_half_of_a_whole_answer_is_a_failure(service):
     await service.start(Limits())
     await service.engine()
