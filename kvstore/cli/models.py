@@ -19,7 +19,7 @@ from kvstore.cli.output import (
     print_json,
     print_rows,
 )
-from kvstore.cli.rollouts import Served, served, share_of_canary, wait_for_replicas, wait_options
+from kvstore.cli.rollouts import Served, promoting, served, wait_for_replicas, wait_options
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
 from kvstore.errors import BadRequest, SetupError
@@ -144,10 +144,10 @@ def publish(
 ) -> None:
     """Make a new revision from a folder or from files, and print its number."""
     source = files[0] if len(files) == 1 else files
-    with _registry(url, timeout) as registry:
-        with _progress(name) as progress:
-            revision = registry.publish(name, source, progress=progress, **options)
-        if promote:
+    with _registry(url, timeout) as registry, _progress(name) as progress:
+        revision = registry.publish(name, source, progress=progress, **options)
+    if promote:
+        with promoting(url, timeout, name) as registry:
             registry.promote(name, revision.number)
     click.echo(revision.number)
 
@@ -168,7 +168,7 @@ def promote(
     wait_timeout: float,
 ) -> None:
     """Make a revision the current one. If replicas have refused it, they try it again."""
-    with _registry(url, timeout) as registry:
+    with promoting(url, timeout, name) as registry:
         number = registry.promote(name, revision, alias=alias).number
     click.echo(f"revision {number} of {name} is {alias or 'current'}", err=True)
     if wait:
@@ -210,14 +210,9 @@ def rollback(url: str, timeout: float, name: str, wait: bool, wait_timeout: floa
 
     It passes over revisions that replicas have refused.
     """
-    from kvstore.models import Registry
-
-    with connect(url, timeout) as db:
-        share = share_of_canary(db, name)
-        number = Registry(db).rollback(name).number
+    with promoting(url, timeout, name) as registry:
+        number = registry.rollback(name).number
         click.echo(number)
-        if share and share_of_canary(db, name) == 0:
-            click.echo(f"the canary of {name} is the revision left: its share is now 0", err=True)
     if wait:
         wait_for_replicas(url, timeout, name, number, None, wait_timeout)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -12,7 +12,10 @@ from kvstore.cli.output import Duration, connect
 from kvstore.errors import AuthError, KVError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from kvstore import Client
+    from kvstore.models import Registry
 
 
 def wait_options(command: Any) -> Any:
@@ -41,7 +44,21 @@ def wait_for_replicas(
     click.echo(f"{replicas} revision {number} of {name}", err=True)
 
 
-def share_of_canary(db: Client, name: str) -> object:
+@contextmanager
+def promoting(url: str, timeout: float, name: str) -> Iterator[Registry]:
+    """Connect to change the revision of a model, and say if that ends the share of its canary."""
+    from kvstore.models import Registry
+    from kvstore.models.aio.trials import CANARY
+
+    with connect(url, timeout) as db:
+        registry = Registry(db)
+        had_share = CANARY in registry.aliases(name) and _share_of_canary(db, name)
+        yield registry
+        if had_share and _share_of_canary(db, name) == 0:
+            click.echo(f"the canary of {name} is the revision left: its share is now 0", err=True)
+
+
+def _share_of_canary(db: Client, name: str) -> object:
     """Return the share of the conversations that the canary gets; None if that is not known."""
     from kvstore.models.aio.trials import canary_key
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from copy import copy
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -137,7 +138,8 @@ class Registry:
     def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one: every `watch` sees it at once.
 
-        If the replicas of a service have refused it, they try it again.
+        If the replicas of a service have refused it, they try it again. If the revision that it
+        replaces is also the canary, the canary loses its share, as with `rollback`.
 
         Args:
             name: The name of the model.
@@ -148,10 +150,12 @@ class Registry:
         Raises:
             NoSuchRevision: there is no such revision.
         """
-        name = self._stored_name(name)
+        name, index = self._read(name)
+        revision = index.find(number)
         with suppress(AuthError):  # then the refusal stays, and `list` shows it
-            revision = (self._records.index(name)).find(number)
             Trials(self._client, name).forget_refusal(revision.number)
+        if alias is None and revision.number != index.current:
+            self._leave_current(name, index)
         return self._records.change(name, lambda index: index.promote(number, alias))
 
     def demote(self, name: Name, alias: str) -> None:
@@ -197,11 +201,15 @@ class Registry:
         """
         name, index = self._read(name)
         refusals = self._refusals(name, index)
-        if index.aliases.get(CANARY, 0) == index.current:
-            index.roll_back(refusals)  # only to raise its error before anything is changed
-            with suppress(KVError):  # the rollback matters more
-                self._client.delete(canary_key(name))
+        copy(index).roll_back(refusals)  # only to raise its error before anything is changed
+        self._leave_current(name, index)
         return self._records.change(name, lambda index: index.roll_back(refusals))
+
+    def _leave_current(self, name: str, index: Index) -> None:
+        """Keep the current revision from getting requests as the canary once it is replaced."""
+        if index.aliases.get(CANARY, 0) == index.current:
+            with suppress(KVError):  # the change of the revision matters more
+                self._client.delete(canary_key(name))
 
     def refusals(self, name: Name) -> dict[int, str]:
         """Return the revisions that the replicas of a service have refused, with the reasons."""

@@ -166,6 +166,20 @@ def test_a_rollback_ends_the_share_of_a_canary_only_if_it_leaves_that(service):
         assert (registry.rollback(name).number, service.db.get(key)) == (1, share)
 
 
+def test_a_canary_that_was_current_gets_no_share_after_the_next_promotion(service):
+    name, registry, key = service.name, service.registry, canary_key(service.name)
+    service.run("canary", 30)
+    for _ in range(2):  # the share stays from one canary to the next
+        registry.promote(name, service.add(), alias="canary")
+        registry.promote(name, "canary")
+        registry.promote(name, "canary")
+    with pytest.raises(NoSuchRevision):
+        registry.promote(name, 99)
+    assert service.db.get(key) == 0.3
+    assert "its share is now 0" in service.run("promote", service.add()).stderr
+    assert service.db.get(key) is None
+
+
 def test_waiting_fails_without_replicas(service):
     done = service.run("promote", 1, "--wait", "--wait-timeout", "1s")
     assert done.returncode != 0
