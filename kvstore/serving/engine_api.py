@@ -49,7 +49,8 @@ class Answer(NamedTuple):
         match self.body:
             case {"choices": [{"message": {"content": str(text)}} | {"text": str(text)}, *_]}:
                 return text
-        return ""
+            case _:
+                return ""
 
     def __str__(self) -> str:
         return f"{self.status or 'no answer:'} {self.body!r:.200}"
