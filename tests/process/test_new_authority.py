@@ -24,6 +24,7 @@ from kvstore.security.certificates import create_certificate
 from kvstore.security.tls import client_context
 from tests.support.bootstrap import SMALL, Bootstrap
 from tests.support.certificates import set_authority_days
+from tests.support.cluster_processes import command_here
 from tests.support.model_services import publish, services
 from tests.support.paths import ROOT
 from tests.support.redis_processes import gateway as redis_gateway
@@ -87,11 +88,13 @@ class Site:
             return answer.read()
 
     def status(self):
-        return self.shell(f"kvstore status --url '{self.url}' || true")
+        return command_here("status", url=self.url).stdout
 
 
 @pytest.fixture
-def site(tmp_path):
+def site(tmp_path, monkeypatch):
+    # Libraries read the system's authorities for each connection or process, which takes 50 ms.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     found = Site(tmp_path)
     try:
         found.start()
@@ -129,7 +132,7 @@ def load(calls):
     stop, counts = Event(), dict.fromkeys(calls, 0)
 
     def repeat(call):
-        while not stop.wait(0.2):
+        while not stop.wait(0.4):
             call()
             counts[call] += 1
 
