@@ -36,7 +36,7 @@ LOOK_WORK = 2
 """The work for a slot in which nothing is due. A new primary looks at 4,096 slots in a second."""
 
 DAMAGE_RETRY_MS = 10_000
-"""What cannot be read is tried again after this time; the scrub repairs it meanwhile."""
+"""What cannot be read is tried again after this time. The scrub repairs records, not the index."""
 
 
 class _Due(NamedTuple):
