@@ -166,7 +166,7 @@ def take_log(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None
     ctx.store.fill(content.prefix, (), (entry for entry in entries if entry[0] >= begin))
     if entries:
         last = entries[-1][0]
-        copy.logged = last if last < content.sequence else None
+        copy.logged = last if last < copy.begun_at else None
         copy.taken_ms = ctx.now_ms
 
 

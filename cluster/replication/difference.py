@@ -104,9 +104,9 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
         return msgspec.structs.replace(page, entries=known.entries, changes=changes, after=None)
     elif known.size_bytes > DIFFERENCE_BYTES_MAX:
         del differences[slot.number]
-        ctx.out.send[sender].append(More(slot.number, *origin, None))
+        ctx.out.send[sender].append(More(slot.number, *origin, None, known.read_at))
     elif _has_memory(slot, ctx):
-        ctx.out.send[sender].append(More(slot.number, *origin, known.entries[-1][0]))
+        ctx.out.send[sender].append(More(slot.number, *origin, known.entries[-1][0], known.read_at))
     return None
 
 

@@ -211,7 +211,8 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
     """Ask for the next page of a difference: the one after the entry ``after`` (R11).
 
-    Without ``after``, the difference is too large, and the sender asks for a whole copy.
+    ``read_at`` is the source's sequence when it read the page before. Without ``after``, the
+    difference is too large, and the sender asks for a whole copy.
     """
 
     slot: SlotNumber
@@ -219,6 +220,7 @@ class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
     base: Position
     common: int
     after: int | None
+    read_at: int
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):

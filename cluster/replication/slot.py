@@ -189,6 +189,7 @@ class Copy:
     __slots__ = (
         "after",
         "ballot",
+        "begun_at",
         "begun_ms",
         "content",
         "counted_bytes",
@@ -205,6 +206,8 @@ class Copy:
         self.ballot = ballot
         self.source = source
         self.content = content
+        self.begun_at = content.sequence
+        """Pages bring the key log up to this sequence, and Accepts the rest."""
         self.begun_ms = now_ms
         self.taken_ms = now_ms
         """When the newest page arrived."""

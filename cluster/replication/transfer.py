@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot, NodeId, Position, shared_ballot
+from kvstore.cluster.replication import key_log
 from kvstore.cluster.replication.difference import gather, is_too_long
 from kvstore.cluster.replication.key_log import (
     common_sequence,
@@ -77,8 +78,22 @@ def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
     return keys if sum(map(len, keys)) <= PAGE_BYTES else None
 
 
+def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[tuple[int, bytes]]:
+    """Return the entries after a sequence for one message, which ends at `PAGE_BYTES`.
+
+    Within that size it has at least ``count`` entries, and as many as a short log, so that large
+    entries do not take a round trip each.
+    """
+    entries: list[tuple[int, bytes]] = []
+    count, room = max(count, key_log.KEY_LOG_ENTRIES_MAX), PAGE_BYTES
+    while len(entries) < count and room > 0 and (more := log_page(slot, above, ctx.store, room)):
+        entries += more
+        above, room = more[-1][0], room - sum([len(raw) for _, raw in more])
+    return entries
+
+
 def content_for(
-    slot: Slot, common: int, their_keys: list[bytes], ctx: Context, after: int | None = None
+    slot: Slot, common: int, their_keys: list[bytes], ctx: Context, more: More | None = None
 ) -> Content | None:
     """Collect a page of the changes since ``common`` (R11).
 
@@ -87,7 +102,7 @@ def content_for(
         common: Where the difference begins.
         their_keys: What the receiver itself has changed since; for the first page.
         ctx: Has the store.
-        after: The last entry of the page before; None for the first page.
+        more: The request for a later page; None for the first page.
 
     Returns:
         None if a whole copy is needed: the entries are gone, or too much has changed.
@@ -95,13 +110,15 @@ def content_for(
     Raises:
         Damage: a record fails its checksum (R18).
     """
+    after, read_at = (None, slot.sequence) if more is None else (more.after, more.read_at)
     above = common if after is None else after
     if above + 1 < slot.log_begin or is_too_long(slot.sequence - common):
         return None
     records: dict[bytes, bytes | None] = {}
     entries: list[tuple[int, bytes]] = []
     size = _add_records(slot, their_keys, records, ctx)
-    for at, raw in log_page(slot, above, ctx.store, PAGE_BYTES):
+    # Twice what was written since the page before, or a busy log would stay ahead of the pages.
+    for at, raw in next_entries(slot, above, ctx, 2 * (slot.sequence - read_at)):
         if entries and size > PAGE_BYTES:
             break
         entries.append((at, raw))
@@ -128,7 +145,7 @@ def _add_records(
 
 def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> None:
     """Start a whole copy (R11)."""
-    entries = log_page(slot, 0, ctx.store, PAGE_BYTES)
+    entries = next_entries(slot, 0, ctx)
     is_all = slot.sequence == (entries[-1][0] if entries else 0)
     changes, more = page(slot, b"", ctx) if is_all else ([], True)
     head = Head(slot.position, slot.config, slot.runs, entries, slot.long_begin)
@@ -155,7 +172,7 @@ def on_more(slot: Slot, sender: NodeId, more: More, ctx: Context) -> None:
     """Send the next page of a difference, or begin a whole copy instead."""
     if not slot.damaged and _goes_on_sending(slot, sender, more.ballot, ctx):
         common = None if more.after is None else more.common
-        send_content(slot, more.ballot, sender, more.base, common, [], ctx, more.after)
+        send_content(slot, more.ballot, sender, more.base, common, [], ctx, more)
 
 
 def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
@@ -167,7 +184,7 @@ def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
         changes, more = page(slot, fetch.after, ctx)
     else:
         changes, more = [], True
-        entries = log_page(slot, fetch.logged, ctx.store, PAGE_BYTES)
+        entries = next_entries(slot, fetch.logged, ctx)
     ctx.out.send[sender].append(
         Chunk(slot.number, fetch.ballot, None, slot.sequence, fetch.after, changes, more, entries)
     )
@@ -281,13 +298,13 @@ def send_content(
     common: int | None,
     keys: list[bytes],
     ctx: Context,
-    after: int | None = None,
+    more: More | None = None,
 ) -> None:
     """Send a page of the difference, valid only while the peer is at ``base``, or a whole copy.
 
     The peer is the candidate of ``ballot``, or this node is its primary.
     """
-    content = None if common is None else content_for(slot, common, keys, ctx, after)
+    content = None if common is None else content_for(slot, common, keys, ctx, more)
     if content is None or not (content.is_last or peer in ctx.retention.upgraded):
         send_first_chunk(slot, ballot, peer, ctx)
         return

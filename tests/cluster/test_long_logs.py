@@ -246,6 +246,50 @@ def test_r11_a_page_that_was_read_before_the_last_one_is_not_taken():
     assert c.slot(3).sequence == 0
 
 
+def round_trips_until_equal(c, node, writes):
+    """Count the round trips that a node needs, while its primary writes during each of them."""
+    c.hold(1, node)
+    for trips in range(100):
+        write(c, writes)
+        c.deliver(1, node)
+        if c.holds(node) and c.position(node) == c.position(1):
+            return trips
+        c.sync(node)
+        c.deliver(node, 1)
+        c.pass_time(20)
+    pytest.fail("the node does not catch up")
+
+
+def test_r11_a_difference_ends_although_the_log_grows_by_more_than_a_page_each_time():
+    c = upgraded()
+    miss(c, 100)
+    c.reconnect(3)
+    assert round_trips_until_equal(c, 3, writes=30) < 10
+    assert c.slot(3).generation == 0
+    assert_equal(c)
+
+
+def test_r11_a_whole_copy_ends_although_the_log_grows_by_more_than_a_page_each_time():
+    c = upgraded((1, 2, 3, 4), ids=(1, 2, 3, 4))
+    write(c, 100)
+    c.hold(1, 4)
+    c.want((1, 2, 4))
+    assert round_trips_until_equal(c, 4, writes=30) < 30
+    assert c.content(4) == c.content(1)
+
+
+@pytest.mark.parametrize("size", [1 << 30, 1], ids=["a difference", "a whole copy"])
+def test_r11_large_entries_do_not_take_a_round_trip_each(size, monkeypatch):
+    monkeypatch.setattr(difference, "DIFFERENCE_BYTES_MAX", size)
+    monkeypatch.setattr(key_log, "KEY_LOG_ENTRIES_MAX", 20)
+    monkeypatch.setattr(key_log, "LOG_PAGE_BYTES", 1)
+    c = upgraded()
+    miss(c, 100)
+    c.reconnect(3)
+    assert round_trips_until_equal(c, 3, writes=0) < 10
+    assert_equal(c)
+
+
 def test_r11_a_candidate_takes_a_difference_in_pages():
     c = upgraded()
     miss(c, 100, node=2, keys=30)

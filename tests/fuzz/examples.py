@@ -176,7 +176,7 @@ MESSAGES: Final[tuple[SlotMessage, ...]] = (
     *(TailQuery(1, BALLOT, PLACE, 3), Tail(1, BALLOT, PLACE, 3, [b"k"])),
     *(Pulled(1, BALLOT, PLACE, CONTENT), Install(1, BALLOT, PLACE, CONTENT)),
     Chunk(1, BALLOT, Head(PLACE, CONFIG, RUNS, [(41, b"e")]), 41, b"", [(b"k", RECORDS[1])], True),
-    More(1, BALLOT, PLACE, 40, 41),
+    More(1, BALLOT, PLACE, 40, 41, 42),
     *(Fetch(1, BALLOT, b"k"), Establish(1, BALLOT, PLACE, 42), Confirm(4, b"\0\1", b"\0\0\0\3")),
     *(Confirmed(4, b""), HandOver(1, BALLOT), Retiring(7), Drop(1, PLACE, CONFIG), Surplus(1)),
     *(Compare(1, BALLOT, 41, b"a", b"b", 9), Compared(1, BALLOT, 41, b"a", b"d" * 16, "")),
