@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 TICK_ENTRIES_MAX = 8_192
 """No further page is added to any index once a tick has added so many entries."""
 
+ENTRY_BYTES = 1_024
+"""To read so many bytes of the log counts as one more entry. A batch has all its keys in one."""
+
 BUCKETS = 61
 """A lookup searches one of them: 100 KB in the longest log."""
 
@@ -115,5 +118,5 @@ class IdIndexes:
         while index.last < slot.sequence and self.added < TICK_ENTRIES_MAX:
             entries = log_page(slot, index.last, self._store)
             index.add(entries)
-            self.added += len(entries)
+            self.added += len(entries) + sum([len(raw) for _, raw in entries]) // ENTRY_BYTES
         return index.last == slot.sequence

@@ -172,6 +172,18 @@ def test_r5_an_old_id_is_found_by_a_new_primary_that_reads_its_log_in_pages(has_
     assert sum(reads) <= 10, "a further lookup reads only what is new"
 
 
+def test_r5_a_tick_adds_few_large_entries_to_the_index(monkeypatch):
+    c = upgraded()
+    for number in range(20):
+        c.put(1, b"k" * 4_000, number)
+    c.settle()
+    reads = count_reads(c, 1, monkeypatch)
+    call = c.ask(1, Incr(b"n", 1), seen=b"")
+    assert sum(reads) <= 3
+    c.calm_down()
+    assert call.answer.value == 1
+
+
 def test_r5_writes_that_wait_for_the_index_keep_their_order():
     c = upgraded()
     write(c, 35)
