@@ -98,14 +98,11 @@ EXPIRY_TICK_KEYS_MAX = 512
 """Expired keys that one operation deletes, and the work of one step of `scheduling.expiry` on a
 node without writes: a few milliseconds. The unit of work is a small key."""
 
-EXPIRY_WORK_MAX = 32 * EXPIRY_TICK_KEYS_MAX
+EXPIRY_EXTRA_KEYS_MAX = 32 * EXPIRY_TICK_KEYS_MAX
 """The most work that recent writes add to a step."""
 
 EXPIRY_SLOT_KEYS_MIN = 8
 """A slot counts as so much work at least, for its look at the index and its operation."""
-
-EXPIRY_KEY_BYTES = 8_192
-"""To read so many bytes of an expired value counts as one more key."""
 
 KEY_LOG_ENTRIES_MAX = 256
 """Entries of a short key log, and the least of a long one (rule 20)."""

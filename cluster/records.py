@@ -24,13 +24,15 @@ from typing import NamedTuple
 from isal.isal_zlib import crc32
 
 from kvstore.cluster.ballot import ERA_ROUNDS, Ballot, Position
-from kvstore.cluster.limits import EXPIRY_KEY_BYTES
 
 RECORD_FORMAT = 1
 """The format byte of an ordinary record. Records of unknown formats are refused."""
 
 MANIFEST_FORMAT = 2
 """The format byte of a record that holds the manifest of a large value (`cluster.large_values`)."""
+
+EXPIRY_KEY_BYTES = 8_192
+"""To read so many bytes of an expired value counts as one more key."""
 
 VERSION_BYTES = 20
 """``round u32 | node u64 | sequence u64``."""

@@ -19,7 +19,7 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvstore.cluster.limits import EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX, EXPIRY_WORK_MAX
+from kvstore.cluster.limits import EXPIRY_EXTRA_KEYS_MAX, EXPIRY_SLOT_KEYS_MIN, EXPIRY_TICK_KEYS_MAX
 from kvstore.cluster.records import expires_at_ms, expiry_work
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.store import Damage, check_intact
@@ -83,7 +83,7 @@ class Expiry:
     def _step(self, ctx: Context) -> None:
         if not self._turns and _is_any_due(ctx):
             self._turns.extend(n for n, at_ms in ctx.expiries.items() if at_ms <= ctx.unix_ms)
-        credit = min(2 * ctx.expiry_work, EXPIRY_WORK_MAX)
+        credit = min(2 * ctx.expiry_work, EXPIRY_EXTRA_KEYS_MAX)
         found, left = self._find(EXPIRY_TICK_KEYS_MAX + credit, ctx)
         self._awaited = None
         for due in found:  # only now: a read of the index after a write costs a batch of its own

@@ -131,6 +131,7 @@ def test_a_node_receives_the_writes_that_it_missed(fresh, rounds):
 def held_by(node: LocalNode, keys: list[str]) -> dict[str, Any]:
     """Read the keys from this node's own copies."""
     with kvstore.connect(f"kv://{node.address}", timeout=60) as db:
-        db.get("anything")  # fetches the routing table
+        db.get_many(["any", "other"])  # fetches the routing table; a single get would not
+        assert db._core.table.known
         db._core.token_aware, db._core.table.addresses = False, [node.address]
         return dict(db.get_many(keys, consistency="eventual"))

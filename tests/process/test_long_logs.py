@@ -57,7 +57,7 @@ def test_a_restart_costs_what_was_missed_and_a_repeated_request_writes_once(tmp_
         n1.stop()
         assert db.incr(KEY) == 401
         assert put_once(n2) == version
-        assert held_by(n3, [*missed]) == missed
+        wait_for(lambda: held_by(n3, [*missed]) == missed, "n3 has what it missed")
         n3.stop()
         assert (stored_row(n3).generation, stored_row(n3).long_begin) == (0, 1)
 

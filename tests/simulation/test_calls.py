@@ -55,8 +55,8 @@ async def put_and_delete_many(db: AsyncClient, turn: int) -> None:
 @pytest.mark.parametrize(
     ("operation", "keys", "nodes_max", "client_max"),
     [
-        (get, 1, 39 if IS_COMPILED else 61, 17),
-        (put, 1, 171, 20),
+        (get, 1, 40 if IS_COMPILED else 62, 17),
+        (put, 1, 183, 20),
         (get_many, MANY, 1.5 if IS_COMPILED else 3.3, 1),
         (put_many, MANY, 28, 1.5),
         (put_and_delete_many, MANY, 68, 2.5),

@@ -114,7 +114,7 @@ def test_without_a_quorum_the_removal_stops_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(expiry, "EXPIRY_TICK_KEYS_MAX", 2)
-    monkeypatch.setattr(expiry, "EXPIRY_WORK_MAX", 0)
+    monkeypatch.setattr(expiry, "EXPIRY_EXTRA_KEYS_MAX", 0)
     c = Cluster()
     fill(c, 20)
     for other in (2, 3):
