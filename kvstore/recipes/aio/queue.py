@@ -45,7 +45,7 @@ _FOR_EVER_S: Final = 3_600.0
 
 
 class AsyncFailedJob:
-    """A job that was set aside because it failed too often.
+    """A job in the dead-letter list: it failed too often.
 
     Attributes:
         value: What was put into the queue.
@@ -162,7 +162,7 @@ class AsyncQueue:
         return len(jobs)
 
     async def failed(self) -> AsyncIterator[AsyncFailedJob]:
-        """Iterate over the jobs that were set aside, oldest first."""
+        """Iterate over the dead-letter list, oldest first."""
         if self._former is not None:
             with suppress(AuthError):
                 async for job in self._former.failed():  # noqa: UP028, RUF100 - also for asyncio
@@ -173,7 +173,7 @@ class AsyncQueue:
             yield AsyncFailedJob(self, number, value, about["attempts"], about["error"])
 
     async def forget(self, number: str) -> None:
-        """Delete a job that was set aside; `AsyncFailedJob.delete` calls this."""
+        """Delete a job from the dead-letter list; `AsyncFailedJob.delete` calls this."""
         keys = [f"{self.prefix}error:{number}", f"{self.prefix}failed:{number}"]
         await self.client.delete_many(keys)
 

@@ -1,5 +1,5 @@
 # Generated from kvstore/recipes/aio/job.py by scripts/generate_sync_client.py.
-"""A job of a queue: taken, done, failed, set aside.
+"""A job of a queue: taken, done, failed, or moved to the dead-letter list.
 
 These keys belong to job number N, and all keys of a queue share a slot:
 
@@ -8,7 +8,7 @@ These keys belong to job number N, and all keys of a queue share a slot:
 ``taken:N``      exists while no worker may take the job, and expires. A worker renews it while it
                  has the job. With a failed job or a delayed one it is a pause
 ``taken-tries:N``  how often the job was taken, unless it was only once and is done
-``failed:N``     the value of a job that was set aside
+``failed:N``     the value of a job in the dead-letter list
 ``error:N``      how often it was tried, and its last error
 ===============  ==================================================================================
 
@@ -109,14 +109,14 @@ class Job:
     def fail(self, error: object) -> None:
         """Let others try the job again after a pause, which is longer each time.
 
-        After the last attempt the job is set aside: see `Queue.failed`.
+        After the last attempt the job goes to the dead-letter list: see `Queue.failed`.
 
         Args:
             error: What went wrong, for people: an exception or a text.
         """
         text = f"{type(error).__name__}: {error}" if isinstance(error, Exception) else str(error)
         if self.attempt >= self._queue.attempts:
-            self._set_aside(text)
+            self._dead_letter(text)
             return
         pause = min(self._queue.pause * PAUSE_GROWTH ** (self.attempt - 1), PAUSE_S_MAX)
         if version := self._hold.end():
@@ -129,7 +129,7 @@ class Job:
             if not self._hold.begin(partial(self._mark, tries)):
                 return False
             if self.attempt > self._queue.attempts:
-                self._set_aside(_DIED)
+                self._dead_letter(_DIED)
                 return False
             self.value = self._client.get(self._key("job"), _GONE)
             if self.value is _GONE:  # done since it was listed
@@ -164,7 +164,7 @@ class Job:
                 earlier if self.attempt > 1 else Delete(self._raw("taken-tries")),
             )
 
-    def _set_aside(self, error: str) -> None:
+    def _dead_letter(self, error: str) -> None:
         value = self._client.get(self._key("job"), _GONE)
         if value is not _GONE:
             self._client.put(self._key("failed"), value)

@@ -46,7 +46,7 @@ _FOR_EVER_S: Final = 3_600.0
 
 
 class FailedJob:
-    """A job that was set aside because it failed too often.
+    """A job in the dead-letter list: it failed too often.
 
     Attributes:
         value: What was put into the queue.
@@ -161,7 +161,7 @@ class Queue:
         return len(jobs)
 
     def failed(self) -> Iterator[FailedJob]:
-        """Iterate over the jobs that were set aside, oldest first."""
+        """Iterate over the dead-letter list, oldest first."""
         if self._former is not None:
             with suppress(AuthError):
                 for job in self._former.failed():  # noqa: UP028, RUF100 - also for asyncio
@@ -172,7 +172,7 @@ class Queue:
             yield FailedJob(self, number, value, about["attempts"], about["error"])
 
     def forget(self, number: str) -> None:
-        """Delete a job that was set aside; `FailedJob.delete` calls this."""
+        """Delete a job from the dead-letter list; `FailedJob.delete` calls this."""
         keys = [f"{self.prefix}error:{number}", f"{self.prefix}failed:{number}"]
         self.client.delete_many(keys)
 
