@@ -18,12 +18,15 @@ import pytest
 
 import kvstore
 from kvstore.security.certificates import create_certificate, read_certificate
+from kvstore.security.expiry import DAY_S
+from kvstore.security.tokens import create_token
 from scripts.bootstrap.monitoring import RULES, write_configuration, write_token
 from scripts.bootstrap.options import Node
 from scripts.common import network_namespaces
 from scripts.faults.load import Load
 from scripts.faults.scenarios import wait_back
 from scripts.faults.site import Site
+from tests.support.certificates import WAIT_MS, administration, set_authority_days
 from tests.support.cluster_processes import kill
 from tests.support.disks import corrupt_a_record
 from tests.support.prometheus import UNKNOWN, prometheus
@@ -115,6 +118,32 @@ def test_a_certificate_that_expires_soon(watched):
     create_certificate(certs, certs / "node", "node", old.name, old.hosts, days=10)
     watched.wait_for(alert, "RingkvProblem")
     create_certificate(certs, certs / "node", "node", old.name, old.hosts)
+    watched.wait_for(without={alert})
+
+
+def test_an_authority_that_expires_soon(watched):
+    alert = "RingkvAuthorityExpires"
+    watched.wait_for(without={alert})
+    set_authority_days(watched.site.certs, 60)
+    watched.wait_for(alert)
+    set_authority_days(watched.site.certs, 3_000)
+    watched.wait_for(without={alert})
+
+
+def test_a_token_that_expires_soon(watched):
+    alert, now_s = "RingkvTokenExpires", int(time.time())
+    life = {"now_s": now_s - 80 * DAY_S, "expires": now_s + 10 * DAY_S}
+
+    async def make_old_token():
+        async with administration(watched.nodes[0], watched.site.certs) as record:
+            await record.change(
+                lambda known: create_token(known, "old", metrics=True, **life), WAIT_MS
+            )
+
+    watched.wait_for(without={alert})
+    asyncio.run(make_old_token())
+    watched.wait_for(alert)
+    watched.site.kvstore("tokens", "revoke", "old")
     watched.wait_for(without={alert})
 
 
