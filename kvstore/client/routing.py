@@ -88,7 +88,9 @@ class Doubts(NamedTuple):
     """True until it answers again, so no dead node is chosen twice before all others were asked."""
     is_in_failed_zone: bool
     is_not_alive: bool
-    """By gossip, which counts less than the zone: a node that is cut off takes others for dead."""
+    """By gossip, which counts less than the zone: a node that is cut off takes others for dead.
+
+    It does not count among nodes that have failed. If all have, no node can correct it."""
     avoided_until: float
     answer_age: int
     """Least for the node that answered last. It counts in retries only, so that first attempts are
@@ -317,6 +319,8 @@ class RoutingTable:
             zone, state = (node.zone, node.state) if node else ("", "alive")
             until, failures = avoided.get(address, _NO_FAILURE)
             age = -self._answered.get(address, 0) if not_again else 0
-            return Doubts(failures > 0, zone in zones, state != "alive", until, age)
+            return Doubts(
+                failures > 0, zone in zones, state != "alive" and not failures, until, age
+            )
 
         return doubts

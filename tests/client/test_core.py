@@ -509,6 +509,17 @@ def test_silent_nodes_are_avoided_while_gossip_suspects_them() -> None:
     assert routing.resolve("a:1", 3.0) in NODES
 
 
+def test_a_node_that_was_dead_is_asked_again_when_all_others_fail() -> None:
+    """No node is left that could say that it is back."""
+    routing, asked = RoutingTable(NODES), ["a:1"]
+    routing.note_failure("a:1", 0.0, silent=False)
+    routing.load(table(states=("dead", "alive", "alive")), 0.0)
+    for now in (10.0, 10.1, 10.2):
+        asked.append(routing.resolve("", now, not_again=asked[-1]))
+        routing.note_failure(asked[-1], now, silent=False)
+    assert sorted(asked[1:]) == NODES
+
+
 @pytest.mark.parametrize("line", range(12))
 def test_a_node_may_answer_another_thread_while_a_table_is_loaded(line: int) -> None:
     """The other thread runs between any two lines."""
