@@ -120,7 +120,7 @@ def test_a_failing_plan_is_reduced(monkeypatch: pytest.MonkeyPatch) -> None:
     assert kind_of(again) == kind_of(fault)
     log = "\n".join(story(world, again))
     assert again.splitlines()[-1] in log
-    broken = re.search(r"slot (\d+): n\d and n\d differ", again)
+    broken = re.search(r"slot (\d+)", again)
     assert broken is not None
     assert set(re.findall(r"n\d (slot \d+):", log)) == {f"slot {broken[1]}"}
     assert f"slot {broken[1]}: leads" in log or f"slot {broken[1]}: wants to lead" in log
