@@ -5,6 +5,9 @@ one of the messages for a replica that is behind. Its content first goes into a 
 (`storage.content_files`), and the core gets the operation or message once the file is durable. So
 no log entry is ever without its content, and the core knows nothing of files.
 
+The core stores a difference only with its last page (R11). The files of earlier pages are removed
+again, and those parts go into the table like small ones.
+
 All parts that arrive while others are written form the next round, and share its syncs.
 
 A message overtakes nothing in its own slot: later messages of the same peer about this slot wait
