@@ -37,6 +37,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed
+from kvstore.cluster.replication.difference import stored_bytes
 from kvstore.cluster.replication.messages import Install, Pulled, Space
 from kvstore.cluster.replication.quorum import is_quorum
 
@@ -138,7 +139,7 @@ class Disks:
         """Subtract a difference from the spare space; return False if that is too small."""
         if self._me not in self.full or not isinstance(message, Install | Pulled):
             return True
-        self.use(sum(len(key) + len(record or b"") for key, record in message.content.changes))
+        self.use(stored_bytes(message.content.changes, []))
         return self.has_room(0)
 
     def has_room(self, size: int) -> bool:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.ballot import Ballot, NodeId, Position, shared_ballot
 from kvstore.cluster.replication import key_log
-from kvstore.cluster.replication.difference import gather, is_too_long
+from kvstore.cluster.replication.difference import gather, is_too_long, stored_bytes
 from kvstore.cluster.replication.key_log import (
     common_sequence,
     decode_entry,
@@ -195,7 +195,7 @@ def note_copied(slot: Slot, peer: NodeId, changes: list[Change], ctx: Context) -
     """Count what a learner is sent, for the throttle and for progress reports (R13)."""
     primary = slot.role
     if isinstance(primary, Primary) and peer in slot.config.learners:
-        size = sum(len(key) + len(record or b"") for key, record in changes)
+        size = stored_bytes(changes, [])
         ctx.throttle.spend(size)
         size_before, records_before = primary.copy_progress.get(peer, (0, 0))
         primary.copy_progress[peer] = (size_before + size, records_before + len(changes))

@@ -103,7 +103,7 @@ class Expiry:
             primary = slot.role if slot is not None else None
             if slot is None or not isinstance(primary, Primary):
                 ctx.expiries.pop(number, None)  # the next primary looks at it
-            elif primary.serving and primary.handing_to is None and not self._is_in_flight(number):
+            elif slot.serving is not None and not self._is_in_flight(number):
                 found.append(due := _Due(slot, primary, [], []))
                 read = _read_due(due, work, ctx)
                 work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else LOOK_WORK
