@@ -19,7 +19,7 @@ from kvstore.client.drivers import AsyncDriver
 from kvstore.client.large_values import uploads
 from kvstore.client.large_values.uploads import WINDOW_PARTS, WINDOW_PARTS_MAX
 from kvstore.client.transport.in_process import IN_PROCESS
-from kvstore.cluster.large_values import HIDDEN, PART_BYTES, manifest_of, part_key
+from kvstore.cluster.large_values import HIDDEN, PART_BYTES, manifest_of, part_key, upload_id
 from kvstore.cluster.operations import Delete, Found
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.errors import BadRequest, Unavailable
@@ -237,8 +237,12 @@ async def test_the_asyncio_client_writes_and_reads_large_values(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("damage", ["record", "file"])
-async def test_damaged_copies_of_parts_are_not_returned(tmp_path: Path, damage: str) -> None:
+async def test_damaged_copies_of_parts_are_not_returned(
+    tmp_path: Path, damage: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each replica has lost a different part, so every replica has one damaged part."""
+    # A random id may put all parts into one slot, of which no copy would be whole (R18).
+    monkeypatch.setattr(uploads, "upload_id", lambda *of_key: upload_id(*of_key[:3], b"one"))
     async with (
         running_cluster(tmp_path, "", "", "") as cluster,
         kvstore.connect_async(f"kv://{cluster.sites[0].address}", timeout=60) as db,
@@ -250,6 +254,7 @@ async def test_damaged_copies_of_parts_are_not_returned(tmp_path: Path, damage: 
             engine = site.node.engine
             rows = dict(engine.scan(Table.CONTENT, b"", b"\xff" * PREFIX_BYTES, limit=100))
             (key,) = (key for key in rows if key.endswith(b".%08x" % number))
+            assert sum(other[:PREFIX_BYTES] == key[:PREFIX_BYTES] for other in rows) == 1
             file = engine.get(Table.META, PART_ROW + key)
             if damage == "file" and file:  # the last part is too short for one
                 engine.files.remove([file])
