@@ -83,8 +83,8 @@ class Watches:
             About how many bytes the watcher is sent at once.
         """
         out, slot = self._ctx.out, self._slots[number]
-        primary = slot.role if slot is not None else None
-        if slot is None or not isinstance(primary, Primary) or not self._leads(slot, primary):
+        primary = slot.serving if slot is not None else None
+        if slot is None or primary is None or not is_quorum(self._ctx.reachable, slot.config):
             out.watch_events.append(WatchNotice(watcher, number, WatchState.MOVED, 0))
             return 0
         if after is None:
@@ -133,10 +133,6 @@ class Watches:
         fed = sorted((primary for _, primary in self._with_feeds()), key=_kept_bytes)
         while fed and self.memory.taken_bytes > KEPT_BYTES_MAX:
             self._close(fed.pop())
-
-    def _leads(self, slot: Slot, primary: Primary) -> bool:
-        serves = primary.serving and primary.handing_to is None
-        return serves and is_quorum(self._ctx.reachable, slot.config)
 
     def _with_feeds(self) -> Iterator[tuple[Slot, Primary]]:
         for slot in self._slots:
