@@ -569,6 +569,11 @@ class SlotTable:
             return self._ctx.me
         return preferred_leader(slot, self._ctx)
 
+    def has_gathered(self, number: int, key: bytes) -> bool:
+        """Return whether a key is in the pages of a difference that is not stored yet (R11)."""
+        known = self._ctx.differences.get(number)
+        return known is not None and key in known.records
+
     def missing_members(self, number: int) -> tuple[int, int]:
         """Return how many members of a slot cannot be reached, and how many it has.
 

@@ -5,8 +5,8 @@ one of the messages for a replica that is behind. Its content first goes into a 
 (`storage.content_files`), and the core gets the operation or message once the file is durable. So
 no log entry is ever without its content, and the core knows nothing of files.
 
-The core stores a difference only with its last page (R11). The files of earlier pages are removed
-again, and those parts go into the table like small ones.
+The core stores a difference only with its last page (R11). The files of earlier pages are kept
+until then, or until the core gives the difference up.
 
 All parts that arrive while others are written form the next round, and share its syncs.
 
@@ -51,8 +51,8 @@ class IncomingParts(NamedTuple):
     """By the key of the part."""
     then: Callable[[bool], None]
     """Called with whether the content is on the disk. The rows are written within this call."""
-    is_copy: bool
-    """Whether it came from a peer. Clients ask that peer for it, and this node only if it fails."""
+    copy_in: int | None
+    """Its slot, if it came from a peer. Clients ask that peer, and this node only if that fails."""
 
 
 class IncomingContent:
@@ -64,15 +64,24 @@ class IncomingContent:
             because writing twice costs less than a sync.
         offload: Runs what would block the event loop.
         receive: Passes messages of a peer to the core.
+        has_gathered: Says whether a key of a slot is in a difference that is not stored yet.
     """
 
     def __init__(
-        self, store: TickStore, files: Files | None, offload: Offload, receive: Receive
+        self,
+        store: TickStore,
+        files: Files | None,
+        offload: Offload,
+        receive: Receive,
+        has_gathered: Callable[[int, bytes], bool],
     ) -> None:
         self._store = store
         self._files = files
         self._offload = offload
         self._receive = receive
+        self._has_gathered = has_gathered
+        self._offered: dict[bytes, int | None] = {}
+        """Key of a part whose file the store may still use -> `IncomingParts.copy_in`."""
         self._arrived: list[IncomingParts] = []
         self._task: asyncio.Task[None] | None = None
         self.held: dict[tuple[NodeId, int], list[SlotMessage]] = {}
@@ -83,7 +92,7 @@ class IncomingContent:
         """Write the content of a part, then call ``then``; False if it needs no file."""
         if self._files is None or len(content) < FILE_BYTES_MIN:
             return False
-        self._begin(IncomingParts({key: content}, then, is_copy=False))
+        self._begin(IncomingParts({key: content}, then, copy_in=None))
         return True
 
     def receive(self, sender: NodeId, messages: list[SlotMessage]) -> None:
@@ -99,6 +108,13 @@ class IncomingContent:
                 passing.append(message)
         if passing:
             self._receive(sender, passing)
+
+    def end_offers(self) -> None:
+        """Take back the files that the core has not used, unless a difference still needs them."""
+        for key, slot in list(self._offered.items()):
+            if slot is None or not self._has_gathered(slot, key):
+                del self._offered[key]
+                self._store.end_offer(key)
 
     async def close(self) -> None:
         """Wait for the disk."""
@@ -125,7 +141,7 @@ class IncomingContent:
         if self._files is None or not contents:
             return False
         then = partial(self._release, sender, message, slot)
-        self._begin(IncomingParts(contents, then, is_copy=True))
+        self._begin(IncomingParts(contents, then, copy_in=slot))
         return True
 
     def _release(self, sender: NodeId, message: SlotMessage, slot: int, is_durable: bool) -> None:
@@ -144,8 +160,8 @@ class IncomingContent:
             arrived, self._arrived = self._arrived, []
             try:
                 contents = [one for arrival in arrived for one in arrival.contents.values()]
-                of_copies = [arrival.is_copy for arrival in arrived for _ in arrival.contents]
-                copies = {at for at, is_copy in enumerate(of_copies) if is_copy}
+                slots = [arrival.copy_in for arrival in arrived for _ in arrival.contents]
+                copies = {at for at, slot in enumerate(slots) if slot is not None}
                 numbers = iter(await self._offload(self._files.write, contents, copies))
             except EngineSyncError:
                 raise  # the disk is lost, and this ends the node (R12)
@@ -157,9 +173,9 @@ class IncomingContent:
             for arrival in arrived:
                 for key, content in arrival.contents.items():
                     self._store.offer_file(key, next(numbers), content)
+                    self._offered[key] = arrival.copy_in
                 arrival.then(True)
-                for key in arrival.contents:
-                    self._store.end_offer(key)
+                self.end_offers()
                 await asyncio.sleep(0)  # one large write in each event loop iteration
         self._task = None
 

@@ -165,7 +165,9 @@ class Node:
             on_freeze=self._on_freeze,
         )
         files = self.engine.files if self.commit.waits_for_disk else None
-        self.content = IncomingContent(self.store, files, deps.offload, self.core.receive)
+        self.content = IncomingContent(
+            self.store, files, deps.offload, self.core.receive, table.has_gathered
+        )
         self.router.write_first = self.content.write_first
         self.core.wake()  # gives the table the time
 
@@ -391,6 +393,7 @@ class Node:
         self.disk_backlog.tick(self.clock.now_ms())
         self.health.tick()
         self.table.tick()
+        self.content.end_offers()
         distance_ms = self.admission.distance_ms = self.gossip.swim.distance_ms
         self.gets.tick(self.clock.now_ms(), distance_ms)
         self.snapshots.tick()

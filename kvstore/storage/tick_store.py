@@ -150,6 +150,7 @@ class TickStore:
 
     def offer_file(self, key: bytes, number: bytes, content: bytes) -> None:
         """Let the row of a part refer to a file, if its record ends with this content."""
+        self.end_offer(key)
         self._offered[key] = number, content
 
     def end_offer(self, key: bytes) -> None:

@@ -99,7 +99,7 @@ def holders(cluster: Cluster) -> list[set[int]]:
             for site in cluster.up
             if (slot := site.node.table.slots[n]) is not None and slot.holds_state
         }
-        for n in range(SLOT_COUNT)
+        for n in range(cluster.up[0].topology.slot_count)
     ]
 
 
@@ -332,11 +332,13 @@ async def test_large_values_are_measured_a_few_at_a_time(monkeypatch: pytest.Mon
     assert plan.copies_bytes > 1_000_000
 
 
-@pytest.mark.parametrize(("way", "parts"), [("joins", 12), ("returns", 3)])
+@pytest.mark.parametrize(("way", "slots"), [("joins", 16), ("returns", 16), ("returns", 1)])
 async def test_parts_that_a_node_has_missed_get_files_of_their_own(
-    tmp_path: Path, way: str, parts: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, slots: int
 ) -> None:
-    """Of a difference with several pages, only the parts in the last page do."""
+    """In one slot, they are a difference of several pages."""
+    parts = 12
+    monkeypatch.setattr("tests.support.cluster_harness.SLOT_COUNT", slots)
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, _, site = cluster.sites
         if way == "returns":

@@ -97,6 +97,14 @@ def test_a_file_without_a_row_is_unused(engine: Engine, way: str) -> None:
     assert store.read(prefix + PART) == expected
 
 
+def test_a_second_offer_ends_the_first(engine: Engine) -> None:
+    store = TickStore(engine)
+    (first,) = engine.files.write([CONTENT])
+    store.offer_file(PART, first, CONTENT)
+    store_part(store, engine, store.prefix(7, 0))
+    assert store.take_unused_files() == [first]
+
+
 def test_a_part_that_was_offered_with_other_content_keeps_its_own(engine: Engine) -> None:
     store = TickStore(engine)
     prefix = store.prefix(7, 0)

@@ -1,0 +1,39 @@
+"""The files of parts that have arrived stay for as long as the core may use them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+
+from kvstore.cluster.ballot import Ballot
+from kvstore.cluster.large_values import PARTS
+from kvstore.cluster.records import encode_record
+from kvstore.cluster.replication.messages import Chunk
+from kvstore.node.incoming_content import FILE_BYTES_MIN, IncomingContent
+from kvstore.storage.memory import MemoryEngine
+from kvstore.storage.tick_store import TickStore
+
+PART = PARTS + b"1f.a0-7.00000000"
+RECORD = encode_record(bytes(20), os.urandom(FILE_BYTES_MIN))
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_a_gathered_part_keeps_its_file_until_the_difference_ends(is_stored):
+    engine = MemoryEngine()
+    store = TickStore(engine)
+    gathered = {(7, PART)}
+    content = IncomingContent(
+        store, engine.files, asyncio.to_thread, lambda *_: None, lambda *place: place in gathered
+    )
+    content.receive(2, [Chunk(7, Ballot(1, 2), None, 1, b"", [(PART, RECORD)], more=True)])
+    await content.close()
+    content.end_offers()
+    assert store.take_unused_files() == []
+
+    if is_stored:
+        store.write(store.prefix(7, 0) + PART, RECORD)
+    gathered.clear()
+    content.end_offers()
+    assert len(store.take_unused_files()) == (0 if is_stored else 1)
