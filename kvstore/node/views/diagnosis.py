@@ -94,6 +94,11 @@ def find_problems(report: ClusterReport) -> list[Diagnosis]:
 def _absent(report: ClusterReport) -> list[Diagnosis]:
     """Dead and stopped nodes, with the keys that need them."""
     down = [node for node in report.nodes if node.state in ABSENT]
+    if report.slots.stopped:  # then `accept-loss` has not ended, or further nodes are gone
+        given_up = []
+    else:
+        given_up = [node for node in down if node.given_up]
+        down = [node for node in down if not node.given_up]
     away = [node for node in down if node.away]
     missing = [node for node in down if not node.away or _is_awaited(node, report.stopped)]
     found = []
@@ -141,7 +146,22 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
                 max(node.since_ms for node in away),
             )
         )
-    return found
+    return [*found, _given_up(given_up, report)] if given_up else found
+
+
+def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
+    """Nodes whose loss was accepted. Two of them that start again are a quorum of their own."""
+    names = [node.name for node in nodes]
+    return Diagnosis(
+        "dead-nodes",
+        "warning",
+        f"{_are(names)} given up",
+        "The other nodes serve all keys",
+        f"keep {join_names(names)} switched off, and replace {'each' if names[1:] else 'it'}: "
+        f"`{_replacement(nodes[0], report)}` (or `kvstore leave {names[0]}`)",
+        names,
+        max(node.since_ms for node in nodes),
+    )
 
 
 def _start(nodes: Sequence[NodeRow], report: ClusterReport) -> str:

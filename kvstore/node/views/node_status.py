@@ -34,6 +34,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     leaving: bool = False
     away: bool = False
     """Dead for long: other nodes hold its slots until it is back."""
+    given_up: bool = False
+    """An operator has accepted its loss, so it must not come back."""
 
 
 ARRIVAL_MS: Final = 10_000

@@ -166,6 +166,7 @@ class StatusBoard:
                     0,
                     listed.state == LEAVING,
                     listed.state == AWAY,
+                    self._membership.is_given_up(listed.id),
                 )
             )
         return found
