@@ -175,7 +175,7 @@ check-release: $(VENV)/installed ## all that is too long for CI, in one table (P
 
 # The source is read for each system. Scripts of Redis clients do not run on Windows.
 .PHONY: lint
-lint: $(VENV)/installed-lint ## ruff, strict types, and the rule that cluster/ is pure
+lint: $(VENV)/installed-lint ## ruff, strict types, the layers, and that generated files are current
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy

@@ -180,6 +180,16 @@ def test_the_clock_that_differs_from_most_others_is_a_problem(
     assert report.level == ("problem" if causes else "good"), "keys expire at the wrong time"
 
 
+def test_a_cluster_with_fewer_nodes_than_copies_needs_a_node() -> None:
+    site = Site(2)
+    first = site.reports["n1"]
+    site.reports["n1"] = replace(first, slots=replace(first.slots, short=SLOTS))
+    assert site.report.problems == [
+        "All keys have fewer than 3 copies. The cluster has too few nodes: "
+        "add one with `kvstore join h:1 --name NAME`"
+    ]
+
+
 def test_problems_of_single_nodes_name_them_and_the_worst_comes_first() -> None:
     site = Site()
     site.change("n1", sync_ms_mean=80.0, version="0.0.9")

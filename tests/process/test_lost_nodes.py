@@ -42,6 +42,8 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
         advice = " ".join(status["problems"])
         assert "keep n2 and n3 switched off" in advice
         assert "`kvstore replace n2 " in advice
+        assert "`kvstore leave n2 --force`" in advice
+        assert "only one copy" in advice
         assert "start " not in advice
 
         kill(n1)

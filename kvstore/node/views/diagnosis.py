@@ -152,13 +152,14 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
 def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
     """Nodes whose loss was accepted. Two of them that start again are a quorum of their own."""
     names = [node.name for node in nodes]
+    force = " --force" if len(report.nodes) <= report.replicas else ""
     return Diagnosis(
         "dead-nodes",
         "warning",
         f"{_are(names)} given up",
-        "The other nodes serve all keys",
-        f"keep {join_names(names)} switched off, and replace {'each' if names[1:] else 'it'}: "
-        f"`{_replacement(nodes[0], report)}` (or `kvstore leave {names[0]}`)",
+        "All keys are served, but some may have only one copy until each such node is replaced",
+        f"keep {join_names(names)} switched off, and run `{_replacement(nodes[0], report)}` "
+        f"(no machine for it? `kvstore leave {names[0]}{force}`)",
         names,
         max(node.since_ms for node in nodes),
     )
@@ -323,16 +324,17 @@ def _short(report: ClusterReport) -> list[Diagnosis]:
     if not report.slots.short:
         return []
     share = _part(report.slots.short, report.slot_count)
-    moving = report.moves.slots and not report.moves.paused
-    return [
-        Diagnosis(
-            "few-copies",
-            "warning",
-            f"{share} have fewer than {report.replicas} copies",
-            "The missing copies are being made" if moving else "",
-            f"`kvstore rebalance` shows {'the progress' if moving else 'what they wait for'}",
+    cause = f"{share} have fewer than {report.replicas} copies"
+    effect, remedy = "", "`kvstore rebalance` shows what they wait for"
+    if report.moves.slots and not report.moves.paused:
+        effect, remedy = (
+            "The missing copies are being made",
+            "`kvstore rebalance` shows the progress",
         )
-    ]
+    elif len(report.nodes) < report.replicas:
+        effect = "The cluster has too few nodes"
+        remedy = f"add one with `kvstore join {report.nodes[0].address} --name NAME`"
+    return [Diagnosis("few-copies", "warning", cause, effect, remedy)]
 
 
 def _full_disks(report: ClusterReport) -> Iterator[Diagnosis]:
