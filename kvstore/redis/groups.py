@@ -120,8 +120,9 @@ class Group:
             check_size(inner.size - before, *length)
             others = self._bytes
             self._bytes += sum(length)
-            is_full = others > GROUP_BYTES_MAX // 8 and self._bytes > GROUP_BYTES_MAX
-            if is_full and unit in self._units:  # the next group's first
+            # A long value goes alone: it would be stored again for each race that others lose.
+            is_alone = len(self._units) == 1 and others <= GROUP_BYTES_MAX // 8
+            if self._bytes > GROUP_BYTES_MAX and not is_alone and unit in self._units:
                 self._units.remove(unit)
                 self._queue.appendleft(unit)
                 del self._seen[unit]

@@ -78,6 +78,8 @@ class Script:
         self._is_sure = True
         """Whether the last run has got all that it has asked for, from one snapshot."""
         self._outcome: Outcome | None = None
+        self._salt: bytes | None = None
+        """That of the transaction which has taken the outcome, if this has new collections."""
         self._fault: RedisError | None = None
         """Why it has failed for good. It does not begin again when its transaction does."""
         self._running: asyncio.Task[None] | None = None
@@ -98,6 +100,8 @@ class Script:
         depends = names[:1] or (b"",)
         self._needs.names.update(names, depends)
         tx.known.held.update(self._held)
+        if self._salt not in (None, tx.known.salt):  # their ids were in a draft, and are garbage
+            self._outcome = self._salt = None
         has_run = False
         while True:
             if self._fault is not None:
@@ -263,6 +267,7 @@ class Script:
         if outcome.error is not None:
             raise RedisError(outcome.error)
         tx.merge(outcome.changes)
+        self._salt = tx.known.salt if outcome.changes.created else None
         return Encoded(outcome.answer)
 
 

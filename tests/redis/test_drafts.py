@@ -6,7 +6,10 @@ import asyncio
 
 import pytest
 
-from kvstore.redis import partition
+from kvstore.cluster.operations import Delete
+from kvstore.redis import groups, partition
+from kvstore.redis.calls import Calls
+from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.records import DRAFT, OWNER, PAGE, tag_of
 from tests.support.waiting import until
 
@@ -90,3 +93,39 @@ async def test_what_a_dead_gateway_has_begun_is_removed(gateways, store, db, mon
         while await records(store, PAGE) or await records(store, DRAFT):
             pass
     setting.cancel()
+
+
+@pytest.fixture
+async def lost_races(gateways, store, monkeypatch):
+    """Another gateway counts just before each of the first two batches that end a draft."""
+    commit, other, lost = store.commit, await gateways.client(await gateways.open()), []
+
+    async def commit_after_rival(writes):
+        if len(lost) == 2 or type(writes[0]) is not Delete or len(writes) == 1:
+            return await commit(writes)
+        await other.incr("count")
+        version = await commit(writes)
+        lost.append(version is None)
+        return version
+
+    monkeypatch.setattr(store, "commit", commit_after_rival)
+    return lost
+
+
+async def test_a_script_stores_a_long_string_after_lost_races(db, lost_races):
+    async with db.pipeline() as pipe:
+        pipe.incr("count").eval("return redis.call('SET', 'text', ARGV[1])", 0, LONG)
+        assert (await pipe.execute())[0] == 3
+    assert lost_races == [True, True]
+    assert await db.get("text") == LONG
+
+
+async def test_a_long_string_shares_no_batch_with_commands_that_others_may_spoil(
+    database, db, lost_races, monkeypatch
+):
+    monkeypatch.setattr(groups, "GROUP_BYTES_MAX", partition.GROUP_BYTES_MAX)
+    await db.mset({"count": 0, "text": ""})
+    calls = (COMMANDS["incr"], [b"count"]), (COMMANDS["set"], [b"text", LONG])
+    await asyncio.gather(*(database.partition([]).write(Calls([one]), one[1][:1]) for one in calls))
+    assert lost_races == [False]
+    assert await db.get("text") == LONG

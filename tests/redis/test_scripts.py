@@ -146,3 +146,10 @@ async def test_blocking_commands_do_not_wait_in_a_script(db):
 async def test_a_script_may_send_any_number_as_a_cursor(db, cursor):
     with pytest.raises(ResponseError, match="invalid cursor"):
         await db.eval("return redis.call('SCAN', ARGV[1])", 0, cursor)
+
+
+async def test_long_writes_with_short_arguments_count_for_the_memory_of_a_script(db):
+    script = "for n = 1, 100 do redis.call('SETRANGE', 'key' .. n, 1000000, 'x') end"
+    with pytest.raises(ResponseError, match="the script writes too much"):
+        await db.eval(script, 0)
+    assert await db.dbsize() == 0

@@ -271,8 +271,9 @@ class Interpreter:
             return None
         if isinstance(value, int | float):
             return int(value) if INTEGER_MIN <= value < -INTEGER_MIN else INTEGER_MIN
-        if lua51.lua_type(value) != "table":
-            return None
+        return self._table_answer(value, depth) if lua51.lua_type(value) == "table" else None
+
+    def _table_answer(self, value: Any, depth: int) -> Any:
         if depth > NESTING_MAX:
             raise RecursionError
         if isinstance(fault := value[b"err"], bytes):
@@ -280,9 +281,13 @@ class Interpreter:
             return RedisError(fault.decode(errors="replace"))
         if isinstance(status := value[b"ok"], bytes):
             self._count(status)
-            return Status(status.decode(errors="replace"))
+            return Status(status.replace(b"\r", b" ").replace(b"\n", b" ").decode(errors="replace"))
         if isinstance(fraction := value[b"double"], int | float):
             return float(fraction)
+        if isinstance(digits := value[b"big_number"], bytes):
+            return self._answer(digits, depth)
+        if lua51.lua_type(verbatim := value[b"verbatim_string"]) == "table":
+            return self._answer(verbatim[b"string"], depth + 1)
         if lua51.lua_type(pairs := value[b"map"]) == "table":
             return Map([self._answer(one, depth + 1) for pair in pairs.items() for one in pair])
         if lua51.lua_type(members := value[b"set"]) == "table":

@@ -41,6 +41,7 @@ from kvstore.redis.memory import forget_oldest, keep_page
 from kvstore.redis.missing import Missing
 from kvstore.redis.replies import NULL_ARRAY, PONG, encode_reply
 from kvstore.redis.transaction import UNKNOWN, Known, Transaction
+from kvstore.redis.tree import PAGE_BYTES
 from kvstore.redis.units import Wait
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ class Worker:
         self._tx: Transaction
         self._calls = self._unknown_keys = 0
         self._unweighed_bytes = 0
-        """The arguments of commands since the script's changes were last found short enough."""
+        """What commands have written since the script's changes were last found short enough."""
         self._lacking: set[tuple[PageId, int]] = set()
         """Pages that the gateway does not know."""
 
@@ -105,6 +106,8 @@ class Worker:
         except RedisError as fault:
             error = str(fault)
         changes = Changes(tx.heads, tx.pages, tx.owners, tx.created, tx.messages, tx.filled)
+        if error is not None:
+            changes = Changes({}, {}, {}, set(), [], {})
         return Outcome(answer, error, changes, tx.read, tx.read_pages)
 
     def tidy(self) -> None:
@@ -139,14 +142,13 @@ class Worker:
         if not known.takes(len(arguments)) and (known.arity > 0 or len(arguments) < known.most):
             raise RedisError("ERR Wrong number of args calling Redis command from script")
         if not known.reads:
-            self._check_write(known, arguments)
+            self._check_write(known)
         answer = self._run(known, arguments)
         return NULL_ARRAY if isinstance(answer, Wait) else answer
 
-    def _check_write(self, command: Command, arguments: list[bytes]) -> None:
+    def _check_write(self, command: Command) -> None:
         if b"no-writes" in flags_of(self._job.source) and command.name != "xread":
             raise RedisError("ERR Write commands are not allowed from read-only scripts.")
-        self._unweighed_bytes += sum(map(len, arguments))
         if self._unweighed_bytes > MEMORY_BYTES_MAX // 8:
             if sum(self._tx.length()) > MEMORY_BYTES_MAX:
                 raise RedisError("ERR not enough memory: the script writes too much")
@@ -166,6 +168,8 @@ class Worker:
                     )
                     return command.run(Transaction(empty, inner.now_ms), *arguments)
             else:
+                if inner.writes:
+                    self._unweighed_bytes += sum(inner.length()) + PAGE_BYTES * len(inner.pages)
                 self._tx.merge(inner)
                 return answer
 
