@@ -457,6 +457,7 @@ class SlotTable:
     def peer_up(self, node: NodeId) -> None:
         """Note that a connection to this peer exists."""
         self._ctx.reachable.add(node)
+        self._ctx.retiring.discard(node)  # not in `peer_down`: its `Retiring` may come after that
         self._down.discard(node)
         # Sent even if this node has room: the peer may have missed an earlier message that said so,
         # or may have received a late message of this node's previous process.
@@ -467,9 +468,7 @@ class SlotTable:
 
     def peer_down(self, node: NodeId) -> None:
         """Note that a peer refuses, closed its connection, or is suspected (R10)."""
-        ctx = self._ctx
-        ctx.reachable.discard(node)
-        ctx.retiring.discard(node)
+        self._ctx.reachable.discard(node)
         self._down.add(node)
         self.watches.end_without_quorum()
         self.handovers.cancel_to(node)

@@ -362,6 +362,16 @@ def test_nothing_is_handed_to_a_node_that_stops_too() -> None:
     assert c.serves(3)
 
 
+def test_a_node_that_said_late_that_it_stops_gets_its_slots_back() -> None:
+    c = Cluster()
+    c.depose(1)
+    c.nodes[2].table.receive(1, [Retiring(1)])
+    c.nodes[1].crash(0)
+    c.reconnect(1)
+    c.calm_down()
+    assert c.serves(1)
+
+
 def test_a_handover_to_a_node_that_is_to_stop_is_called_off() -> None:
     """The primary then carries out the operations that it held meanwhile."""
     c = Cluster()
