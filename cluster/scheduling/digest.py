@@ -4,7 +4,9 @@ Replicas at equal positions have equal content. So their digests of any key rang
 copy is damaged. A digest covers each key and the head of its record, which contains checksum and
 version. The checksum is verified at the same time, so the head stands for the whole record. The
 last range of records also covers the config and the recent key log. The older part of a long log
-follows in ranges of its own, whose ``begin`` and ``end`` are `LOG_RANGE` and a sequence.
+follows in ranges of its own, whose ``begin`` and ``end`` are `LOG_RANGE` and a sequence. If the
+log has been made short since, such a range is a last one without records: so earlier releases read
+it, and they may be members by then (rule 20).
 
 `judge` compares replicas at one position and concludes:
 
@@ -99,7 +101,7 @@ def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> Ra
     """Digest the records in ``[begin, end)``; reads at most one row more than ``rows``."""
     digest = blake2b(digest_size=_DIGEST_BYTES)
     try:
-        if begin.startswith(LOG_RANGE):
+        if begin.startswith(LOG_RANGE) and slot.long_begin:
             digest.update(_joined(_log_stretch(slot, begin, ctx.store)))
             return RangeDigest(digest.digest(), "")
         found = ctx.store.scan(slot.prefix, begin, rows + 1, hidden=True)

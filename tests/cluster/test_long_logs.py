@@ -8,6 +8,7 @@ from kvstore.cluster.operations import Code, Delete, Incr, Stale
 from kvstore.cluster.replication import difference, id_index, key_log, retention, space, transfer
 from kvstore.cluster.replication.messages import Chunk, Install, More
 from kvstore.cluster.replication.survivors import Rescue, held_copy
+from kvstore.cluster.scheduling.digest import examine, log_range
 from kvstore.node.views.health import Health
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
@@ -439,3 +440,15 @@ def test_r18_an_old_entry_that_differs_is_found(monkeypatch):
     assert c.nodes[3].table.scrub.repaired_total == 1
     assert max(reads) < 20
     assert_equal(c)
+
+
+def test_r18_a_range_of_a_log_that_was_made_short_has_the_digest_of_earlier_releases():
+    """They take it for the last range of records. The scrub may pause before such a range."""
+    c = upgraded()
+    write(c, 100)
+    paused_at = log_range(c.slot(1), 0)
+    assert paused_at
+    greet(c, has_earlier=True)
+    c.calm_down()
+    ctx = c.nodes[1].table.key_logs._ctx
+    assert examine(c.slot(1), paused_at, b"", 0, ctx) == examine(c.slot(1), b"\xff", b"", 0, ctx)
