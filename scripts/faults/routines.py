@@ -65,7 +65,7 @@ def restart_all(site: Site, release: Path | None = None) -> str:
         node.signal(signal.SIGTERM)
         if release is not None:
             node.stop()
-            shutil.rmtree(node.directory)
+            _empty(node.directory)
         site.install(node, release)
         restart(site.cluster, node)
         site.cluster.wait_ready(READY_TIMEOUT_S)
@@ -105,7 +105,7 @@ def replace(site: Site) -> None:
     node = site.cluster.nodes[1]
     site.kvstore("rebalance", f"--weight={node.name}=1.05")
     _kill(node)
-    shutil.rmtree(node.directory)
+    _empty(node.directory)
     site.cluster.start_node(node)
     site.cluster.wait_ready(READY_TIMEOUT_S)
     site.kvstore("rebalance", "--wait")
@@ -217,6 +217,15 @@ def new_addresses(site: Site) -> None:
     for node in site.cluster.nodes:
         site.cluster.start_node(node)
     site.cluster.wait_ready(READY_TIMEOUT_S)
+
+
+def _empty(directory: Path) -> None:
+    """Remove all that a directory has; it may be a disk of its own."""
+    for entry in directory.iterdir():
+        if entry.is_dir():
+            shutil.rmtree(entry)
+        else:
+            entry.unlink()
 
 
 def _kill(node: LocalNode) -> None:
