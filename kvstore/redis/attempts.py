@@ -46,12 +46,12 @@ class Attempts:
         self._asked = Missing()
         self._versions: dict[bytes, bytes] = {}
         self._requests = self._lost = 0
-        self._has_rival = False
+        self.has_rival = False
         """Whether the last request has found that a key was changed."""
 
     def expect_rival(self) -> None:
         """Let the next request read all keys and pages again, as others may have changed them."""
-        self._has_rival = True
+        self.has_rival = True
 
     async def read(self, missing: Missing, tx: Transaction) -> None:
         """Read what the last run has missed.
@@ -63,15 +63,15 @@ class Attempts:
         if self._requests > EXACT_REQUESTS_MAX and missing.pages:
             reach = len(tx.read_pages) // len(missing.pages)
             missing.pages |= dict(_neighbours(self._known, missing, reach))
-        if self._has_rival:  # heads and pages of one snapshot fit, however fast others change them
+        if self.has_rival:  # heads and pages of one snapshot fit, however fast others change them
             missing.add(Missing(tx.read, tx.read_pages))
         before = self._asked.size
         self._asked.add(missing)
         await self._memory.read(self._known, missing)
         versions = {name: version_of(self._known.heads.get(name)) for name in missing.names}
-        self._has_rival = any(self._versions.get(n, one) != one for n, one in versions.items())
+        self.has_rival = any(self._versions.get(n, one) != one for n, one in versions.items())
         self._versions |= versions
-        self._lost += self._has_rival or self._asked.size == before
+        self._lost += self.has_rival or self._asked.size == before
         if self._lost >= ATTEMPTS_MAX:
             raise too_busy()
 

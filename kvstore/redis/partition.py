@@ -6,9 +6,8 @@ costs the nodes much the same for one command as for ten.
 
 Other gateways do the same with the same keys. So the batch has a condition for each key that any
 command has read. If a condition is not met, nothing was written, and the group runs again on the
-new state. For the next second the gateway then takes turns with the others (`Get.turn_ms`): it
-waits for its turn, reads the keys again, and takes all commands that have come meanwhile. Without
-that, two workers at one queue would spoil most of each other's batches.
+new state. The gateway then takes turns with the others (`kvstore.redis.turns`): it waits for its
+turn, reads the keys again, and takes all commands that have come meanwhile.
 
 If another gateway has put something into a key that commands wait for, its *news* say so.
 
@@ -25,7 +24,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.limits import ATOMIC_WRITES_MAX
-from kvstore.cluster.operations import Delete
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.log import get_logger
 from kvstore.redis import absences
@@ -36,8 +34,9 @@ from kvstore.redis.garbage import remove_draft, remove_pages
 from kvstore.redis.groups import GROUP_BYTES_MAX, Group
 from kvstore.redis.memory import Memory, batch_of, version_of
 from kvstore.redis.missing import Missing
-from kvstore.redis.records import NEWS, TURN
+from kvstore.redis.records import NEWS
 from kvstore.redis.transaction import Known, Transaction
+from kvstore.redis.turns import Turns
 from kvstore.redis.units import TIMED_OUT, Unit
 
 if TYPE_CHECKING:
@@ -57,9 +56,6 @@ GATHER_SECONDS: Final = 0.003
 
 Most of them go on at once, and would otherwise have to wait for the next slow batch but one.
 """
-
-RIVALS_SECONDS: Final = 1.0
-"""How long a gateway takes turns after another one was faster."""
 
 PAUSE_SECONDS: Final = 1.0
 """How long blocked commands rest after a group has failed."""
@@ -102,8 +98,7 @@ class Partition:
         """How many commands the next group has if all clients that were just answered go on."""
         self._gathered = asyncio.Event()
         """Set when the next group need not wait for more commands."""
-        self._rivals_until = 0.0
-        """Until when this gateway takes turns with others."""
+        self._turns = Turns(store, tag)
         self._batch_seconds = 0.0
         """How long the last batch took."""
         self._listener: asyncio.Task[None] | None = None
@@ -297,44 +292,50 @@ class Partition:
             self._memory.trim(group.tx)
 
     async def _carry_out(self, group: Group, known: Known) -> None:
-        turn, has_turn = self.tag + TURN, False
+        turns = self._turns
+        turns.begin_group()
         await self._store.clock.follow(self.tag)
         attempts = Attempts(self._memory, known)
         while True:
             missing = group.run(self._store.clock.now_ms())
+            tx, has_lost = group.tx, False
             if missing is not None:
-                await attempts.read(missing, group.tx)
+                await attempts.read(missing, tx)
                 group.fetched(missing.names)
-                continue
-            tx = group.tx
-            may_write = group.is_fresh if has_turn else time.monotonic() > self._rivals_until
-            if not tx.writes:
+                has_lost = turns.has_turn and attempts.has_rival
+                if not has_lost:
+                    continue
+            elif not tx.writes:
                 if group.is_fresh:
+                    await turns.give_up()
                     break
-            elif may_write:
-                versions = {name: version_of(known.heads[name]) for name in tx.read}
-                writes = batch_of(tx, versions, self.tag, self._gateway)
-                writes += absences.writes_of(tx, versions, self.tag)
-                begin = time.monotonic()
-                version = await self._commit(tx, [*writes, Delete(turn)] if has_turn else writes)
-                self._batch_seconds = time.monotonic() - begin
-                if version is not None:
-                    self._garbage += self._memory.learn(tx, version)
+            elif group.is_fresh if turns.has_turn else not turns.has_rivals:
+                if await self._write(tx):
                     break
-                self._rivals_until = time.monotonic() + RIVALS_SECONDS
-            if tx.writes:
+                has_lost = True
+            if has_lost or tx.writes:
                 attempts.expect_rival()
-            if begins_turn := tx.writes and not has_turn:
-                await self._store.take_turn(turn)
-                has_turn = True
+            is_first_turn = tx.writes and not turns.has_turn
+            if has_lost or is_first_turn:
+                await turns.take(has_lost=has_lost)
             await attempts.read(Missing(tx.read, absences=tx.absences), tx)
             group.fetched(tx.read)
-            if begins_turn:
+            if is_first_turn:
                 group.reopen()
-        if has_turn and not tx.writes:
-            await self._store.commit([Delete(turn)])
         if tx.messages:
             self._subscriptions.deliver(tx.messages)
+
+    async def _write(self, tx: Transaction) -> bool:
+        """Store the changes of a group; returns False if another gateway was faster."""
+        versions = {name: version_of(tx.known.heads[name]) for name in tx.read}
+        writes = batch_of(tx, versions, self.tag, self._gateway)
+        writes += absences.writes_of(tx, versions, self.tag)
+        begin = time.monotonic()
+        version = await self._commit(tx, [*writes, self._turns.in_batch])
+        self._batch_seconds = time.monotonic() - begin
+        if version is not None:
+            self._garbage += self._memory.learn(tx, version)
+        return version is not None
 
     async def _commit(self, tx: Transaction, writes: list[Any]) -> bytes | None:
         """Write a batch, and before it the pages of new collections that are too long for it."""

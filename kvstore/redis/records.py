@@ -12,6 +12,7 @@ atomic batch can change any of them. A database is one partition; one that is op
 ``{redis:0}a`` key            an *absence*: a client watches this key, which does not exist
 ``{redis:0}n``                the *news*: messages, and keys that have something to take again
 ``{redis:0}t``                never stored: gateways take turns at this key
+``{redis:0}w``                expires soon: a *demand* that all gateways take turns
 ``{redis:0}c``                expires soon: shows the nodes' clock
 ============================  ===========================================================
 
@@ -41,7 +42,7 @@ NAME_BYTES_MAX: Final = KEY_BYTES_MAX - 32
 """The longest Redis key: the store's limit without the tag."""
 
 HEAD, PAGE, OWNER, DRAFT, ABSENCE, NEWS, TURN = b"k", b"p", b"o", b"d", b"a", b"n", b"t"
-CLOCK: Final = b"c"
+CLOCK, DEMAND = b"c", b"w"
 
 Ref = list[Any]
 """A child page: its number, its revision, and how many entries are below it."""

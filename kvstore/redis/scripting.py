@@ -267,6 +267,7 @@ class Script:
         if outcome.error is not None:
             raise RedisError(outcome.error)
         tx.merge(outcome.changes)
+        self._guesses = 0  # if its batch is lost, it begins anew
         self._salt = tx.known.salt if outcome.changes.created else None
         return Encoded(outcome.answer)
 

@@ -27,10 +27,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Check, Delete, Operation, Put, PutManifest
     from kvstore.cluster.records import Record
 
-TURN_MS: Final = 50
-"""How long other gateways let one alone that has lost a race for a key."""
-
-
 SETTLING_ATTEMPTS_MAX: Final = 10
 """How many time limits may pass before a batch counts as lost whose fate is unknown."""
 
@@ -59,9 +55,9 @@ class Store:
         await self._driver.close()
         await self.client.close()
 
-    async def take_turn(self, key: bytes) -> None:
+    async def take_turn(self, key: bytes, turn_ms: int) -> None:
         """Wait until this gateway has its turn at a key that others want to change as well."""
-        await self._driver.carry_out(Get(key, turn_ms=TURN_MS), key, self._driver.deadline(None))
+        await self._driver.carry_out(Get(key, turn_ms=turn_ms), key, self._driver.deadline(None))
 
     async def read(self, keys: Sequence[bytes]) -> list[Record | None]:
         """Return the records of keys that share a slot.

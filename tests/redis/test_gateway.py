@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from redis.exceptions import NoScriptError, ResponseError, WatchError
 
-from kvstore.redis import partition, store
+from kvstore.redis import partition, turns
 from kvstore.redis.commands import strings
 from kvstore.redis.commands.table import COMMANDS
 from kvstore.redis.session_commands import messages
@@ -114,8 +114,8 @@ async def test_gateways_at_one_queue_lose_and_double_nothing(gateways):
 
 
 async def test_gateways_take_turns_at_one_key(gateways, monkeypatch):
-    monkeypatch.setattr(store, "TURN_MS", 30_000)  # also a busy machine uses its turn
-    monkeypatch.setattr(partition, "RIVALS_SECONDS", 30)
+    monkeypatch.setattr(turns, "TURN_MS", 30_000)  # also a busy machine uses its turn
+    monkeypatch.setattr(turns, "RIVALS_SECONDS", 30)
     clients = [await gateways.client(await gateways.open()) for _ in range(4)]
 
     async def count(client):
@@ -127,6 +127,35 @@ async def test_gateways_take_turns_at_one_key(gateways, monkeypatch):
     stores = [one for server in gateways.servers for one in server.gateway.stores]
     batches = sum(one.batches for one in stores)
     assert batches < 250  # few were in vain
+
+
+async def test_a_gateway_that_never_loses_a_race_has_to_take_turns_too(gateways, monkeypatch):
+    """It takes a job after each read of the other one, whose script needs several reads."""
+    slow, fast = [await gateways.client(await gateways.open()) for _ in range(2)]
+    await fast.rpush("jobs", *range(200))
+    await fast.mset({f"job:{number}": number for number in range(200)})
+    await slow.ping()
+    (slow_store,), (fast_store,) = (server.gateway.stores for server in gateways.servers)
+    read, take_turn, has_to_wait, pops = slow_store.read, fast_store.take_turn, asyncio.Event(), []
+
+    async def wait_for_turn(*arguments):
+        has_to_wait.set()
+        await take_turn(*arguments)
+        has_to_wait.clear()
+
+    async def read_too_slowly(keys):
+        found = await read(keys)
+        if all(pop.done() for pop in pops):
+            pops.append(asyncio.create_task(fast.lpop("jobs")))
+        await until(lambda: pops[-1].done() or has_to_wait.is_set(), "the rival is done or waits")
+        return found
+
+    monkeypatch.setattr(fast_store, "take_turn", wait_for_turn)
+    monkeypatch.setattr(slow_store, "read", read_too_slowly)
+    script = "return redis.call('GET', 'job:' .. redis.call('LPOP', KEYS[1]))"
+    job = await slow.eval(script, 1, "jobs")
+    assert job not in await asyncio.gather(*pops)
+    assert len(pops) < 100
 
 
 async def test_messages_reach_all_gateways(gateways):

@@ -1,0 +1,84 @@
+"""Gateways that change the same keys take turns, or they would spoil most of each other's batches.
+
+A gateway that has lost a race takes turns for the next second (`Get.turn_ms`): it waits for its
+turn before it reads the keys, and its batch ends the turn.
+
+A gateway that wins every race has no reason to do that, so a slow command could lose for ever. One
+that loses during its turn therefore stores a *demand*, and takes a longer turn. While there is a
+demand, all batches outside of a turn fail, and their gateways begin to take turns too. Gateways of
+release 0.4 ignore it.
+
+This is only about fairness. The conditions on the keys decide whether a batch is right.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvstore.cluster.operations import ABSENT, Check, Delete, Put
+from kvstore.redis.records import DEMAND, TURN, encode
+
+if TYPE_CHECKING:
+    from kvstore.redis.store import Store
+
+TURN_MS: Final = 50
+"""How long the first turn of a group lasts at most. Each further one is four times as long."""
+
+TURN_MS_MAX: Final = 1_000
+
+RIVALS_SECONDS: Final = 1.0
+"""How long a gateway takes turns after another one was faster."""
+
+
+class Turns:
+    """The turns of one gateway at one partition.
+
+    Args:
+        store: The cluster.
+        tag: What all records of the partition begin with.
+    """
+
+    def __init__(self, store: Store, tag: bytes) -> None:
+        self._store = store
+        self._end = Delete(tag + TURN)
+        self._no_demand = Check(tag + DEMAND, ABSENT)
+        self._rivals_until = 0.0
+        self._turn_ms = 0
+        """The length of the present turn; 0 if the group has none."""
+
+    @property
+    def has_turn(self) -> bool:
+        """Whether the present group has taken a turn."""
+        return bool(self._turn_ms)
+
+    @property
+    def has_rivals(self) -> bool:
+        """Whether a group must take a turn before it writes."""
+        return time.monotonic() <= self._rivals_until
+
+    @property
+    def in_batch(self) -> Delete | Check:
+        """What belongs into the group's batch."""
+        return self._end if self._turn_ms else self._no_demand
+
+    def begin_group(self) -> None:
+        """Forget the turn of the group before."""
+        self._turn_ms = 0
+
+    async def take(self, *, has_lost: bool) -> None:
+        """Wait for a turn: the group's first one, or the next after it has lost during its turn."""
+        if has_lost:
+            self._rivals_until = time.monotonic() + RIVALS_SECONDS
+        if self._turn_ms:
+            demand = Put(self._no_demand.key, msgspec.Raw(encode(None)), "", TURN_MS_MAX)
+            await self._store.commit([demand, self._end])
+        self._turn_ms = min(4 * self._turn_ms, TURN_MS_MAX) or TURN_MS
+        await self._store.take_turn(self._end.key, self._turn_ms)
+
+    async def give_up(self) -> None:
+        """End the turn of a group that writes nothing."""
+        if self._turn_ms:
+            await self._store.commit([self._end])
