@@ -7,8 +7,12 @@ round, and the order of the stores changes from round to round.
 
 from __future__ import annotations
 
+import os
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+import psutil
 
 from scripts.common.figures import Meter
 from scripts.compare.cases import make_load
@@ -21,6 +25,10 @@ if TYPE_CHECKING:
     from scripts.compare.store import Entrant, Load, Store
 
 WARM_UP_SHARE: Final = 0.2
+
+IDLE_CPU_SHARE: Final = 0.1
+IDLE_LOOK_S: Final = 1.0
+IDLE_LOOKS_MAX: Final = 60
 
 
 @dataclass(frozen=True)
@@ -63,6 +71,7 @@ def run_rounds(
                     errors.append(f"{store.name}, {where}, not started: {error!r}")
                     continue
                 filled.add(store.name)
+                wait_until_idle(store)
                 for case in cases:
                     say(f"{where} of {rounds}: {store.name}, {case.name}")
                     for entrant in store.entrants:
@@ -79,6 +88,18 @@ def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None
         return
     for case in {case.value_bytes: case for case in cases}.values():
         store.fill(make_load(case, keys))
+
+
+def wait_until_idle(store: Store) -> None:
+    """Let a store end the work of its start: a replica of Redis rewrites its log in a child."""
+    servers = [psutil.Process(pid) for pid in store.pids]
+    for _ in range(IDLE_LOOKS_MAX):
+        before = sum(sum(one.cpu_times()[:4]) for one in servers)
+        os.sync()
+        time.sleep(IDLE_LOOK_S)
+        used_s = sum(sum(one.cpu_times()[:4]) for one in servers) - before
+        if used_s < IDLE_CPU_SHARE * IDLE_LOOK_S and not any(one.children() for one in servers):
+            return
 
 
 def measure(
