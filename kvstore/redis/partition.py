@@ -330,8 +330,9 @@ class Partition:
         versions = {name: version_of(tx.known.heads[name]) for name in tx.read}
         writes = batch_of(tx, versions, self.tag, self._gateway)
         writes += absences.writes_of(tx, versions, self.tag)
+        writes += self._turns.in_batch(has_read=bool(tx.read))
         begin = time.monotonic()
-        version = await self._commit(tx, [*writes, self._turns.in_batch])
+        version = await self._commit(tx, writes)
         self._batch_seconds = time.monotonic() - begin
         if version is not None:
             self._garbage += self._memory.learn(tx, version)

@@ -5,8 +5,8 @@ turn before it reads the keys, and its batch ends the turn.
 
 A gateway that wins every race has no reason to do that, so a slow command could lose for ever. One
 that loses during its turn therefore stores a *demand*, and takes a longer turn. While there is a
-demand, all batches outside of a turn fail, and their gateways begin to take turns too. Gateways of
-release 0.4 ignore it.
+demand, all batches that have read outside of a turn fail, and their gateways begin to take turns
+too. Gateways of release 0.4 ignore it.
 
 This is only about fairness. The conditions on the keys decide whether a batch is right.
 """
@@ -14,11 +14,13 @@ This is only about fairness. The conditions on the keys decide whether a batch i
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
+from kvstore.errors import KVError
 from kvstore.redis.records import DEMAND, TURN, encode
 
 if TYPE_CHECKING:
@@ -43,9 +45,9 @@ class Turns:
 
     def __init__(self, store: Store, tag: bytes) -> None:
         self._store = store
-        self._end = Delete(tag + TURN)
+        self._key = tag + TURN
         self._no_demand = Check(tag + DEMAND, ABSENT)
-        self._rivals_until = 0.0
+        self._rivals_until = self._turn_until = 0.0
         self._turn_ms = 0
         """The length of the present turn; 0 if the group has none."""
 
@@ -59,14 +61,15 @@ class Turns:
         """Whether a group must take a turn before it writes."""
         return time.monotonic() <= self._rivals_until
 
-    @property
-    def in_batch(self) -> Delete | Check:
-        """What belongs into the group's batch."""
-        return self._end if self._turn_ms else self._no_demand
+    def in_batch(self, *, has_read: bool) -> list[Delete | Check]:
+        """Return what belongs into the group's batch. One that has not read may lack the right."""
+        if self._turn_ms:
+            return [*self._ending()]
+        return [self._no_demand] if has_read else []
 
     def begin_group(self) -> None:
         """Forget the turn of the group before."""
-        self._turn_ms = 0
+        self._turn_ms, self._turn_until = 0, 0.0
 
     async def take(self, *, has_lost: bool) -> None:
         """Wait for a turn: the group's first one, or the next after it has lost during its turn."""
@@ -74,11 +77,17 @@ class Turns:
             self._rivals_until = time.monotonic() + RIVALS_SECONDS
         if self._turn_ms:
             demand = Put(self._no_demand.key, msgspec.Raw(encode(None)), "", TURN_MS_MAX)
-            await self._store.commit([demand, self._end])
+            with suppress(KVError):  # a full disk refuses it, but takes a group that deletes
+                await self._store.commit([demand, *self._ending()])
         self._turn_ms = min(4 * self._turn_ms, TURN_MS_MAX) or TURN_MS
-        await self._store.take_turn(self._end.key, self._turn_ms)
+        await self._store.take_turn(self._key, self._turn_ms)
+        self._turn_until = time.monotonic() + self._turn_ms / 1_000
 
     async def give_up(self) -> None:
         """End the turn of a group that writes nothing."""
-        if self._turn_ms:
-            await self._store.commit([self._end])
+        if ending := self._ending():
+            await self._store.commit([*ending])
+
+    def _ending(self) -> list[Delete]:
+        """Return the write that ends the turn; none if it is over, as it would end the next one."""
+        return [Delete(self._key)] if time.monotonic() < self._turn_until else []

@@ -72,6 +72,13 @@ async def test_a_token_is_the_password(certs, tmp_path):
             await client("wrong").get("a")
 
 
+async def test_a_token_that_may_only_write_sets_keys(certs, tmp_path):
+    tokens = {"app": FIRST, "writer": {"write": FIRST["write"]}}
+    async with secure_gateway(certs, tmp_path, **tokens) as (client, _):
+        assert await client("writer").set("a", 1)
+        assert await client("app").get("a") == b"1"
+
+
 @pytest.mark.parametrize("own", ["client", "."])  # the second one has an administrator's
 async def test_the_credentials_of_the_gateway_let_nobody_in(certs, tmp_path, own):
     async with secure_gateway(certs, tmp_path, own, gateway=EVERYTHING, app=FIRST) as (client, _):
