@@ -456,8 +456,9 @@ class SlotTable:
 
     def peer_up(self, node: NodeId) -> None:
         """Note that a connection to this peer exists."""
+        if node not in self._ctx.reachable:  # not in `peer_down`: its `Retiring` may come later
+            self._ctx.retiring.discard(node)
         self._ctx.reachable.add(node)
-        self._ctx.retiring.discard(node)  # not in `peer_down`: its `Retiring` may come after that
         self._down.discard(node)
         # Sent even if this node has room: the peer may have missed an earlier message that said so,
         # or may have received a late message of this node's previous process.

@@ -354,6 +354,7 @@ def test_nothing_is_handed_to_a_node_that_stops_too() -> None:
     c.nodes[2].table.handovers.retire()
     c.nodes[2].end_tick()
     c.settle()
+    c.nodes[1].table.peer_up(2)  # as when a slow peer reads again
     c.nodes[1].table.handovers.retire()
     c.pass_time(50)
     c.settle()
