@@ -391,7 +391,7 @@ class Node:
         self.table.moves.note_user_request(self.router.last_request_ms)
         is_idle = self.gossip.swim.is_idle = self._is_idle()
         self.disk_backlog.tick(self.clock.now_ms())
-        self.health.tick()
+        self.health.tick(self.store.offered_bytes)
         self.table.tick()
         self.content.end_offers()
         distance_ms = self.admission.distance_ms = self.gossip.swim.distance_ms

@@ -153,6 +153,11 @@ class TickStore:
         self.end_offer(key)
         self._offered[key] = number, content
 
+    @property
+    def offered_bytes(self) -> int:
+        """The size of the files that are offered."""
+        return sum([len(content) for _, content in self._offered.values()]) if self._offered else 0
+
     def end_offer(self, key: bytes) -> None:
         """Take the offer back. If the core has not written the part, the file is not needed."""
         number, _ = self._offered.pop(key, (b"", b""))

@@ -96,8 +96,12 @@ class Health:
             disk_state=SPENT if space.spent else FULL if space.full else "",
         )
 
-    def tick(self) -> None:
-        """Check the disk when it is time; called by the node's timer."""
+    def tick(self, offered_bytes: int = 0) -> None:
+        """Check the disk when it is time; called by the node's timer.
+
+        Args:
+            offered_bytes: Files of differences that are not stored yet, which the core counts.
+        """
         self._check_repairs()
         now_ms, space = self._clock.now_ms(), self._space
         if space is None:
@@ -112,7 +116,7 @@ class Health:
             log.error(_gone(space))
         self._table.set_full(
             full=space.full,
-            spare_bytes=space.spare_bytes,
+            spare_bytes=0 if space.spent else space.spare_bytes + offered_bytes,
             detail=space.describe() if space.full else "",
         )
         is_short = space.free_bytes < 2 * space.reserve_bytes
