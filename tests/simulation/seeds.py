@@ -6,13 +6,14 @@ import pytest
 def chunks(count, *, size, quick):
     """Return ranges of `size` seeds for `parametrize`.
 
-    Only `make test-all` runs the seeds from `quick` on.
+    Only `make test-all` runs the seeds from `quick` on. CI has time for the first quarter of all.
     """
+    later = [pytest.mark.long, pytest.mark.later_seeds]
     return [
         pytest.param(
             range(first, min(first + size, count)),
             id=f"from {first}",
-            marks=[pytest.mark.long] if first >= quick else [],
+            marks=[] if first < quick else later if 4 * first >= count else [pytest.mark.long],
         )
         for first in range(0, count, size)
     ]
