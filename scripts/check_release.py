@@ -67,7 +67,7 @@ PARTS: Final = {
     "fuzz": Part(f"fuzz SEED={SEED}"),
     "nemesis": Part(f"nemesis SEED={SEED} SECONDS=300"),
     "simulate": Part(f"simulate SEEDS={SEED}:{SEED + 1_000}"),
-    "later-seeds": Part("test-long 'ARGS=-m later_seeds'"),
+    "longest": Part("test-long 'ARGS=-m longest'"),
     "plants": Part("plants"),
     "test-redis": Part("test-redis", is_good=only_known_failures),
     "test-redis-jobs": Part("test-redis-jobs"),

@@ -85,6 +85,7 @@ def kvstore(*arguments):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("containers", [in_compose, in_kubernetes])
+@pytest.mark.longest
 def test_the_containers_become_a_cluster(containers, tmp_path):
     found = list(containers(tmp_path))
     hosts = tmp_path / "hosts"

@@ -8,7 +8,7 @@ def chunks(count, *, size, quick):
 
     Only `make test-all` runs the seeds from `quick` on. CI has time for the first quarter of all.
     """
-    later = [pytest.mark.long, pytest.mark.later_seeds]
+    later = [pytest.mark.long, pytest.mark.longest]
     return [
         pytest.param(
             range(first, min(first + size, count)),

@@ -19,6 +19,7 @@ NO_PAUSE = {"all off and on", "all at new addresses"}
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
+@pytest.mark.longest
 def test_no_routine_loses_a_write_or_fails_a_call(tmp_path: Path) -> None:
     if not network_namespaces.available():
         pytest.skip("this needs root and iproute2")
