@@ -34,7 +34,7 @@ from redis import Redis
 
 from scripts.build_gets import compile_gets
 from scripts.common.earlier_release import LAST_RELEASE, running_from, source_of
-from scripts.common.figures import columns
+from scripts.common.figures import columns, cpu_s
 from scripts.redis_loads import EVENTS, fill_events, jobs, pushes, sets
 from scripts.redis_suites import PYTHON, ROOT, is_alone, pip, run_alone, running, wait_until_ready
 
@@ -221,9 +221,7 @@ def _celery(folder: Path, workers: int, clients: int, name: str) -> Iterator[Cal
 
 def _cpu_ms(pid: int) -> float:
     """Return the CPU time of a process and its children, with those that have ended."""
-    process = psutil.Process(pid)
-    family = process, *process.children(recursive=True)
-    return 1_000 * sum(sum(one.cpu_times()[:4]) for one in family)
+    return 1_000 * cpu_s(pid, *(one.pid for one in psutil.Process(pid).children(recursive=True)))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ ticks of 10 ms, so a phase of some seconds is accurate to about one percent.
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from math import ceil
 from typing import TYPE_CHECKING, Final
@@ -62,6 +63,11 @@ def timing_of(latencies_s: list[float], seconds: float, keys_per_call: int = 1) 
     return Timing(len(ordered) * keys_per_call, seconds, p50_ms, p99_ms)
 
 
+def cpu_s(*pids: int) -> float:
+    """Return the CPU time of processes so far, with that of their children which have ended."""
+    return sum(sum(psutil.Process(pid).cpu_times()[:4]) for pid in pids)
+
+
 class Meter:
     """Measures CPU time from its creation on, for the nodes and for this process.
 
@@ -70,7 +76,6 @@ class Meter:
 
     def __init__(self, node_pids: list[int]) -> None:
         self._nodes = [psutil.Process(pid) for pid in node_pids]
-        self._client = psutil.Process()
         self._before_s = self._cpu_s()
 
     def row(self, name: str, timing: Timing) -> Row:
@@ -92,10 +97,7 @@ class Meter:
 
     def _cpu_s(self) -> list[float]:
         """Return the CPU time of each node, and last that of the client."""
-        nodes = [(times := node.cpu_times()).user + times.system for node in self._nodes]
-        mine = self._client.cpu_times()
-        children = mine.children_user + mine.children_system
-        return [*nodes, mine.user + mine.system + children]
+        return [*(cpu_s(node.pid) for node in self._nodes), cpu_s(os.getpid())]
 
 
 HEADINGS: Final = ["PHASE", "OPERATIONS", "PER SECOND", "P50 MS", "P99 MS"]

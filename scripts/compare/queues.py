@@ -19,12 +19,12 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
-import psutil
 
 import kvstore
 from kvstore import recipes
 from kvstore.errors import KVError, PartialFailure
 from scripts.common.cluster import free_ports, new_cluster, running
+from scripts.common.figures import cpu_s
 from scripts.common.runner import measuring
 from scripts.compare.store import executable, library_missing
 
@@ -165,8 +165,7 @@ def workers(count: int, kind: str, url: str) -> Iterator[list[int]]:
 
 def cpu_ms(pids: list[int]) -> float:
     """Return the CPU time that processes have used."""
-    times = [psutil.Process(pid).cpu_times() for pid in pids]
-    return 1_000 * sum(each.user + each.system for each in times)
+    return 1_000 * cpu_s(*pids)
 
 
 def measure(kind: str, url: str, servers: list[int], jobs: int, count: int) -> Result:

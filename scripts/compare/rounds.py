@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from scripts.common.figures import Meter
+from scripts.common.figures import Meter, cpu_s
 from scripts.compare.cases import make_load
 from scripts.compare.processes import stopping
 
@@ -94,10 +94,10 @@ def wait_until_idle(store: Store) -> None:
     """Let a store end the work of its start: a replica of Redis rewrites its log in a child."""
     servers = [psutil.Process(pid) for pid in store.pids]
     for _ in range(IDLE_LOOKS_MAX):
-        before = sum(sum(one.cpu_times()[:4]) for one in servers)
+        before = cpu_s(*store.pids)
         os.sync()
         time.sleep(IDLE_LOOK_S)
-        used_s = sum(sum(one.cpu_times()[:4]) for one in servers) - before
+        used_s = cpu_s(*store.pids) - before
         if used_s < IDLE_CPU_SHARE * IDLE_LOOK_S and not any(one.children() for one in servers):
             return
 

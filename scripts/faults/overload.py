@@ -34,7 +34,7 @@ import psutil
 
 from kvstore.cluster.placement.slots import slot_of
 from scripts.common.cluster import leaders, new_cluster, running
-from scripts.common.figures import MIB, percentile
+from scripts.common.figures import MIB, cpu_s, percentile
 from scripts.common.runner import dir_option, measuring
 from scripts.faults.overload_load import KEYS
 
@@ -107,8 +107,7 @@ class Watcher(threading.Thread):
         for node in self._cluster.nodes:
             if node.state == "running" and node.process is not None:
                 with suppress(psutil.Error):
-                    times = psutil.Process(node.process.pid).cpu_times()
-                    self._used_s[node.name] = times.user + times.system
+                    self._used_s[node.name] = cpu_s(node.process.pid)
         self._samples.append((time.monotonic(), sum(self._used_s.values())))
 
     def used_s(self, begin: float, end: float) -> float:

@@ -13,12 +13,11 @@ from math import comb
 from typing import TYPE_CHECKING, Final
 
 import click
-import psutil
 
 import kvstore
 from kvstore.http.overview import INTERVAL_S
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster, running
-from scripts.common.figures import columns
+from scripts.common.figures import columns, cpu_s
 from scripts.common.page import page_option, with_figures
 from scripts.common.runner import dir_option, measuring
 
@@ -41,7 +40,7 @@ PAIRS: Final = "pairs that stop slots, %"
 def cpu_ms(cluster: LocalCluster) -> float:
     """Return the CPU time that all nodes have used so far."""
     pids = [node.process.pid for node in cluster.nodes if node.process is not None]
-    return 1_000 * sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
+    return 1_000 * cpu_s(*pids)
 
 
 def repeat(

@@ -1,7 +1,7 @@
 """Compare the nodes' CPU time for a key with that of a release: `make bench NAME=release`.
 
 Two clusters of three nodes run side by side, and today's client loads them in turn. A figure is the
-median of the ratios of all rounds, so a machine that becomes slower meanwhile does not change it.
+median of the ratios of many short rounds, so a machine whose speed changes does not change it.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ WARM_UP_S: Final = 0.3
 @click.command()
 @click.argument("release")
 @click.option("--only", "names", type=click.Choice(list(PHASES)), multiple=True, default=CHOSEN)
-@click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
-@click.option("--seconds", type=float, default=1.0, show_default=True, help="Length of a phase.")
+@click.option("--rounds", type=click.IntRange(1), default=41, show_default=True)
+@click.option("--seconds", type=float, default=0.25, show_default=True, help="Length of a phase.")
 def main(release: str, names: tuple[str, ...], rounds: int, seconds: float) -> None:
     """Compare with RELEASE, a commit of this checkout."""
     lines = [["PHASE", f"{release} US", "TODAY US", "RATIO", "LEAST", "MOST"]]

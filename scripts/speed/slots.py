@@ -14,11 +14,10 @@ from statistics import median
 from typing import TYPE_CHECKING, Final
 
 import click
-import psutil
 
 import kvstore
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster, running
-from scripts.common.figures import MIB, columns
+from scripts.common.figures import MIB, columns, cpu_s
 from scripts.common.loops import repeat
 from scripts.common.machine import examine
 from scripts.common.runner import measuring
@@ -117,7 +116,7 @@ class Side:
 
     def _cpu_s(self) -> dict[int, float]:
         processes = [node.process for node in self.cluster.nodes if node.state == "running"]
-        return {p.pid: sum(psutil.Process(p.pid).cpu_times()[:2]) for p in processes if p}
+        return {p.pid: cpu_s(p.pid) for p in processes if p}
 
 
 @click.command()
