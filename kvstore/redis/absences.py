@@ -13,10 +13,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
-from kvstore.redis.records import ABSENCE, HEAD
+from kvstore.redis.records import ABSENCE, HEAD, NOTHING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -30,8 +28,6 @@ MADE_MAX: Final = 256
 """The most absences that a batch deletes one by one."""
 
 ALL: Final = b""
-
-_NOTHING: Final = msgspec.Raw(b"\xc0")
 
 Watched = bytes | tuple[bytes, bytes]
 """The version of a key, or if there is none, of its absence and of the absence for all keys."""
@@ -52,7 +48,7 @@ async def watch(store: Store, tag: bytes, names: Sequence[bytes]) -> list[Watche
     if new:
         version = await store.commit(
             [
-                *[Put(tag + ABSENCE + name, _NOTHING, "", ABSENCE_MS, ABSENT) for name in new],
+                *[Put(tag + ABSENCE + name, NOTHING, "", ABSENCE_MS, ABSENT) for name in new],
                 *[Check(tag + HEAD + name, ABSENT) for name in absent],
             ]
         )

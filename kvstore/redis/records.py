@@ -107,6 +107,9 @@ PageId = tuple[bytes, int]
 """The id of a collection and the number of a page."""
 
 encode = msgspec.msgpack.Encoder().encode
+NOTHING: Final = msgspec.Raw(encode(None))
+"""The value of a record that only has to exist."""
+
 decode_head = msgspec.msgpack.Decoder(bytes | Collection).decode
 decode_node = msgspec.msgpack.Decoder(tuple[int, Node]).decode
 decode_fields = msgspec.msgpack.Decoder(list[bytes]).decode

@@ -144,7 +144,7 @@ def _single(value: bytes | float | str | RedisError | None, protocol: int) -> by
         case None:
             return b"$-1\r\n" if protocol == 2 else b"_\r\n"
         case Status():
-            return b"+%b\r\n" % value.encode()
+            return b"+%b\r\n" % value.encode().replace(b"\r", b" ").replace(b"\n", b" ")
         case RedisError():
             return b"-%b\r\n" % " ".join(str(value).splitlines()).encode(errors="replace")
         case float():

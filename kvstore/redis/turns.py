@@ -17,11 +17,9 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
 from kvstore.errors import KVError
-from kvstore.redis.records import DEMAND, TURN, encode
+from kvstore.redis.records import DEMAND, NOTHING, TURN
 
 if TYPE_CHECKING:
     from kvstore.redis.store import Store
@@ -76,7 +74,7 @@ class Turns:
         if has_lost:
             self._rivals_until = time.monotonic() + RIVALS_SECONDS
         if self._turn_ms:
-            demand = Put(self._no_demand.key, msgspec.Raw(encode(None)), "", TURN_MS_MAX)
+            demand = Put(self._no_demand.key, NOTHING, "", TURN_MS_MAX)
             with suppress(KVError):  # a full disk refuses it, but takes a group that deletes
                 await self._store.commit([demand, *self._ending()])
         self._turn_ms = min(4 * self._turn_ms, TURN_MS_MAX) or TURN_MS

@@ -281,7 +281,7 @@ class Interpreter:
             return RedisError(fault.decode(errors="replace"))
         if isinstance(status := value[b"ok"], bytes):
             self._count(status)
-            return Status(status.replace(b"\r", b" ").replace(b"\n", b" ").decode(errors="replace"))
+            return Status(status.decode(errors="replace"))
         if isinstance(fraction := value[b"double"], int | float):
             return float(fraction)
         if isinstance(digits := value[b"big_number"], bytes):

@@ -22,6 +22,7 @@ import kvstore.redis.commands
 import kvstore.redis.messages  # noqa: F401 - each registers its commands
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
+from kvstore.redis.groups import BEFORE_BYTES_MAX, UNIT_BYTES_MAX
 from kvstore.redis.kept import CURSOR_MAX, Cursors
 from kvstore.redis.lua.channel import Channel
 from kvstore.redis.lua.compiler import flags_of
@@ -150,7 +151,7 @@ class Worker:
         if b"no-writes" in flags_of(self._job.source) and command.name != "xread":
             raise RedisError("ERR Write commands are not allowed from read-only scripts.")
         if self._unweighed_bytes > MEMORY_BYTES_MAX // 8:
-            if sum(self._tx.length()) > MEMORY_BYTES_MAX:
+            if sum(self._tx.length()) > UNIT_BYTES_MAX + BEFORE_BYTES_MAX:  # as for any command
                 raise RedisError("ERR not enough memory: the script writes too much")
             self._unweighed_bytes = 0
 
