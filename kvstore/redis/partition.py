@@ -330,7 +330,6 @@ class Partition:
         versions = {name: version_of(tx.known.heads[name]) for name in tx.read}
         writes = batch_of(tx, versions, self.tag, self._gateway)
         writes += absences.writes_of(tx, versions, self.tag)
-        writes += self._turns.in_batch(has_read=bool(tx.read))
         begin = time.monotonic()
         version = await self._commit(tx, writes)
         self._batch_seconds = time.monotonic() - begin
@@ -340,14 +339,14 @@ class Partition:
 
     async def _commit(self, tx: Transaction, writes: list[Any]) -> bytes | None:
         """Write a batch, and before it the pages of new collections that are too long for it."""
-        if tx.created and (sum(tx.length()) > GROUP_BYTES_MAX or len(writes) > ATOMIC_WRITES_MAX):
+        if tx.created and (sum(tx.length()) > GROUP_BYTES_MAX or len(writes) >= ATOMIC_WRITES_MAX):
             self._drafts.append(draft_of(self.tag, tx.created))
             self._salt = tx.known.salt = secrets.token_bytes(16)
             rest = await store_pages(self._store, self.tag, writes, tx.created)
             if rest is None:
                 return None
             writes = rest
-        return await self._store.commit(writes)
+        return await self._turns.commit(writes)
 
     async def _clean(self) -> None:
         """Remove the pages of deleted collections, and of drafts that were not used."""

@@ -6,7 +6,7 @@ turn before it reads the keys, and its batch ends the turn.
 A gateway that wins every race has no reason to do that, so a slow command could lose for ever. One
 that loses during its turn therefore stores a *demand*, and takes a longer turn. While there is a
 demand, all batches that have read outside of a turn fail, and their gateways begin to take turns
-too. Gateways of release 0.4 ignore it.
+too. Tokens that may not read it, and gateways of release 0.4, ignore it.
 
 This is only about fairness. The conditions on the keys decide whether a batch is right.
 """
@@ -18,10 +18,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import ABSENT, Check, Delete, Put
-from kvstore.errors import KVError
+from kvstore.errors import AuthError, KVError
 from kvstore.redis.records import DEMAND, NOTHING, TURN
 
 if TYPE_CHECKING:
+    from kvstore.redis.drafts import Write
     from kvstore.redis.store import Store
 
 TURN_MS: Final = 50
@@ -45,6 +46,7 @@ class Turns:
         self._store = store
         self._key = tag + TURN
         self._no_demand = Check(tag + DEMAND, ABSENT)
+        self._may_see_demands = True
         self._rivals_until = self._turn_until = 0.0
         self._turn_ms = 0
         """The length of the present turn; 0 if the group has none."""
@@ -59,11 +61,16 @@ class Turns:
         """Whether a group must take a turn before it writes."""
         return time.monotonic() <= self._rivals_until
 
-    def in_batch(self, *, has_read: bool) -> list[Delete | Check]:
-        """Return what belongs into the group's batch. One that has not read may lack the right."""
+    async def commit(self, writes: list[Write]) -> bytes | None:
+        """Write a group's batch as `Store.commit` does. It ends the turn, or fails at a demand."""
         if self._turn_ms:
-            return [*self._ending()]
-        return [self._no_demand] if has_read else []
+            return await self._store.commit([*writes, *self._ending()])
+        if self._may_see_demands:
+            with suppress(AuthError):
+                return await self._store.commit([*writes, self._no_demand])
+        version = await self._store.commit(writes)
+        self._may_see_demands = False
+        return version
 
     def begin_group(self) -> None:
         """Forget the turn of the group before."""

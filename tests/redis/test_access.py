@@ -72,11 +72,16 @@ async def test_a_token_is_the_password(certs, tmp_path):
             await client("wrong").get("a")
 
 
-async def test_a_token_that_may_only_write_sets_keys(certs, tmp_path):
-    tokens = {"app": FIRST, "writer": {"write": FIRST["write"]}}
-    async with secure_gateway(certs, tmp_path, **tokens) as (client, _):
-        assert await client("writer").set("a", 1)
-        assert await client("app").get("a") == b"1"
+async def test_tokens_for_less_than_a_database_change_their_keys(certs, tmp_path):
+    keys = [b"{redis:0}kpart:", b"{redis:0}apart:"]
+    tokens = {"writer": {"write": FIRST["write"]}, "part": {"read": keys, "write": keys}}
+    async with secure_gateway(certs, tmp_path, app=FIRST, **tokens) as (client, _):
+        for name in tokens:
+            assert await client(name).set(f"{name}:a", 1)
+            assert await client(name).incr(f"{name}:a") == 2
+            assert await client("app").get(f"{name}:a") == b"2"
+        with pytest.raises(ResponseError, match="may not"):
+            await client("part").set("writer:a", 3)
 
 
 @pytest.mark.parametrize("own", ["client", "."])  # the second one has an administrator's

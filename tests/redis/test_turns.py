@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from kvstore.cluster.operations import Delete
@@ -11,6 +13,7 @@ from kvstore.redis.records import TURN, tag_of
 from tests.support.waiting import until
 
 TAG = tag_of(0)
+WRITE = Delete(TAG + b"other")
 
 
 @pytest.fixture
@@ -23,8 +26,23 @@ async def test_a_turn_that_is_over_does_not_end_the_next_one(store, monkeypatch)
     await ours.take(has_lost=True)
     monkeypatch.setattr(turns, "TURN_MS", 60_000)
     await theirs.take(has_lost=True)
-    assert theirs.in_batch(has_read=True) == [Delete(TAG + TURN)]
-    await until(lambda: not ours.in_batch(has_read=True), "our turn is over")
+    commit = AsyncMock(wraps=store.commit)
+    monkeypatch.setattr(store, "commit", commit)
+    await theirs.commit([WRITE])
+    commit.assert_called_with([WRITE, Delete(TAG + TURN)])
+    await until(lambda: not ours._ending(), "our turn is over")
+    await ours.commit([WRITE])
+    commit.assert_called_with([WRITE])
+
+
+async def test_a_demand_stops_also_a_batch_that_has_read_nothing(store, monkeypatch):
+    monkeypatch.setattr(turns, "TURN_MS_MAX", 60_000)
+    slow, fast = turns.Turns(store, TAG), turns.Turns(store, TAG)
+    assert await fast.commit([WRITE])
+    await slow.take(has_lost=True)
+    await slow.take(has_lost=True)
+    assert await fast.commit([WRITE]) is None
+    assert await slow.commit([WRITE])
 
 
 async def test_a_demand_that_is_refused_does_not_fail_the_group(store, monkeypatch):
