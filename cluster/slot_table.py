@@ -182,7 +182,7 @@ class SlotTable:
         Raises:
             Malformed: a message is invalid. The messages before it were handled.
         """
-        ctx, disks, slots, may_have_outputs = self._ctx, self.disks, self.slots, False
+        ctx, slots, may_have_outputs = self._ctx, self.slots, False
         for message in messages:
             if type(message) is Ack or type(message) is Acks:
                 may_have_outputs |= self._acknowledge(sender, message)
@@ -190,8 +190,6 @@ class SlotTable:
             may_have_outputs = True
             if type(message) in _OF_A_NODE:
                 self._receive_of_node(sender, message)  # type: ignore[arg-type]
-                continue
-            if disks.full and not disks.take_content(message):
                 continue
             number = message.slot  # type: ignore[union-attr]
             if number >= len(slots):

@@ -31,6 +31,9 @@ all differences of a node together are larger, only the oldest one goes on."""
 ROW_BYTES = 128
 """What an entry or a record takes in memory besides its bytes."""
 
+DISK_FACTOR = 2
+"""A batch is on the disk twice for a while: in the write-ahead log, and in a table."""
+
 FORGET_MS = 10_000
 """A difference is given up if no page arrives for this time."""
 
@@ -49,6 +52,11 @@ class Difference:
         self.read_at = 0
         """The source's sequence when it read the newest page."""
         self.size_bytes = self.taken_ms = 0
+
+    @property
+    def disk_bytes(self) -> int:
+        """The room that it needs to be stored."""
+        return DISK_FACTOR * self.size_bytes
 
     def is_continued_by(self, page: Content) -> bool:
         """Return whether this is the next page, and was not read before the last one."""
@@ -81,6 +89,10 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     page, differences = message.content, ctx.differences
     if page.after is None and page.is_last:
         differences.pop(slot.number, None)
+        size = stored_bytes(page.changes, [])
+        if size and not _has_room(slot, size, size, ctx):
+            return None
+        ctx.disks.use(DISK_FACTOR * size)
         return page
     origin = message.ballot, message.base, page.common
     known = differences.get(slot.number)
@@ -95,11 +107,12 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
         known.taken_ms = ctx.now_ms
     else:
         return None
-    if not ctx.disks.has_room(known.size_bytes):
+    whole_bytes = known.disk_bytes * (known.read_at - page.common) // len(known.entries)
+    if not _has_room(slot, known.disk_bytes, whole_bytes, ctx):
         del differences[slot.number]
-        ctx.disks.wait(slot.number, known.size_bytes, ctx.now_ms, ctx.now_ms)
     elif known.entries[-1][0] == known.read_at:
         del differences[slot.number]
+        ctx.disks.use(known.disk_bytes)
         changes = [*known.records.items()]
         return msgspec.structs.replace(page, entries=known.entries, changes=changes, after=None)
     elif known.size_bytes > DIFFERENCE_BYTES_MAX:
@@ -108,6 +121,28 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     elif _has_memory(slot, ctx):
         ctx.out.send[sender].append(More(slot.number, *origin, known.entries[-1][0], known.read_at))
     return None
+
+
+def _has_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
+    """Return whether a difference fits on the disk beside the others, which give way to the oldest.
+
+    Args:
+        slot: The receiver.
+        size: What the pages so far need.
+        whole_bytes: An estimate for all pages. The slot waits for it if even these do not fit.
+        ctx: Has the differences.
+    """
+    disks, differences = ctx.disks, ctx.differences
+    if not disks.has_room(size):
+        disks.wait(slot.number, whole_bytes, ctx.now_ms, ctx.now_ms)
+        return False
+    others = [number for number in differences if number != slot.number]
+    if disks.has_room(size + sum(differences[number].disk_bytes for number in others)):
+        return True
+    is_oldest = next(iter(differences)) == slot.number
+    for number in others if is_oldest else ():
+        del differences[number]
+    return is_oldest
 
 
 def _has_memory(slot: Slot, ctx: Context) -> bool:

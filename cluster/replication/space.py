@@ -19,8 +19,8 @@ it. When that part is used up, the node ignores messages with content, as if the
 until it has room, and slots that need this member wait. Otherwise its disk would fill to the last
 byte and count as lost, and with it the copy that a quorum needs.
 
-The same limit holds for a whole copy on a node that is not full yet (`replication.copying`). One
-that would exceed it *waits* until there is room, and `Disks.waiting` says how much it needs.
+The same limit holds on a node that is not full yet. A whole copy or a difference that would exceed
+it *waits* until there is room, and `Disks.waiting` says how much it needs.
 
 Members that have room lead first (`scheduling.succession`), because a full primary would refuse
 writes that a quorum of the others could store.
@@ -37,8 +37,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.operations import Atomic, Check, Code, Delete, Failed
-from kvstore.cluster.replication.difference import stored_bytes
-from kvstore.cluster.replication.messages import Install, Pulled, Space
+from kvstore.cluster.replication.messages import Space
 from kvstore.cluster.replication.quorum import is_quorum
 
 if TYPE_CHECKING:
@@ -46,7 +45,7 @@ if TYPE_CHECKING:
 
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.operations import Write
-    from kvstore.cluster.replication.messages import Change, SlotMessage
+    from kvstore.cluster.replication.messages import Change
     from kvstore.cluster.replication.slot import Slot
 
 RETRY_AFTER_MS = 2_000
@@ -134,13 +133,6 @@ class Disks:
             return None
         detail = f"{why}: only reads and deletes go on until there is room; nothing was written"
         return Failed(Code.OVERLOADED, detail, RETRY_AFTER_MS)
-
-    def take_content(self, message: SlotMessage) -> bool:
-        """Subtract a difference from the spare space; return False if that is too small."""
-        if self._me not in self.full or not isinstance(message, Install | Pulled):
-            return True
-        self.use(stored_bytes(message.content.changes, []))
-        return self.has_room(0)
 
     def has_room(self, size: int) -> bool:
         """Return whether this node may store so many bytes of missed content."""

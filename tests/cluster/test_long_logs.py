@@ -369,7 +369,7 @@ def test_a_whole_copy_waits_for_room_and_says_how_much(monkeypatch):
     records = c.nodes[1].store.scan(c.slot(1).prefix, b"", 1_000)
     assert 0 <= needs - sum(len(key) + len(record) for key, record in records) < 400
     (problem,) = Health(node.table, None, node.engine, str, SimClock(Universe())).problems()
-    assert f"its copy needs {human_bytes(needs)} of disk space" in problem
+    assert f"its copy needs about {human_bytes(needs)} of disk space" in problem
     node.table.set_full(full=False, spare_bytes=needs)
     c.calm_down()
     assert_equal(c)
@@ -384,6 +384,44 @@ def test_a_whole_copy_that_waits_is_taken_when_the_slot_has_become_smaller(monke
     c.pass_time(space.RECOUNT_MS)
     c.calm_down()
     assert_equal(c)
+
+
+def behind_in_three_slots(writes, spare_bytes):
+    """Return a cluster whose node 3 has missed writes in each slot, and has come back."""
+    c = upgraded(owners=[MEMBERS] * 3)
+    c.isolate(3)
+    for slot in range(3):
+        write(c, writes, slot=slot, keys=writes)
+    c.drop(1, 3)
+    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
+    c.reconnect(3)
+    c.calm_down()
+    return c
+
+
+def slots_up_to_date(c):
+    ours, theirs = (c.nodes[node].table.slots[:3] for node in (1, 3))
+    return sum(a.position == b.position for a, b in zip(ours, theirs, strict=True))
+
+
+@pytest.mark.parametrize("writes", [3, 100], ids=["one page", "many pages"])
+def test_differences_together_take_no_more_than_the_room(writes):
+    plenty = 1 << 30
+    each = (plenty - behind_in_three_slots(writes, plenty).nodes[3].table.disks.spare_bytes) // 3
+    c = behind_in_three_slots(writes, each * 5 // 4)
+    assert slots_up_to_date(c) == 1
+    assert len(c.nodes[3].table.disks.waiting) == 2
+    c.nodes[3].table.set_full(full=False, spare_bytes=3 * each)
+    c.calm_down()
+    assert slots_up_to_date(c) == 3
+
+
+def test_a_difference_that_waits_names_the_room_for_all_its_pages():
+    c = behind_in_three_slots(100, 1_000)
+    needs = c.nodes[3].table.disks.waiting[SLOT].needs_bytes
+    c.nodes[3].table.set_full(full=False, spare_bytes=needs * 11 // 10)
+    c.calm_down()
+    assert slots_up_to_date(c) == 1
 
 
 def test_a_whole_copy_brings_a_long_log_in_pages():

@@ -178,7 +178,7 @@ def _lacks_room(disks: Disks) -> str:
     number = max(disks.waiting, key=lambda slot: disks.waiting[slot].needs_bytes)
     others = len(disks.waiting) - 1
     return (
-        f"slot {number} is not up to date on this node: its copy needs "
+        f"slot {number} is not up to date on this node: its copy needs about "
         f"{human_bytes(disks.waiting[number].needs_bytes)} of disk space, and "
         f"{human_bytes(max(disks.spare_bytes, 0))} can be used"
         + (f"; {others} more slots wait too" if others else "")
