@@ -87,6 +87,13 @@ def test_a_table_is_read_as_a_person_reads_it(name: str, encoding: str) -> None:
     assert read(TABLES[name].encode(encoding), "id", name="people.CSV") == (PEOPLE, {})
 
 
+@pytest.mark.parametrize("form", ["jsonl", "csv"])
+@pytest.mark.parametrize("text", ['{"id": 1}', '\n\n{"id": 1}', "id,name\n1,Ada", 'id\n"1\n2'])
+def test_a_file_that_ends_within_a_character_is_refused(text: str, form: str) -> None:
+    with pytest.raises(BadRequest, match=r"line \d is not valid utf-16-le: truncated"):
+        read(text.encode("utf-16")[:-1], "id", form=form)
+
+
 def test_upper_and_lower_case_of_columns_does_not_matter_if_only_one_fits() -> None:
     assert table("Key,Value,Content Type\na,1,\n") == ({"a": "1"}, {})
     assert read("ID,name\n1,Ada\n", "id", form="csv")[0] == {"1": {"ID": "1", "name": "Ada"}}

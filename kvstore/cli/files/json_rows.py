@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cli.files.other_stores import entry_of, refuse_dynamodb
 from kvstore.cli.files.rows import ENTRY_FIELDS, PIECE_FIELDS, BadRow, Shape, make_row
-from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, numbered_lines
+from kvstore.cli.files.source import ROW_BYTES_MAX, Undecodable, check_text, numbered_lines
 from kvstore.errors import BadRequest
 from kvstore.json_values import PYTHON_DECODER, load_json_text
 
@@ -52,9 +52,12 @@ def read_json(
         form: With "object", the members of objects are keys with their values. With "json", those
             of a single object may be. With "jsonl", a single object is a single row.
     """
-    number, begin = 1, text.readline(ROW_BYTES_MAX)
-    while begin.isspace():
-        number, begin = number + 1, text.readline(ROW_BYTES_MAX)
+    number = 1
+    try:
+        while (begin := text.readline(ROW_BYTES_MAX)).isspace():
+            number += 1
+    except UnicodeDecodeError as error:
+        raise Undecodable(number, error) from None
     if _is_document(begin):
         values = _document_values(_Document(text, number, begin))
     else:

@@ -50,6 +50,13 @@ _OTHER_FILES: Final = {
 }
 
 
+class Undecodable(BadRequest):
+    """Text cannot be read from a line on."""
+
+    def __init__(self, number: int, error: UnicodeDecodeError) -> None:
+        super().__init__(f"line {number} is not valid {error.encoding}: {error.reason}")
+
+
 class Source(io.RawIOBase):
     """A file or a pipe that counts the bytes read from it.
 
@@ -166,7 +173,7 @@ def numbered_lines(text: io.TextIOWrapper, number: int = 0) -> Iterator[tuple[in
         number: How many lines have already been read.
 
     Raises:
-        BadRequest: The text ends in the middle of a character.
+        Undecodable: The text ends in the middle of a character.
     """
     try:
         while line := text.readline(ROW_BYTES_MAX):
@@ -178,9 +185,7 @@ def numbered_lines(text: io.TextIOWrapper, number: int = 0) -> Iterator[tuple[in
                 pass
             yield number, None
     except UnicodeDecodeError as error:
-        raise BadRequest(
-            f"line {number + 1} is not valid {text.encoding}: {error.reason}"
-        ) from None
+        raise Undecodable(number + 1, error) from None
 
 
 def check_text(line: str | None) -> str:

@@ -40,7 +40,7 @@ from kvstore.cli.files.rows import (
     listed,
     make_row,
 )
-from kvstore.cli.files.source import ROW_BYTES_MAX, check_text, numbered_lines
+from kvstore.cli.files.source import ROW_BYTES_MAX, Undecodable, check_text, numbered_lines
 from kvstore.errors import BadRequest
 from kvstore.json_values import load_json_text
 
@@ -333,6 +333,8 @@ def _cells(
             cells = next(rows)
         except StopIteration:
             return
+        except Undecodable:
+            raise
         except (csv.Error, BadRequest) as error:
             (first, line), *others = lines.row
             if not others:
