@@ -107,7 +107,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
     the node cannot confirm that, and nodes of earlier releases neither send nor read it.
     """
 
-    id: int
+    id: Annotated[int, msgspec.Meta(ge=0)]
     client: int
     number: int
     retry: bool

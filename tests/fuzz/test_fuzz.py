@@ -14,12 +14,16 @@ import pytest
 from kvstore.cli.files.bulk import SavedPosition
 from kvstore.client.outcomes import datetime_of, datetime_text, entry_of
 from kvstore.client.routing import RoutingTable
+from kvstore.cluster.operations import Get
 from kvstore.cluster.records import RecordError, decode_record, encode_record
 from kvstore.errors import BadRequest
 from kvstore.http.problems import ProblemError
 from kvstore.http.targets import Query
 from kvstore.json_values import load_json
+from kvstore.node.routing.disk_room import DiskRoom
 from kvstore.storage.datadir import DataDirError, _parsed
+from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
+from kvstore.wire.protocol import Request
 from tests.fuzz import entry_points
 from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
 from tests.fuzz.fuzz import Found, run_block
@@ -119,3 +123,16 @@ def test_a_duplicate_name_among_many_is_found_quickly() -> None:
     with pytest.raises(BadRequest, match="'z' occurs twice"):
         load_json(f'{{{names},"z":1,"z":2}}'.encode())
     assert time.process_time() - begin < 5
+
+
+def test_a_request_with_a_negative_id_is_no_frame() -> None:
+    frame = encode_frame(Request(-1, 5, 1, False, 1_000, 0, [Get(b"a", eventual=True)], []))
+    with pytest.raises(FrameError):
+        FrameDecoder().feed(frame)
+
+
+@pytest.mark.parametrize("room_bytes", [-(2**63), 2**63])
+def test_any_room_on_a_disk_fits_into_the_routes(room_bytes: int) -> None:
+    disks = DiskRoom(1, lambda: room_bytes)
+    room = disks.for_value([(1,), (2,), (3,)])
+    assert 0 <= msgspec.msgpack.decode(msgspec.msgpack.encode(room)) <= 2**63

@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from kvstore.cluster.ballot import NodeId
+
+ROOM_BYTES_MAX: Final = 1 << 63
+"""More would not fit into a message. Some network file systems say that they have this much."""
 
 
 class DiskRoom:
@@ -58,7 +61,7 @@ class DiskRoom:
         copies: Counter[int] = Counter()
         for node, count in self._counts.items():
             copies[self._disks.get(node) or node] += count
-        return min(
+        room = min(
             (
                 known[node] * len(owners) // copies[self._disks.get(node) or node]
                 for node in self._counts
@@ -66,3 +69,4 @@ class DiskRoom:
             ),
             default=None,
         )
+        return None if room is None else max(0, min(room, ROOM_BYTES_MAX))
