@@ -254,7 +254,7 @@ BENCHMARKS := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 # Only the command line names one: some systems have NAME in the environment.
 BENCHMARK := $(or $(if $(findstring command,$(origin NAME)),$(NAME)),compare)
 .PHONY: bench $(BENCHMARKS:%=bench-%)
-bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## compare with Redis Cluster, etcd and memcached (NAME=list: the others)
+bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## compare with Redis Cluster, etcd and memcached, 20 minutes (NAME=list: others)
 	@$(if $^,,echo 'make bench NAME=... takes one of: $(BENCHMARKS)'; test '$(BENCHMARK)' = list)
 $(BENCHMARKS:%=bench-%): bench-%: $(VENV)/installed-bench $(VENV)/installed-test
 	@$(BIN)/python -m $(bench.$*) $(ARGS)
