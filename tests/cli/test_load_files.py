@@ -94,6 +94,11 @@ def test_a_file_that_ends_within_a_character_is_refused(text: str, form: str) ->
         read(text.encode("utf-16")[:-1], "id", form=form)
 
 
+def test_a_pipe_whose_first_line_alone_looks_like_utf16_is_utf8() -> None:
+    good, bad = read(b'x\0\n{"id": 1, "name": "Ada"}', "id", form="jsonl")
+    assert ([*good], [*bad]) == (["1"], [1])
+
+
 def test_upper_and_lower_case_of_columns_does_not_matter_if_only_one_fits() -> None:
     assert table("Key,Value,Content Type\na,1,\n") == ({"a": "1"}, {})
     assert read("ID,name\n1,Ada\n", "id", form="csv")[0] == {"1": {"ID": "1", "name": "Ada"}}

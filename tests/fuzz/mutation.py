@@ -164,7 +164,8 @@ class Mutator:
             case 1:
                 items.insert(self.rng.randrange(len(items) + 1), self.rng.choice(ODD))
             case 2:
-                items = items * self.rng.choice((2, 40))
+                times = self.rng.choice((2, 40))
+                items *= times if len(repr(items)) < LENGTH_MAX else 1
             case _:
                 self.rng.shuffle(items)
         return items[:2_000]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.text_files import UnknownEncoding, decode_text, find_encoding, marked_encoding
+from kvstore.text_files import UnknownEncoding, find_encoding, marked_encoding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -130,7 +130,7 @@ class Source(io.RawIOBase):
                 with Path(self.name).open("rb") as file:
                     return find_encoding(file)
             head = self.head()
-            decode_text(head[: head.rfind(b"\n") + 1])
+            find_encoding(io.BytesIO(head[: head.rfind(b"\n") + 1]))
             return "utf-8"
         except UnknownEncoding as error:
             raise BadRequest(_ask_for_encoding(self.name, error)) from None
