@@ -190,7 +190,7 @@ class EndSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """Forget a snapshot. If the backup is complete, ``taken_ms`` is the time of its snapshot."""
 
     snapshot: int
-    taken_ms: int = 0
+    taken_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):

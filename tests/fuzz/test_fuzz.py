@@ -23,7 +23,7 @@ from kvstore.json_values import load_json
 from kvstore.node.routing.disk_room import DiskRoom
 from kvstore.storage.datadir import DataDirError, _parsed
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
-from kvstore.wire.protocol import Request
+from kvstore.wire.protocol import EndSnapshot, Request, SnapshotQuery
 from tests.fuzz import entry_points
 from tests.fuzz.examples import RECORDS, ROUTE_CHANGES, ROUTES, VERSION
 from tests.fuzz.fuzz import Found, run_block
@@ -125,10 +125,16 @@ def test_a_duplicate_name_among_many_is_found_quickly() -> None:
     assert time.process_time() - begin < 5
 
 
-def test_a_request_with_a_negative_id_is_no_frame() -> None:
-    frame = encode_frame(Request(-1, 5, 1, False, 1_000, 0, [Get(b"a", eventual=True)], []))
-    with pytest.raises(FrameError):
-        FrameDecoder().feed(frame)
+@pytest.mark.parametrize(
+    "frame",
+    [
+        Request(-1, 5, 1, False, 1_000, 0, [Get(b"a", eventual=True)], []),
+        SnapshotQuery(1, EndSnapshot(1, taken_ms=-1)),
+    ],
+)
+def test_a_negative_id_or_time_is_refused(frame: Request | SnapshotQuery) -> None:
+    with pytest.raises(FrameError, match=">= 0"):
+        FrameDecoder().feed(encode_frame(frame))
 
 
 @pytest.mark.parametrize("room_bytes", [-(2**63), 2**63])
