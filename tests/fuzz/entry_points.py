@@ -145,9 +145,10 @@ class Site:
 
     async def _look(self) -> None:
         """Check that the node answers and that its stored data is complete."""
-        put = Request(1, 5, self._inputs, False, 1_000, 0, [Put(b"alive", RAW), Get(b"alive")], [])
-        results = (await self.node.submit(put)).results
-        assert isinstance(results[1], Found) or self._is_peer, results  # peers may be full
+        for op in (Put(b"alive", RAW), Get(b"alive")):
+            request = Request(1, 5, self._inputs, False, 1_000, 0, [op], [])
+            results = (await self.node.submit(request)).results
+        assert isinstance(results[0], Found) or self._is_peer, results  # peers may be full
         rows = self.node.engine.scan(Table.RECORDS, b"", b"\xff" * 8, limit=KEYS_MAX)
         for _, record in rows:
             assert decode_record(record).value
