@@ -90,7 +90,8 @@ class Doubts(NamedTuple):
     is_not_alive: bool
     """By gossip, which counts less than the zone: a node that is cut off takes others for dead.
 
-    It does not count among nodes that have failed. If all have, no node can correct it."""
+    It does not count among nodes that have failed. If all have, no node can correct it. An address
+    that only the URL has is alive once it has answered."""
     avoided_until: float
     answer_age: int
     """Least for the node that answered last. It counts in retries only, so that first attempts are
@@ -316,11 +317,10 @@ class RoutingTable:
 
         def doubts(address: str) -> Doubts:
             node = nodes.get(address)
-            zone, state = (node.zone, node.state) if node else ("", "alive")
+            zone = node.zone if node else ""
+            is_alive = node.state == "alive" if node else address in self._answered
             until, failures = avoided.get(address, _NO_FAILURE)
             age = -self._answered.get(address, 0) if not_again else 0
-            return Doubts(
-                failures > 0, zone in zones, state != "alive" and not failures, until, age
-            )
+            return Doubts(failures > 0, zone in zones, not (is_alive or failures), until, age)
 
         return doubts

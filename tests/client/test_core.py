@@ -423,6 +423,12 @@ def test_after_a_silent_node_the_address_that_gave_the_table_is_asked() -> None:
     assert routing.resolve(PRIMARY, 0.0, not_again=PRIMARY) == "tunnel:1"
 
 
+def test_nodes_that_a_cut_off_one_calls_dead_are_asked_before_unknown_addresses() -> None:
+    routing = RoutingTable(["gone:1", *NODES, "gone:2"])
+    routing.load(table(states=("alive", "dead", "dead")), 0.0, NODES[0])
+    assert routing.resolve(NODES[0], 0.0, not_again=NODES[0]) in NODES[1:]
+
+
 def test_answers_name_better_primaries(bench: Bench) -> None:
     slot = slot_of(b"k")
     other = NODES[(slot + 1) % 3]
