@@ -249,7 +249,7 @@ ROUTINES: Final[dict[str, Callable[[Site], str | None]]] = {
 def with_other_releases(old: Path) -> dict[str, Callable[[Site], str | None]]:
     """Return all routines, for a cluster that begins with an old release and ends with it."""
     return {
-        f"upgrade from {LAST_RELEASE}": restart_all,
+        "upgrade": restart_all,
         "restart all, one by one": restart_all,
         "put nodes into zones": set_zones,
         "add a node": add,
@@ -258,7 +258,7 @@ def with_other_releases(old: Path) -> dict[str, Callable[[Site], str | None]]:
         "node cut off for a minute": cut_for_long,
         **ROUTINES,
         "one at a new address": move_one,
-        f"back to {LAST_RELEASE}": lambda site: restart_all(site, old),
+        "downgrade": lambda site: restart_all(site, old),
     }
 
 
