@@ -5,8 +5,8 @@ turn before it reads the keys, and its batch ends the turn.
 
 A gateway that wins every race has no reason to do that, so a slow command could lose for ever. One
 that loses during its turn therefore stores a *demand*, and takes a longer turn. While there is a
-demand, all batches that have read outside of a turn fail, and their gateways begin to take turns
-too. Tokens that may not read it, and gateways of release 0.4, ignore it.
+demand, all batches outside of a turn fail, and their gateways begin to take turns too.
+Tokens that may not read it, and gateways of release 0.4, ignore it.
 
 This is only about fairness. The conditions on the keys decide whether a batch is right.
 """

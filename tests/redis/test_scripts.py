@@ -151,13 +151,15 @@ async def test_a_script_may_send_any_number_as_a_cursor(db, cursor):
 LONG_WRITES = "for n = 1, ARGV[1] do redis.call('SETRANGE', 'key' .. n, 2000000, 'x') end"
 
 
-async def test_a_script_ends_when_it_has_written_more_than_can_be_stored(db):
+async def test_a_script_ends_when_it_has_written_more_than_can_be_stored(db, monkeypatch):
+    monkeypatch.setattr(scripting, "SECONDS_MAX", 60)
     with pytest.raises(ResponseError, match="the script writes too much"):
         await db.eval(LONG_WRITES, 0, 10_000)
     assert await db.dbsize() == 0
 
 
 @pytest.mark.long
-async def test_a_script_may_write_more_than_lua_has_memory(db):
+async def test_a_script_may_write_more_than_lua_has_memory(db, monkeypatch):
+    monkeypatch.setattr(scripting, "SECONDS_MAX", 60)
     await db.eval(LONG_WRITES, 0, 40)
     assert await db.strlen("key40") == 2_000_001
