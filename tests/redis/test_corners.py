@@ -114,7 +114,7 @@ async def test_a_scan_goes_on_inside_and_outside_of_scripts(db):
         "return #cjson.encode(t)",
         "return #cmsgpack.pack(unpack(t))",
         "return redis.call('EXISTS', unpack(t))",
-        "for i = 1, 100 do redis.call('SET', i, s) end",
+        "for i = 1, 200 do redis.call('SET', i, s) end",
     ],
 )
 async def test_the_memory_of_a_script_counts_what_leaves_lua(db, use):

@@ -12,6 +12,7 @@ from kvstore.redis.errors import RedisError
 from kvstore.redis.lua import cjson, cmsgpack
 from kvstore.redis.lua.interpreter import Interpreter
 from kvstore.redis.lua.values import NULL
+from kvstore.redis.replies import encode_reply
 
 
 def call(texts):
@@ -31,7 +32,6 @@ def run(script, *arguments):
         ("return 0/0", -(2**63)),
         ("return {1, 'a', false, {2}, nil, 3}", [1, b"a", None, [2]]),
         ("return {double = 3.5}", 3.5),
-        ("return redis.status_reply('a\\r\\n+b')", "a  +b"),
         ("return {big_number = '123'}", b"123"),
         ("return {verbatim_string = {format = 'txt', string = 'hi'}}", b"hi"),
         ("return redis.sha1hex('a')", b"86f7e437faa5a7fce15d1ddcb9eaeaea377667b8"),
@@ -60,6 +60,10 @@ def run(script, *arguments):
 )  # fmt: skip
 def test_a_script(script, answer):
     assert run(script) == answer
+
+
+def test_a_status_stays_one_line():
+    assert encode_reply(run("return redis.status_reply('a\\r\\n+b')"), 2) == b"+a  +b\r\n"
 
 
 @pytest.mark.parametrize(
