@@ -38,13 +38,16 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
         assert db.get_many(list(KEYS)) == KEYS
         db.put("k0", "after")
         assert "nothing is lost" in accept_loss("n2", "n3", "--yes").stdout
-        status = json.loads(command_here("status", "-o", "json", url=cluster.url).stdout)
-        advice = " ".join(status["problems"])
-        assert "keep n2 and n3 switched off" in advice
-        assert "`kvstore replace n2 " in advice
-        assert "`kvstore leave n2 --force`" in advice
-        assert "only one copy" in advice
-        assert "start " not in advice
+
+        def advice() -> str:
+            status = json.loads(command_here("status", "-o", "json", url=cluster.url).stdout)
+            return " ".join(status["problems"])
+
+        wait_for(lambda: "keep n2 and n3 switched off" in advice(), "both count as dead")
+        assert "`kvstore replace n2 " in advice()
+        assert "`kvstore leave n2 --force`" in advice()
+        assert "only one copy" in advice()
+        assert "start " not in advice()
 
         kill(n1)
         cluster.start_node(n1)
