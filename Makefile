@@ -13,11 +13,14 @@ HELP := Start: run models install python clean \
   Search: simulate plants nemesis fuzz fuzz-http routines \
   Develop: lint format docs lock bench screenshots \
   Release: check-compatibility check-release release
+RARE := python test-all test-libraries test-lowest test-machines test-redis test-redis-jobs test-engine \
+  fuzz-http routines lock screenshots
 
 .PHONY: help
 help: ## list the targets
-	@for name in $(HELP); do case $$name in *:) echo $$name;; *) \
+	@for name in $(filter-out $(if $(ALL),,$(RARE)),$(HELP)); do case $$name in *:) echo $$name;; *) \
 	  printf '  make %-20s %s\n' $$name "$$(sed -n "s/^$$name:.*## //p" Makefile)";; esac; done
+	@$(if $(ALL),,echo '`make help ALL=1` also lists the rare targets.')
 
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 # Python compiles a module when it is first imported: most never are.
@@ -82,7 +85,7 @@ $(VENV)/installed-%: locks/%.lock $(VENV)/installed
 install: $(VENV)/installed ## make .venv and install the locked dependencies
 
 .PHONY: run
-run: $(VENV)/installed ## start three nodes with the cities data (NODES=5: five)
+run: $(VENV)/installed ## start three nodes with sample data (NODES=5: five)
 	@$(BIN)/kvstore up $(if $(NODES),--nodes $(NODES)) --dir var --demo
 
 # The newest build without CUDA. With TORCH_INDEX= the package comes from where all others do.
@@ -126,7 +129,7 @@ test: $(VENV)/installed-test ## run the tests (ARGS='-k watch': some)
 	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup $(ARGS)
 
 .PHONY: test-long
-test-long: $(VENV)/installed-test ## the longer searches, and the properties with more examples
+test-long: $(VENV)/installed-test ## longer tests, and properties with more examples
 	@$(BIN)/python -m pytest -q -n 3 --dist loadgroup -m "long or hypothesis" --hypothesis-profile thorough $(ARGS)
 
 .PHONY: test-all
@@ -166,16 +169,16 @@ test-redis-jobs: $(VENV)/installed-libraries $(VENV)/installed-queues $(VENV)/in
 	@REDIS_JOBS=$(or $(JOBS),10000) $(BIN)/python -m pytest -q -m libraries tests/process/redis/test_many_jobs.py
 
 .PHONY: check-compatibility
-check-compatibility: $(VENV)/installed-test ## programs of earlier releases still work (needs the git history)
+check-compatibility: $(VENV)/installed-test ## programs of earlier releases still work (needs git)
 	@$(BIN)/python -m scripts.compatibility $(ARGS)
 
 .PHONY: check-release
-check-release: $(VENV)/installed ## all that is too long for CI, in one table (PARTS='plants fuzz': some)
+check-release: $(VENV)/installed ## what is too long for CI, 2 hours (PARTS=fuzz: some)
 	@$(BIN)/python -m scripts.check_release $(PARTS)
 
 # The source is read for each system. Scripts of Redis clients do not run on Windows.
 .PHONY: lint
-lint: $(VENV)/installed-lint ## ruff, strict types, the layers, and that generated files are current
+lint: $(VENV)/installed-lint ## ruff, strict types, layers and generated files
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
@@ -186,13 +189,13 @@ lint: $(VENV)/installed-lint ## ruff, strict types, the layers, and that generat
 	@$(BIN)/python -m scripts.reference --check
 
 .PHONY: format
-format: $(VENV)/installed-lint ## put the source into its standard form, and renew docs/reference/
+format: $(VENV)/installed-lint ## format the source, and renew docs/reference/
 	@$(BIN)/ruff check --fix-only --quiet .
 	@$(BIN)/ruff format --quiet .
 	@$(BIN)/python -m scripts.reference
 
 .PHONY: docs
-docs: $(VENV)/installed-docs ## build the manual as a site with a search, in build/site
+docs: $(VENV)/installed-docs ## the manual as a site with a search, in build/site
 	@$(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs --doctree-dir build/doctrees . build/site
 	@cp build/site/README.html build/site/index.html
 	@echo 'open build/site/index.html'
@@ -207,18 +210,18 @@ simulate: $(VENV)/installed-test ## whole clusters in virtual time (SEEDS=0:1000
 	@$(BIN)/python -m tests.simulation.simulate $(SEEDS) $(if $(SHRINK),--shrink) $(if $(LOG),--log $(LOG))
 
 .PHONY: plants
-plants: $(VENV)/installed-test ## plant known bugs, and count the seeds until each is noticed
+plants: $(VENV)/installed-test ## plant known bugs, which the tests must notice
 	@$(BIN)/python -m tests.simulation.plants $(PLANTS)
 
 SEED ?= 1
 .PHONY: nemesis
-nemesis: $(VENV)/installed-test ## inject faults into real processes under load (SEED=1 SECONDS=60)
+nemesis: $(VENV)/installed-test ## real processes under load and faults (SECONDS=60)
 	@$(BIN)/python -m tests.nemesis.nemesis --seed $(SEED) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(OPERATIONS),--operations $(OPERATIONS)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(PROXIES),--proxies)
 
 INPUTS ?= 100000
 .PHONY: fuzz
-fuzz: $(VENV)/installed-test ## mutated inputs for every parser (INPUTS=1000000 SEED=1)
+fuzz: $(VENV)/installed-test ## damaged inputs for every parser (SEED=1)
 	@$(BIN)/python -m tests.fuzz.fuzz --inputs $(INPUTS) --seed $(SEED) $(TARGETS)
 
 .PHONY: fuzz-http
@@ -254,7 +257,7 @@ BENCHMARKS := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 # Only the command line names one: some systems have NAME in the environment.
 BENCHMARK := $(or $(if $(findstring command,$(origin NAME)),$(NAME)),compare)
 .PHONY: bench $(BENCHMARKS:%=bench-%)
-bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## compare with Redis Cluster, etcd and memcached, 20 minutes (NAME=list: others)
+bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## beside other stores, 20 minutes (NAME=list: others)
 	@$(if $^,,echo 'make bench NAME=... takes one of: $(BENCHMARKS)'; test '$(BENCHMARK)' = list)
 $(BENCHMARKS:%=bench-%): bench-%: $(VENV)/installed-bench $(VENV)/installed-test
 	@$(BIN)/python -m $(bench.$*) $(ARGS)
@@ -264,7 +267,7 @@ screenshots: $(VENV)/installed-test ## renew the picture of the dashboard in the
 	@$(BIN)/python -m scripts.screenshot
 
 .PHONY: release
-release: $(VENV)/installed ## build wheel, sdist and image file into dist/, and check each by installing it
+release: $(VENV)/installed ## build and check wheel, sdist and image file
 	@$(BIN)/python -m scripts.release $(ARGS)
 
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header

@@ -40,12 +40,22 @@ def test_a_node_refuses_to_run_without_assertions() -> None:
     assert "assertions" in done.stderr
 
 
+def make_help(argument: str) -> str:
+    command = ["make", "--no-print-directory", "help", argument]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+
+
 def test_the_commands_of_the_makefile_are_described() -> None:
     makefile = (ROOT / "Makefile").read_text()
     described = set(re.findall(r"^([a-z-]+)[ :].*## ", makefile, re.MULTILINE)) - {"help"}
-    printed = subprocess.run(["make", "help"], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert set(re.findall(r"^  make (\S+) +\S", printed.stdout, re.MULTILINE)) == described
-    assert {"run", "test", "lint", "bench"} <= described
+    assert set(re.findall(r"^  make (\S+) +\S", make_help("ALL=1"), re.MULTILINE)) == described
+
+
+def test_the_help_of_the_makefile_fits_on_a_screen() -> None:
+    lines = make_help("ALL=").splitlines()
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+    assert {"run", "test", "lint", "bench"} <= {line.split()[1] for line in lines if " " in line}
 
 
 def test_the_architecture_page_names_code_that_exists() -> None:
