@@ -90,7 +90,7 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     if page.after is None and page.is_last:
         differences.pop(slot.number, None)
         size = stored_bytes(page.changes, [])
-        if size and not _has_room(slot, size, size, ctx):
+        if size and not _make_room(slot, size, size, ctx):
             return None
         ctx.disks.use(DISK_FACTOR * size)
         return page
@@ -108,7 +108,7 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     else:
         return None
     whole_bytes = known.disk_bytes * (known.read_at - page.common) // len(known.entries)
-    if not _has_room(slot, known.disk_bytes, whole_bytes, ctx):
+    if not _make_room(slot, known.disk_bytes, whole_bytes, ctx):
         del differences[slot.number]
     elif known.entries[-1][0] == known.read_at:
         del differences[slot.number]
@@ -123,8 +123,8 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     return None
 
 
-def _has_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
-    """Return whether a difference fits on the disk beside the others, which give way to the oldest.
+def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
+    """Return whether a difference fits on the disk. The oldest one drops the others if it has to.
 
     Args:
         slot: The receiver.

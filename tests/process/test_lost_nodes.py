@@ -44,10 +44,11 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
             return " ".join(status["problems"])
 
         wait_for(lambda: "keep n2 and n3 switched off" in advice(), "both count as dead")
-        assert "`kvstore replace n2 " in advice()
-        assert "`kvstore leave n2 --force`" in advice()
-        assert "only one copy" in advice()
-        assert "start " not in advice()
+        said = advice()
+        assert "`kvstore replace n2 " in said
+        assert "`kvstore leave n2 --force`" in said
+        assert "only one copy" in said
+        assert "start " not in said
 
         kill(n1)
         cluster.start_node(n1)
