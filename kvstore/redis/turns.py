@@ -6,7 +6,8 @@ turn before it reads the keys, and its batch ends the turn.
 A gateway that wins every race has no reason to do that, so a slow command could lose for ever. One
 that loses during its turn therefore stores a *demand*, and takes a longer turn. While there is a
 demand, all batches outside of a turn fail, and their gateways begin to take turns too.
-Tokens that may not read it, and gateways of release 0.4, ignore it.
+Tokens that may not read it, and gateways of release 0.4, ignore it. The turn of a token that may
+not write the whole database runs out by itself.
 
 This is only about fairness. The conditions on the keys decide whether a batch is right.
 """
@@ -64,7 +65,9 @@ class Turns:
     async def commit(self, writes: list[Write]) -> bytes | None:
         """Write a group's batch as `Store.commit` does. It ends the turn, or fails at a demand."""
         if self._turn_ms:
-            return await self._store.commit([*writes, *self._ending()])
+            with suppress(AuthError):
+                return await self._store.commit([*writes, *self._ending()])
+            return await self._store.commit(writes)
         if self._may_see_demands:
             with suppress(AuthError):
                 return await self._store.commit([*writes, self._no_demand])
@@ -91,7 +94,8 @@ class Turns:
     async def give_up(self) -> None:
         """End the turn of a group that writes nothing."""
         if ending := self._ending():
-            await self._store.commit([*ending])
+            with suppress(AuthError):
+                await self._store.commit([*ending])
 
     def _ending(self) -> list[Delete]:
         """Return the write that ends the turn; none if it is over, as it would end the next one."""

@@ -14,6 +14,7 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, ResponseError
 
 from kvstore.client.address import parse_url
+from kvstore.redis import turns
 from kvstore.redis.server import RedisServer
 from kvstore.security.certificates import create_node_certificate
 from kvstore.security.node_security import NodeSecurity
@@ -82,6 +83,19 @@ async def test_tokens_for_less_than_a_database_change_their_keys(certs, tmp_path
             assert await client("app").get(f"{name}:a") == b"2"
         with pytest.raises(ResponseError, match="may not"):
             await client("part").set("writer:a", 3)
+
+
+async def test_a_token_that_may_not_end_a_turn_obeys_a_demand(certs, tmp_path, monkeypatch):
+    part = {"read": FIRST["read"], "write": [b"{redis:0}kpart:", b"{redis:0}apart:"]}
+    async with secure_gateway(certs, tmp_path, app=FIRST, part=part) as (client, _):
+        assert await client("app").set("demand", 1)
+        monkeypatch.setattr(turns, "DEMAND", b"kdemand")  # the record of that key
+        db = client("part")
+        assert await db.set("part:a", 1)
+        assert await db.incr("part:a") == 2
+        assert not await db.set("part:a", 3, nx=True)
+        with pytest.raises(ResponseError, match="may not"):
+            await db.set("other:a", 1)
 
 
 @pytest.mark.parametrize("own", ["client", "."])  # the second one has an administrator's
