@@ -145,9 +145,8 @@ def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Contex
     if not slot.holds_state:
         slot.save(ctx)  # so that a node that restarts knows where an unfinished copy lies
     copy = Copy(chunk.ballot, source, content, ctx.now_ms)
-    if (waiting := ctx.disks.waiting.get(slot.number)) is not None:
-        copy.fits = ctx.disks.has_room(waiting.needs_bytes)
-        copy.counted_to = None if copy.fits else b""  # the slot may have become smaller
+    if slot.number in ctx.disks.waiting:
+        copy.counted_to = b""  # count first: the slot's size may have changed meanwhile
     take_log(copy, head.entries, ctx)
     return copy
 

@@ -41,7 +41,7 @@ FORGET_MS = 10_000
 class Difference:
     """The pages that have arrived."""
 
-    __slots__ = ("entries", "origin", "read_at", "records", "size_bytes", "source", "taken_ms")
+    __slots__ = ("content_bytes", "entries", "origin", "read_at", "records", "source", "taken_ms")
 
     def __init__(self, source: NodeId, origin: tuple[object, ...]) -> None:
         self.source = source
@@ -51,12 +51,17 @@ class Difference:
         self.records: dict[bytes, bytes | None] = {}
         self.read_at = 0
         """The source's sequence when it read the newest page."""
-        self.size_bytes = self.taken_ms = 0
+        self.content_bytes = self.taken_ms = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """What it takes in memory."""
+        return self.content_bytes + ROW_BYTES * (len(self.entries) + len(self.records))
 
     @property
     def disk_bytes(self) -> int:
         """The room that it needs to be stored."""
-        return DISK_FACTOR * self.size_bytes
+        return DISK_FACTOR * self.content_bytes
 
     def is_continued_by(self, page: Content) -> bool:
         """Return whether this is the next page, and was not read before the last one."""
@@ -64,11 +69,12 @@ class Difference:
         return page.after == end and page.position.sequence >= self.read_at
 
     def add(self, page: Content, now_ms: int) -> None:
+        records = self.records
+        replaced = [(key, records[key]) for key, _ in page.changes if key in records]
+        self.content_bytes += stored_bytes(page.changes, page.entries) - stored_bytes(replaced, [])
         self.entries += page.entries
-        self.records.update(page.changes)
+        records.update(page.changes)
         self.read_at, self.taken_ms = page.position.sequence, now_ms
-        self.size_bytes += ROW_BYTES * (len(page.entries) + len(page.changes))
-        self.size_bytes += stored_bytes(page.changes, page.entries)
 
 
 def stored_bytes(
@@ -90,6 +96,7 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     if page.after is None and page.is_last:
         differences.pop(slot.number, None)
         size = stored_bytes(page.changes, [])
+        # One page may be twice in the rest of the reserve: deletes may be waiting for it.
         if size and not _make_room(slot, size, size, ctx):
             return None
         ctx.disks.use(DISK_FACTOR * size)
@@ -108,6 +115,7 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     else:
         return None
     whole_bytes = known.disk_bytes * (known.read_at - page.common) // len(known.entries)
+    whole_bytes = max(known.disk_bytes, min(whole_bytes, DISK_FACTOR * DIFFERENCE_BYTES_MAX))
     if not _make_room(slot, known.disk_bytes, whole_bytes, ctx):
         del differences[slot.number]
     elif known.entries[-1][0] == known.read_at:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
-from kvstore.cluster.operations import Code, Delete, Incr, Stale
+from kvstore.cluster.operations import Code, Delete, Incr, Put, Stale
 from kvstore.cluster.replication import difference, id_index, key_log, retention, space, transfer
 from kvstore.cluster.replication.messages import Chunk, Install, More
 from kvstore.cluster.replication.survivors import Rescue, held_copy
@@ -422,6 +423,47 @@ def test_a_difference_that_waits_names_the_room_for_all_its_pages():
     c.nodes[3].table.set_full(full=False, spare_bytes=needs * 11 // 10)
     c.calm_down()
     assert slots_up_to_date(c) == 1
+
+
+def put_large(c, key):
+    value = msgspec.Raw(msgspec.msgpack.encode(bytes(50_000)))
+    c.submit(1, c.new(Put(key, value), slot=SLOT, seen=seen(c, 1, SLOT)))
+
+
+def come_back(c, spare_bytes):
+    c.nodes[1].end_tick()
+    c.settle()
+    c.drop(1, 3)
+    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
+    c.reconnect(3)
+    c.calm_down()
+    return c.nodes[3].table.disks
+
+
+def test_a_key_that_is_in_every_page_of_a_difference_needs_room_once():
+    c = upgraded()
+    c.isolate(3)
+    for _ in range(100):
+        put_large(c, b"hot")
+    come_back(c, 115_000)
+    assert_equal(c)
+
+
+def test_a_difference_names_no_more_room_than_the_largest_one_needs(monkeypatch):
+    monkeypatch.setattr(difference, "DIFFERENCE_BYTES_MAX", 200_000)
+    c = upgraded()
+    c.isolate(3)
+    put_large(c, b"k")
+    write(c, 500)
+    assert 100_000 < come_back(c, 60_000).waiting[SLOT].needs_bytes <= 400_000
+
+
+def test_a_whole_copy_that_has_waited_is_counted_again_since_the_slot_may_have_grown(monkeypatch):
+    c = behind_with_room(2_000, monkeypatch)
+    miss(c, 1_000, keys=1_000)
+    disks = come_back(c, 4_000)
+    assert disks.waiting[SLOT].needs_bytes > 20_000
+    assert disks.spare_bytes >= 2_000
 
 
 def test_a_whole_copy_brings_a_long_log_in_pages():
