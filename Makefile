@@ -229,13 +229,12 @@ fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis
 	@PYTHONPATH="$(CURDIR)/$(VENV)/schemathesis" $(BIN)/python -m tests.fuzz.http_api $(ARGS)
 
 # The benchmarks, each with the arguments of `python -m`. docs/benchmarks.md says what they measure.
-RELEASE ?= 2328b7a
 bench.backup := scripts.backup
 bench.compare := scripts.compare
 bench.failover := scripts.faults.failover
 bench.fairness := scripts.faults.fairness
 bench.faults := scripts.compare.faults
-bench.gateway := scripts.speed.gateway 2328b7a
+bench.gateway := scripts.speed.gateway
 bench.gossip := scripts.models.gossip
 bench.large := scripts.compare.large
 bench.membership := scripts.faults.membership $(if $(KEYS),--keys $(KEYS)) $(if $(PAGE),--page $(PAGE))

@@ -9,7 +9,7 @@
         db.get("city:2950159")
 
 Each name is loaded when it is first used. So a node does not spend time and memory on the client,
-and Ctrl-C ends a command quietly from its first moment on.
+and Ctrl-C ends a command quietly from the start.
 """
 
 import os

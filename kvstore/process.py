@@ -66,11 +66,10 @@ OPEN_FILES_KEPT: Final = 1_024
 refused."""
 
 LOST_DISK_STATUS: Final = 74
-"""Exit status when the disk has failed (EX_IOERR)."""
-
+"""The disk has failed (EX_IOERR)."""
 
 BROKEN_INVARIANT_STATUS: Final = 70
-"""Exit status when an assertion has failed (EX_SOFTWARE)."""
+"""An assertion has failed (EX_SOFTWARE)."""
 
 
 def run_node(settings: NodeSettings) -> int:

@@ -58,8 +58,8 @@ class Expiry:
 
     def __init__(self, slots: Sequence[Slot | None]) -> None:
         self._slots = slots
-        self._turns: deque[int] = deque()
-        """Due slots that have not had their turn in this round."""
+        self._due_slots: deque[int] = deque()
+        """The due slots that this round has not reached yet."""
         self._proposed: dict[int, Position] = {}
         """Slot -> the position of its last deletes."""
         self._awaited: int | None = None
@@ -81,24 +81,24 @@ class Expiry:
             self._step(ctx)
 
     def _step(self, ctx: Context) -> None:
-        if not self._turns and _is_any_due(ctx):
-            self._turns.extend(n for n, at_ms in ctx.expiries.items() if at_ms <= ctx.unix_ms)
+        if not self._due_slots and _is_any_due(ctx):
+            self._due_slots.extend(n for n, ms in ctx.expiries.items() if ms <= ctx.unix_ms)
         credit = min(2 * ctx.expiry_work, EXPIRY_EXTRA_KEYS_MAX)
         found, left = self._find(EXPIRY_TICK_KEYS_MAX + credit, ctx)
         self._awaited = None
         for due in found:  # only now: a read of the index after a write costs a batch of its own
             self._carry_out(due, ctx)
-        is_due = bool(self._turns) or _is_any_due(ctx)
+        is_due = bool(self._due_slots) or _is_any_due(ctx)
         ctx.expiry_work = max(min(credit, left), 0) // 2 if is_due else 0
         if not is_due:
             self._awaited = None
         self.is_behind = is_due or not ctx.store.has_expiry_index
 
     def _find(self, work: int, ctx: Context) -> tuple[list[_Due], int]:
-        """Give slots their turn; return what is due in them, and how much work is left."""
+        """Go on with the round; return what is due in its slots, and how much work is left."""
         found: list[_Due] = []
-        while self._turns and work > 0:
-            number = self._turns.popleft()
+        while self._due_slots and work > 0:
+            number = self._due_slots.popleft()
             slot = self._slots[number]
             primary = slot.role if slot is not None else None
             if slot is None or not isinstance(primary, Primary):

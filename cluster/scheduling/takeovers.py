@@ -198,7 +198,7 @@ class Takeovers:
         self._requested_ms = self._ctx.now_ms
 
     def take_over_now(self, number: int) -> None:
-        """Take a slot over before all others, if it is this node's turn: a request waits for it."""
+        """Take a slot over before others, if this node's delay is over: a request waits for it."""
         at_ms = self.orphans.get(number)
         if at_ms is not None and max(at_ms, self._due_ms(number)) <= self._ctx.now_ms:
             self.expect_requests()

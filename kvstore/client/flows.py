@@ -84,6 +84,9 @@ UPDATE_SECONDS_MIN: Final = 0.002
 """With less time left an update gives up, as another attempt could not end in time."""
 
 Consistency = Literal["linearizable", "eventual"]
+"""What a read may return. By default it is linearizable: the newest acknowledged write. An eventual
+read is answered by one copy, and may be stale."""
+
 LINEARIZABLE: Final = "linearizable"
 CONSISTENCIES: Final = (LINEARIZABLE, "eventual")
 

@@ -29,7 +29,7 @@ class Flushes:
     def __init__(self, database: Database) -> None:
         self._database = database
         self._tasks: set[asyncio.Task[None]] = set()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         """A flush that was given up must not delete what its client writes after a second one."""
 
     async def flush(self) -> None:
@@ -48,7 +48,7 @@ class Flushes:
             log.warning("FLUSHDB has not deleted all keys", error=str(error))
 
     async def _delete_all(self) -> None:
-        async with self._turn:
+        async with self._lock:
             async for names in self._database.all_names():
                 by_partition: dict[Partition, list[bytes]] = {}
                 for name in names:

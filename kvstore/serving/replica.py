@@ -5,9 +5,9 @@ an engine of its own and must answer some prompts (`engine`) before it replaces 
 
 - With memory for two models, the old engine serves until the new one is ready, and then finishes
   what it has begun.
-- With memory for one, the replicas of a model take turns, so that the others serve meanwhile. Each
-  downloads the files before its turn, and stops its engine before it starts the new one. Its turn
-  lasts until it serves again or has failed, also if another revision is promoted meanwhile.
+- With memory for one, one replica of a model changes at a time, so that the others serve. Each
+  downloads the files, takes the *rollout lock*, and stops its engine before it starts the new one.
+  It keeps the lock until it serves again or has failed, also if another revision is promoted.
 
 If a revision fails that has never run, it is *refused*: the replica goes on with the old one, and
 notes the reason in the store, so that others do not give up their engines, too. A revision that has
@@ -99,7 +99,7 @@ class Replica:
         self._grace_s = grace_s
         self._registry = AsyncRegistry(db, cache_limit=cache_limit)
         self._trials = AsyncTrials(db, model)
-        self._turn = recipes.lease(db, rollout_lock_key(model), ttl=2 * TTL_S)
+        self._rollout_lock = recipes.lease(db, rollout_lock_key(model), ttl=2 * TTL_S)
         self._has_written = False
         """Whether an engine of this replica has written text. Then each later one must."""
         self._wanted: int | None = EXTERNAL if settings.url else None
@@ -171,7 +171,7 @@ class Replica:
             name: A name that no other replica has.
         """
         self._url, self._name = url, name
-        self._turn.value = name
+        self._rollout_lock.value = name
         key = replica_key(self.model, name)
         async with (
             recipes.announce(self._db, key, self._record(), ttl=TTL_S) as announcement,
@@ -182,7 +182,7 @@ class Replica:
             finally:
                 self._retire()
                 self._tell("the replica is ending")
-                await self._turn.release()
+                await self._rollout_lock.release()
                 await self._all_retired()
 
     async def _keep_announcing(self, announcement: AsyncAnnouncement) -> None:
@@ -218,12 +218,12 @@ class Replica:
                 pause_s = PAUSE_S
 
     async def _attempt(self) -> None:
-        """Try to serve the wanted revision. If news leave it without an engine, keep the turn."""
+        """Try to serve the wanted revision. If news leave it without an engine, keep the lock."""
         try:
             await self._until_news(self._serve_wanted())
         finally:
             if self.engine is not None or not self._news.is_set():
-                await self._turn.release()
+                await self._rollout_lock.release()
 
     async def _pause(self, pause_s: float) -> None:
         """Wait before the next attempt; less long if a refused revision is promoted again."""
@@ -278,10 +278,10 @@ class Replica:
             await self._try(wanted, folder)
 
     async def _try(self, wanted: int, folder: Path) -> None:
-        """Wait for this replica's turn, and try a revision."""
+        """Wait for the rollout lock, and try a revision."""
         if self._room == 1 and self.engine is not None:
             self._tell("waiting for its turn")
-            await self._turn.acquire()
+            await self._rollout_lock.acquire()
         has_run = await self._has_run(wanted)
         self._tell("starting")
         try:

@@ -66,7 +66,7 @@ def page() -> Iterator[str]:
     yield (
         "The names on this page and the [errors](errors.md) are public: later releases keep them "
         "working. Other modules and names may change. [Python client](../use/python.md) is the "
-        "guide."
+        "guide. `kvstore.__version__` is the [release's number](../operate/upgrading.md)."
     )
     objects = [each for each in public_objects() if not is_error(each[2])]
     by_name = {name: item for _, name, item in objects}

@@ -25,7 +25,7 @@ import click
 import kvstore
 from kvstore.models import Registry
 from scripts.common.cluster import free_ports, new_cluster, running
-from scripts.common.earlier_release import running_from, source_of
+from scripts.common.earlier_release import LAST_RELEASE, running_from, source_of
 from scripts.common.figures import columns
 from scripts.common.runner import measuring
 from scripts.speed import paced_engine
@@ -60,11 +60,11 @@ class Candidate(NamedTuple):
 
 
 @click.command()
-@click.argument("release")
+@click.argument("release", default=LAST_RELEASE)
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
 @click.option("--streams", type=click.IntRange(1), default=128, show_default=True)
 def main(release: str, rounds: int, streams: int) -> None:
-    """Compare with RELEASE, a commit of this checkout, and with nginx if it is on the PATH."""
+    """Compare with the commit RELEASE (default: the last release), and any nginx on the PATH."""
     with measuring() as directory, ExitStack() as stack:
         cluster = stack.enter_context(running(new_cluster(directory / "store", nodes=1)))
         candidates = _start(stack, directory, cluster.url, release)

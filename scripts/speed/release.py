@@ -13,7 +13,7 @@ import click
 from rich.console import Console
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import source_of
+from scripts.common.earlier_release import LAST_RELEASE, source_of
 from scripts.common.figures import Meter, columns
 from scripts.common.machine import examine
 from scripts.common.runner import measuring
@@ -32,12 +32,12 @@ WARM_UP_S: Final = 0.3
 
 
 @click.command()
-@click.argument("release")
+@click.argument("release", default=LAST_RELEASE)
 @click.option("--only", "names", type=click.Choice(list(PHASES)), multiple=True, default=CHOSEN)
 @click.option("--rounds", type=click.IntRange(1), default=41, show_default=True)
 @click.option("--seconds", type=float, default=0.25, show_default=True, help="Length of a phase.")
 def main(release: str, names: tuple[str, ...], rounds: int, seconds: float) -> None:
-    """Compare with RELEASE, a commit of this checkout."""
+    """Compare with the commit RELEASE (default: the last release)."""
     lines = [["PHASE", f"{release} US", "TODAY US", "RATIO", "LEAST", "MOST"]]
     with measuring() as directory:
         click.echo("\n".join(examine(directory).lines()))

@@ -52,7 +52,7 @@ def test_langchain_talks_to_transformers(db, cluster, tmp_path, monkeypatch):
     program = str(Path(sys.executable).with_name("transformers"))
     engine = (program, "serve", "{model}", "--host", "127.0.0.1", "--port", "{port}")
     with services(cluster.url, tmp_path) as run:
-        run.replica("small", engine=engine, patience_s=600)
+        run.replica("small", engine=engine, timeout_s=600)
         url = f"{run.gateway().url}/v1"
         chat = langchain.ChatOpenAI(model="small", base_url=url, api_key="none", max_tokens=8)
         answer = chat.invoke("Hello")

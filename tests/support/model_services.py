@@ -59,9 +59,9 @@ class Services:
         self._folder = folder
         self._parts = []
 
-    def replica(self, model, *options, engine=ENGINE, patience_s=WAIT_S):
+    def replica(self, model, *options, engine=ENGINE, timeout_s=WAIT_S):
         part = self._start("serve", model, "--grace", "5s", *options, "--", *engine)
-        wait_for(lambda: part.has_logged("revision served"), "it serves a revision", patience_s)
+        wait_for(lambda: part.has_logged("revision served"), "it serves a revision", timeout_s)
         return part
 
     def external(self, model, url, *options):

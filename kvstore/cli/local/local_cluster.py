@@ -182,6 +182,13 @@ class LocalNode:
 class LocalCluster:
     """The nodes ``n1`` to ``n<count>`` with their data under one directory.
 
+    Args:
+        directory: Each node has a folder in it.
+        count: The number of nodes.
+        port: The first node's port for clients and peers. The others take the following ones.
+        http_port: The same for HTTP.
+        extra: Further options of `kvstore serve`.
+
     Raises:
         SetupError: The directory holds a cluster of another size, or cannot be created; or this
             Python has no storage engine.

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.filterwarnings("default"),  # those of the libraries are not ours
 ]
 
-PATIENCE_S = 300
+TIMEOUT_S = 300
 LLAMA = ("llama-server", "-m", "{model}/model.gguf", "--host", "127.0.0.1", "--port", "{port}")
 SMALL = ("--threads", "1", "--ctx-size", "512", "--parallel", "1")
 
@@ -59,12 +59,12 @@ class Service:
     def __init__(self, files, db, services):
         self.weights, self.db, self.services = files / "chat/model.gguf", db, services
         self.run("publish", "chat", self.weights, "--promote")
-        self.url = services.gateway("--wait", f"{PATIENCE_S}s").url
+        self.url = services.gateway("--wait", f"{TIMEOUT_S}s").url
         self.replicas = [self.replica("chat") for _ in range(2)]
 
     def replica(self, model, *options):
-        engine, grace = (*LLAMA, *SMALL, *options), f"--grace={PATIENCE_S}s"
-        return self.services.replica(model, grace, engine=engine, patience_s=PATIENCE_S)
+        engine, grace = (*LLAMA, *SMALL, *options), f"--grace={TIMEOUT_S}s"
+        return self.services.replica(model, grace, engine=engine, timeout_s=TIMEOUT_S)
 
     def run(self, *arguments, status=0):
         done = command("models", *map(str, arguments), url=self.services.url)
@@ -83,7 +83,7 @@ class Service:
         def served():
             return [record.revision for record in replicas_of(self.db, "chat").values()]
 
-        wait_for(lambda: served() == [revision] * 2, f"both serve {revision}", PATIENCE_S)
+        wait_for(lambda: served() == [revision] * 2, f"both serve {revision}", TIMEOUT_S)
 
     def openai(self):
         import openai
