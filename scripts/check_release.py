@@ -44,7 +44,7 @@ class Part(NamedTuple):
     """Judges the output of a command whose exit status does not tell."""
 
 
-REDIS_FAILURES_KNOWN: Final = {"redis": 134, "celery": 5}
+REDIS_FAILURES_KNOWN: Final = {"redis": 114, "celery": 5}
 """Tests of others that fail, for the reasons in `docs/use/redis.md`."""
 
 
