@@ -114,8 +114,9 @@ def check(topology: Topology) -> None:
     assert sum(shares.values()) == pytest.approx(sum(held.values()))
     weights = [node.weight for node in topology.nodes if node.is_active]
     if max(weights) <= 8 * min(weights):  # otherwise weights and zones may contradict each other
+        slack = 1 if topology.slot_count > len(weights) else 2  # zones leave little choice then
         for id_, share in shares.items():
-            assert held[id_] <= 1.1 * share + 1, (id_, share)
+            assert held[id_] <= 1.1 * share + slack, (id_, share)
 
 
 @st.composite
@@ -132,6 +133,11 @@ def topologies(draw: st.DrawFn) -> Topology:
 @given(topologies())
 def test_any_cluster_is_founded_with_its_slots_spread(topology: Topology) -> None:
     check(topology)
+
+
+def test_as_few_slots_as_nodes_are_spread_over_uneven_zones() -> None:
+    nodes = [node(number, zone, 1.0) for number, zone in enumerate("baaaabab", 1)]
+    check(found_topology("c1", "test", nodes, slot_count=8, replicas=3))
 
 
 @given(topologies())
