@@ -346,14 +346,22 @@ def test_r11_a_primary_that_has_trimmed_alone_needs_no_whole_log():
     assert_equal(c)
 
 
+def come_back(c, spare_bytes):
+    c.nodes[1].end_tick()
+    c.settle()
+    c.drop(1, 3)
+    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
+    c.reconnect(3)
+    c.calm_down()
+    return c.nodes[3].table.disks
+
+
 def behind_with_room(spare_bytes, monkeypatch):
     """Return a cluster in which node 3 needs a whole copy of some 3,000 bytes."""
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 200)
     c = Cluster()
     miss(c, 100, keys=100)
-    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
-    c.reconnect(3)
-    c.calm_down()
+    come_back(c, spare_bytes)
     return c
 
 
@@ -393,10 +401,7 @@ def behind_in_three_slots(writes, spare_bytes):
     c.isolate(3)
     for slot in range(3):
         write(c, writes, slot=slot, keys=writes)
-    c.drop(1, 3)
-    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
-    c.reconnect(3)
-    c.calm_down()
+    come_back(c, spare_bytes)
     return c
 
 
@@ -428,16 +433,6 @@ def test_a_difference_that_waits_names_the_room_for_all_its_pages():
 def put_large(c, key):
     value = msgspec.Raw(msgspec.msgpack.encode(bytes(50_000)))
     c.submit(1, c.new(Put(key, value), slot=SLOT, seen=seen(c, 1, SLOT)))
-
-
-def come_back(c, spare_bytes):
-    c.nodes[1].end_tick()
-    c.settle()
-    c.drop(1, 3)
-    c.nodes[3].table.set_full(full=False, spare_bytes=spare_bytes)
-    c.reconnect(3)
-    c.calm_down()
-    return c.nodes[3].table.disks
 
 
 def test_a_key_that_is_in_every_page_of_a_difference_needs_room_once():
