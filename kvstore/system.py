@@ -82,7 +82,7 @@ _NO_NAME_ON_WINDOWS: Final = re.compile(
 """Matches file names that Windows forbids, by the rules of `ntpath.isreserved`, which is new in
 Python 3.13."""
 
-_MAC_RETRY_SECONDS: Final = 0x80
+_MAC_RETRY_S: Final = 0x80
 """The socket option ``TCP_RXT_CONNDROPTIME`` of macOS, for which Python has no constant."""
 
 _MAC_UNSENT_BYTES: Final = 0x1024
@@ -315,7 +315,7 @@ def break_when_unacknowledged(sock: socket.socket, after_ms: int) -> None:
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         set_option(sock, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, after_ms)
     elif sys.platform == "darwin":
-        set_option(sock, socket.IPPROTO_TCP, _MAC_RETRY_SECONDS, -(-after_ms // 1_000))
+        set_option(sock, socket.IPPROTO_TCP, _MAC_RETRY_S, -(-after_ms // 1_000))
 
 
 def probe_when_silent(sock: socket.socket, every_s: int, probes_max: int) -> None:

@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from typing import Final
 
-LATENCY_BOUNDS_SECONDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 1.0, 5.0)
+LATENCY_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 1.0, 5.0)
 """Upper bounds of the latency buckets: close together where most answers fall, and few in all."""
 
 
@@ -24,19 +24,19 @@ class Tally:
 
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
-        self.buckets = [0] * (len(LATENCY_BOUNDS_SECONDS) + 1)
+        self.buckets = [0] * (len(LATENCY_BOUNDS_S) + 1)
         self._seconds = 0.0
 
     def add(self, outcome: str, seconds: float, count: int = 1) -> None:
         """Record `count` requests with this outcome and latency. Takes less than a microsecond."""
         self.outcomes[outcome] += count
-        self.buckets[bisect_left(LATENCY_BOUNDS_SECONDS, seconds)] += count
+        self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += count
         self._seconds += seconds * count
 
     def histogram(self) -> tuple[list[tuple[str, float]], float]:
         """Return the cumulative latency buckets for Prometheus, and the latency sum in seconds."""
         total, buckets = 0, []
-        for bound, count in zip((*LATENCY_BOUNDS_SECONDS, "+Inf"), self.buckets, strict=True):
+        for bound, count in zip((*LATENCY_BOUNDS_S, "+Inf"), self.buckets, strict=True):
             total += count
             buckets.append((str(bound), float(total)))
         return buckets, self._seconds

@@ -33,19 +33,19 @@ if TYPE_CHECKING:
     from kvstore.backup.contents import Row
     from kvstore.client.lowlevel import Target
 
-TAKE_SECONDS: Final = 70.0
+TAKE_S: Final = 70.0
 """Timeout for the nodes to agree on a snapshot."""
 
-LEADER_SECONDS: Final = 20.0
+LEADER_S: Final = 20.0
 """A slot without a leader for this time is left out: two of its nodes are dead or cut off."""
 
-PAUSE_SECONDS: Final = 1.0
+PAUSE_S: Final = 1.0
 """Pause between two attempts to take a snapshot. Each attempt briefly delays writes."""
 
-ANSWER_SECONDS: Final = 30.0
+ANSWER_S: Final = 30.0
 """Timeout for reading one page. A node that needs longer counts as lost."""
 
-RENEW_SECONDS: Final = 15.0
+RENEW_S: Final = 15.0
 
 
 class SnapshotLost(Exception):
@@ -67,7 +67,7 @@ class Nodes:
             for _ in range(2)
         )
         self._core = ClientCore(target.seeds)
-        self._driver = AsyncDriver(self._core, of_client, ANSWER_SECONDS)
+        self._driver = AsyncDriver(self._core, of_client, ANSWER_S)
         self._ids = count(1)
 
     @property
@@ -92,17 +92,17 @@ class Nodes:
             Unavailable: the nodes did not agree on a snapshot in time.
         """
         begun, why = self._core.now(), "no node answers"
-        await self._driver.run(self._core.ready(begun + TAKE_SECONDS))
+        await self._driver.run(self._core.ready(begun + TAKE_S))
         for address in cycle(self._core.table.addresses):
             passed = self._core.now() - begun
-            if passed >= TAKE_SECONDS:
+            if passed >= TAKE_S:
                 break
             take = TakeSnapshot(partial=True, knows_transactions=True)
-            answer = await self._ask(address, take, TAKE_SECONDS - passed)
+            answer = await self._ask(address, take, TAKE_S - passed)
             if isinstance(answer, Snapshot):
                 missing, slots = answer.holders.count([]), len(answer.holders)
                 is_complete = not missing and not answer.may_split_transactions
-                if is_complete or (missing < slots and passed >= LEADER_SECONDS):
+                if is_complete or (missing < slots and passed >= LEADER_S):
                     return answer
                 await self.end(answer, is_complete=False)
                 answer = NoSnapshot(
@@ -113,13 +113,13 @@ class Nodes:
             if isinstance(answer, NoSnapshot) and answer.why != why:
                 why = answer.why
                 say(why)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_S)
         raise Unavailable(f"the nodes did not agree on a snapshot: {why}")
 
     async def keep(self, snapshot: Snapshot) -> None:
         """Renew the snapshot on the nodes periodically, until this task is cancelled."""
         while True:
-            await asyncio.sleep(RENEW_SECONDS)
+            await asyncio.sleep(RENEW_S)
             await self._tell_all(snapshot, RenewSnapshot(snapshot.snapshot))
 
     async def end(self, snapshot: Snapshot, *, is_complete: bool) -> None:
@@ -142,9 +142,7 @@ class Nodes:
         after = b""
         while True:
             begun = self._core.now()
-            page = await self._ask(
-                address, ReadSnapshot(snapshot.snapshot, slot, after), ANSWER_SECONDS
-            )
+            page = await self._ask(address, ReadSnapshot(snapshot.snapshot, slot, after), ANSWER_S)
             if not isinstance(page, Rows):
                 why = page.why if isinstance(page, NoSnapshot) else "it does not answer"
                 raise SnapshotLost(f"{address}: {why}")
@@ -169,7 +167,7 @@ class Nodes:
         content, at = Content(self._core, key, record), 0
         while at < content.size:
             begun = self._core.now()
-            reading = self._driver.run(content.read(at, content.size, begun + ANSWER_SECONDS))
+            reading = self._driver.run(content.read(at, content.size, begun + ANSWER_S))
             try:
                 pieces = asyncio.run_coroutine_threadsafe(reading, loop).result()
             except ValueReplaced:
@@ -190,5 +188,5 @@ class Nodes:
         return reply.answer if isinstance(reply, SnapshotReply) else None
 
     async def _tell_all(self, snapshot: Snapshot, ask: RenewSnapshot | EndSnapshot) -> None:
-        telling = (self._ask(address, ask, ANSWER_SECONDS) for address in snapshot.nodes)
+        telling = (self._ask(address, ask, ANSWER_S) for address in snapshot.nodes)
         await asyncio.gather(*telling, return_exceptions=True)

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 RESCUES_AT_ONCE: Final = 64
 """Number of slots recovered per request, which blocks the node for some tens of milliseconds."""
 
-SERVED_SECONDS_MAX: Final = 60.0
+SERVED_S_MAX: Final = 60.0
 LOOK_INTERVAL_S: Final = 0.5
 
 MAY_BE_MISSING: Final = (
@@ -154,7 +154,7 @@ class Survivors:
         That shows that the slot's recovered state has reached a quorum.
         """
         now = asyncio.get_running_loop().time
-        until = now() + SERVED_SECONDS_MAX
+        until = now() + SERVED_S_MAX
         while True:
             for reply in await asyncio.gather(*map(self._ask, self.nodes)):
                 if isinstance(reply, LossReply) and reply.survivor:

@@ -21,7 +21,7 @@ from kvstore.json_values import dump_json
 if TYPE_CHECKING:
     from kvstore.client import Watch, WatchEvent
 
-SAVE_SECONDS: Final = 1.0
+SAVE_S: Final = 1.0
 """How often the position is written to the file of --resume."""
 
 
@@ -74,7 +74,7 @@ def watch(
         try:
             left = limit
             while left is None or left > 0:
-                event = events.poll(SAVE_SECONDS)
+                event = events.poll(SAVE_S)
                 if event is not None:
                     _print_event(event, output)
                     printed = event
@@ -100,8 +100,8 @@ class _Position:
 
     @property
     def is_old(self) -> bool:
-        """Whether `SAVE_SECONDS` have passed since the watch's resume token was last saved."""
-        return time.monotonic() - self._kept_at >= SAVE_SECONDS
+        """Whether `SAVE_S` have passed since the watch's resume token was last saved."""
+        return time.monotonic() - self._kept_at >= SAVE_S
 
     def keep(self, latest: Watch | WatchEvent) -> None:
         """Save the resume token of ``latest`` to the ``--resume`` file, if there is one.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
 TIMEOUT_SECONDS_DEFAULT: Final = 5.0
-CONNECT_TIMEOUT_SECONDS_DEFAULT: Final = 2.0
+CONNECT_TIMEOUT_S_DEFAULT: Final = 2.0
 SECONDS_MAX: Final = 1_000_000.0
 """Cap on timeouts, in seconds (eleven days). Callers who pass more mean "for ever", and
 `select.poll` cannot wait longer than about twice this."""
@@ -105,9 +105,7 @@ def parse_url(
     return Target(
         list(dict.fromkeys(seeds)),
         check_seconds(settings["timeout"], TIMEOUT_SECONDS_DEFAULT, "timeout"),
-        check_seconds(
-            settings["connect_timeout"], CONNECT_TIMEOUT_SECONDS_DEFAULT, "connect_timeout"
-        ),
+        check_seconds(settings["connect_timeout"], CONNECT_TIMEOUT_S_DEFAULT, "connect_timeout"),
         credentials,
     )
 

@@ -40,12 +40,12 @@ from kvstore.client.exchange import (
 )
 from kvstore.client.operation_id import OperationId, OwnId
 from kvstore.client.retry import (
-    ANSWER_SECONDS_MIN,
+    ANSWER_S_MIN,
     CREDITS_MAX,
     RetryBudget,
-    attempt_seconds,
-    backoff_seconds,
+    attempt_timeout_s,
     node_ms,
+    retry_delay_s,
 )
 from kvstore.client.routing import NOBODY, RoutingTable
 from kvstore.client.runs import Run, chunks, grouped, own_numbers
@@ -83,10 +83,10 @@ UNKNOWN_ANSWERS_MAX: Final = 4
 """Limit on retries of a write after "unknown" answers. Its outcome then stays unknown, because
 the key log no longer has its id."""
 
-_FIRST_ATTEMPT_SECONDS: Final = attempt_seconds(0, 1, 0)
-_FETCH_SECONDS: Final = 1.0
+_FIRST_ATTEMPT_S: Final = attempt_timeout_s(0, 1, 0)
+_FETCH_S: Final = 1.0
 """Minimum interval between two refreshes of the routing table."""
-_FETCH_WAIT_SECONDS: Final = 0.002
+_FETCH_WAIT_S: Final = 0.002
 SMALL_BYTES: Final = 4_096
 _Versioned = Done | Deleted | Number
 _VERSIONED: Final = frozenset((Done, Deleted, Number))
@@ -180,7 +180,7 @@ class ClientCore:
         while not table.known:
             now = self.now()
             if self._fetching_since > float("-inf") and now < deadline:
-                yield Pause(_FETCH_WAIT_SECONDS)
+                yield Pause(_FETCH_WAIT_S)
                 continue
             try:
                 self._fetching_since = now
@@ -197,7 +197,7 @@ class ClientCore:
             if over or all(failure.permanent for failure in failures):
                 raise table.unusable(reasons)
             table.warn_of_retry(attempt, reasons)
-            yield Pause(min(backoff_seconds(attempt + 2, self.chance), deadline - self.now()))
+            yield Pause(min(retry_delay_s(attempt + 2, self.chance), deadline - self.now()))
 
     def refresh(self, deadline: float) -> Flow[None]:
         """Fetch what has changed in the routing table, if a node answers."""
@@ -294,7 +294,7 @@ class ClientCore:
         self._has_asked = True
         slot, now = slot_of(key, self.table.slot_count), self.now()
         run = Run(self.client_id, self._draw(1), [0], [op], [slot], [], self.table.seeds[0])
-        send = self._request(run, now, deadline, _FIRST_ATTEMPT_SECONDS)
+        send = self._request(run, now, deadline, _FIRST_ATTEMPT_S)
         reply = (yield Exchange([send], deadline))[0]
         if isinstance(reply, Response) and len(reply.results) == 1:
             return None if type(reply.results[0]) in _OPEN else reply.results[0]
@@ -334,7 +334,7 @@ class ClientCore:
             if not primary or table.avoided:
                 address = table.resolve(primary, now)
             if self._budget.credits >= 1.0:
-                attempt_s = _FIRST_ATTEMPT_SECONDS
+                attempt_s = _FIRST_ATTEMPT_S
         else:
             primary = address = table.addresses[0]
         seen = [] if type(op) in READS else [table.positions[slot]]
@@ -396,18 +396,20 @@ class ClientCore:
             attempt = max([run.attempts for run in due])
             attempt_s, limit = deadline - now, deadline
             if self._may_ask_again():
-                attempt_s = attempt_seconds(attempt, sum([len(run.ops) for run in due]), size_bytes)
+                attempt_s = attempt_timeout_s(
+                    attempt, sum([len(run.ops) for run in due]), size_bytes
+                )
             sends = [self._request(run, now, deadline, attempt_s) for run in due]
             if sends[0].waits_for_turn and self._may_ask_again():
                 limit = (now + deadline) / 2
-            fetch = now >= self.table.refresh_at and now - self._fetching_since > _FETCH_SECONDS
+            fetch = now >= self.table.refresh_at and now - self._fetching_since > _FETCH_S
             if fetch:
                 self._fetching_since = now
                 sends.append(self.table.query(sends[0].address, next(self._frame_ids)))
             replies = yield Exchange(sends, limit)
             begun, now = now, self.now()
             if len(sends) == 1 and _is_small(replies[0]):
-                self.table.note_seconds(sends[0].address, now - begun)
+                self.table.note_s(sends[0].address, now - begun)
             if fetch and isinstance(routes := replies[-1], Routes):
                 self._fetching_since = float("-inf")
                 self.table.load(routes, now, sends[-1].address)
@@ -515,14 +517,14 @@ class ClientCore:
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()
         silent = _is_silence(reply) or (isinstance(reply, NotSent) and reply.permanent)
-        if not isinstance(reply, TimedOut) or now - run.node_until > ANSWER_SECONDS_MIN:
+        if not isinstance(reply, TimedOut) or now - run.node_until > ANSWER_S_MIN:
             self.table.note_failure(address, now, silent=silent)  # skipped if it had no time
         if isinstance(reply, TimedOut):
             self._budget.spend(now)
         if not isinstance(reply, NotSent):  # R5: the request may have arrived
             run.retry = run.ambiguous = True
         run.asked, run.why = address, reply.detail
-        run.due = now if run.attempts == 0 else now + backoff_seconds(run.attempts, self.chance)
+        run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self.chance)
         run.attempts += 1
 
     def _take(
@@ -561,7 +563,7 @@ class ClientCore:
         parts = self._parts(run, address, again)
         if anew:  # R5: nothing was executed under the old ids, so new ids are safe
             parts.append(run.anew(self.client_id, self._draw(len(anew)), anew))
-            parts[-1].due = self.now() + backoff_seconds(run.attempts, self.chance)
+            parts[-1].due = self.now() + retry_delay_s(run.attempts, self.chance)
         return parts
 
     def new_id(self) -> str:
@@ -614,7 +616,7 @@ class ClientCore:
             if failed.code is Code.UNKNOWN:
                 part.ambiguous = True
                 part.unknowns += now < run.node_until  # a node's timeout does not count
-            wait = backoff_seconds(part.attempts, self.chance)
+            wait = retry_delay_s(part.attempts, self.chance)
             part.due = now + max(wait, failed.retry_after_ms / 1_000)
             parts.append(part)
         return parts

@@ -80,7 +80,7 @@ KEEP: Final = "keep"
 Seconds = float | timedelta
 Ttl = Seconds | datetime | Literal["keep"] | None
 
-UPDATE_PAUSE_SECONDS_MAX: Final = 0.032
+UPDATE_PAUSE_S_MAX: Final = 0.032
 """Maximum backoff before an update retries, in seconds. An update retries more than once or twice
 only with nodes of older releases, which do not queue contending writers (turns)."""
 
@@ -88,7 +88,7 @@ UPDATE_TURN_MS_MIN: Final = 100
 """Minimum length, in milliseconds, of the turn that an update requests after its first conflict.
 Other updates of the key wait during the turn. A slow attempt requests a longer turn."""
 
-UPDATE_SECONDS_MIN: Final = 0.002
+UPDATE_S_MIN: Final = 0.002
 """Minimum remaining time for another attempt, in seconds. With less, an update gives up."""
 
 Consistency = Literal["linearizable", "eventual"]
@@ -396,7 +396,7 @@ class Conflicts:
         """
         self._count += 1
         now = self._core.now()
-        if self._deadline - now < UPDATE_SECONDS_MIN:
+        if self._deadline - now < UPDATE_S_MIN:
             self._has_given_up = True
             raise DeadlineExceeded(
                 f"{what}: {self._losses}; nothing was written; try with more time"
@@ -405,7 +405,7 @@ class Conflicts:
             self.turn_ms = max(UPDATE_TURN_MS_MIN, int(2_000 * (now - self._begin)))
         else:
             self.turn_ms = min(2 * self.turn_ms, REQUEST_TIMEOUT_MS_MAX)  # it was too short
-        pause = min(0.001 * 2 ** min(self._count, 9), UPDATE_PAUSE_SECONDS_MAX)
+        pause = min(0.001 * 2 ** min(self._count, 9), UPDATE_PAUSE_S_MAX)
         return Pause(self._core.chance.random() * min(pause, (self._deadline - now) / 16))
 
     def check_time(self, error: Unavailable) -> None:

@@ -19,28 +19,28 @@ from kvstore.cluster.limits import REQUEST_TIMEOUT_MS_MAX
 if TYPE_CHECKING:
     from random import Random
 
-BACKOFF_SECONDS_MIN: Final = 0.004
+BACKOFF_S_MIN: Final = 0.004
 """Base of the exponential backoff, in seconds. It is about one round trip with an fsync, which is
 the time that a new primary needs to take over."""
 
-BACKOFF_SECONDS_MAX: Final = 0.4
+BACKOFF_S_MAX: Final = 0.4
 
-ATTEMPT_SECONDS: Final = 0.5
+ATTEMPT_S: Final = 0.5
 """Timeout of a first attempt, in seconds, after which another node is tried. A frozen node costs a
 caller about a second in total."""
 
-ATTEMPT_SECONDS_PER_OPERATION: Final = 0.0002
+ATTEMPT_S_PER_OPERATION: Final = 0.0002
 """Seconds added to an attempt's timeout per operation, so that a large batch does not time out on a
 healthy node."""
 
-ATTEMPT_SECONDS_PER_BYTE: Final = 1e-7
+ATTEMPT_S_PER_BYTE: Final = 1e-7
 
-ANSWER_SECONDS_MAX: Final = 0.25
+ANSWER_S_MAX: Final = 0.25
 ANSWER_SHARE: Final = 0.1
 """Fraction of a request's remaining time that is reserved for the reply to travel back, up to
-`ANSWER_SECONDS_MAX`."""
+`ANSWER_S_MAX`."""
 
-ANSWER_SECONDS_MIN: Final = 0.1
+ANSWER_S_MIN: Final = 0.1
 """Grace period, in seconds, for a reply to arrive after the node's own time limit. Only after this
 does the node count as unresponsive."""
 
@@ -49,22 +49,22 @@ CREDITS_PER_SUCCESS: Final = 0.1
 CREDITS_PER_SECOND: Final = 10.0
 
 
-def backoff_seconds(attempt: int, chance: Random) -> float:
+def retry_delay_s(attempt: int, chance: Random) -> float:
     """Return how long to wait before an attempt; the second attempt is number 1."""
-    ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2.0 ** min(attempt, 16))
+    ceiling = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2.0 ** min(attempt, 16))
     return ceiling * chance.random()
 
 
-def attempt_seconds(attempt: int, operations: int, size_bytes: int) -> float:
+def attempt_timeout_s(attempt: int, operations: int, size_bytes: int) -> float:
     """Return the timeout of a request attempt, in seconds.
 
     It is a base time that doubles with each attempt, plus an allowance per operation and per byte.
     """
-    base = ATTEMPT_SECONDS * 2.0 ** min(attempt, 16)
-    return base + operations * ATTEMPT_SECONDS_PER_OPERATION + size_bytes * ATTEMPT_SECONDS_PER_BYTE
+    base = ATTEMPT_S * 2.0 ** min(attempt, 16)
+    return base + operations * ATTEMPT_S_PER_OPERATION + size_bytes * ATTEMPT_S_PER_BYTE
 
 
-def node_ms(left_seconds: float, attempt_s: float) -> int:
+def node_ms(left_s: float, attempt_s: float) -> int:
     """Return the time limit to send to the node with a request, in milliseconds.
 
     A request is answered as a whole. If one of its slots has no quorum, the node waits until this
@@ -73,14 +73,14 @@ def node_ms(left_seconds: float, attempt_s: float) -> int:
     too, and the node would be avoided.
 
     Args:
-        left_seconds: The time that the caller has left.
-        attempt_s: See `attempt_seconds`.
+        left_s: The time that the caller has left.
+        attempt_s: See `attempt_timeout_s`.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)
     """
-    kept_seconds = min(left_seconds * ANSWER_SHARE, ANSWER_SECONDS_MAX)
-    seconds = min(left_seconds - kept_seconds, attempt_s)
+    kept_s = min(left_s * ANSWER_SHARE, ANSWER_S_MAX)
+    seconds = min(left_s - kept_s, attempt_s)
     return min(max(1, int(1_000 * seconds)), REQUEST_TIMEOUT_MS_MAX)
 
 

@@ -65,21 +65,21 @@ always detect a repeated write, whereas without a position it can do so only as 
 reaches (rule 5)."""
 
 REFRESH_WRONG_HINTS: Final = 16
-REFRESH_WRONG_SECONDS: Final = 1.0
+REFRESH_WRONG_S: Final = 1.0
 """Age in seconds at which the table is refreshed once replies have corrected `REFRESH_WRONG_HINTS`
 entries, which shows that many slots have moved."""
 
-REFRESH_SECONDS: Final = 15.0
+REFRESH_S: Final = 15.0
 """Age in seconds at which the table is refreshed, so that the ``seen`` positions of writes stay
 within the range that the key log covers."""
 
-AVOID_REFUSED_SECONDS: Final = (0.1, 1.0)
+AVOID_REFUSED_S: Final = (0.1, 1.0)
 """Initial and maximum time, in seconds, to avoid a node that refused a connection."""
 
-AVOID_SILENT_SECONDS: Final = (2.0, 10.0)
+AVOID_SILENT_S: Final = (2.0, 10.0)
 """Initial and maximum time, in seconds, to avoid a node that did not respond."""
 
-FAR_SECONDS: Final = 0.005
+FAR_S: Final = 0.005
 """Minimum extra latency over the nearest node, in seconds, for a node to count as far away."""
 
 SPEED_ANSWERS_MIN: Final = 3
@@ -246,9 +246,9 @@ class RoutingTable:
         for node in routes.nodes:
             avoided = self.avoided.get(node.address)
             if avoided is not None and node.state != "alive":
-                until = max(avoided.until, now + AVOID_SILENT_SECONDS[0])
+                until = max(avoided.until, now + AVOID_SILENT_S[0])
                 self.avoided[node.address] = avoided._replace(until=until)
-        self.known, self._loaded_at, self.refresh_at = True, now, now + REFRESH_SECONDS
+        self.known, self._loaded_at, self.refresh_at = True, now, now + REFRESH_S
         self._wrong_hints = 0
         self._speeds.clear()
 
@@ -262,7 +262,7 @@ class RoutingTable:
                 self.primaries[slot] = address
                 self._wrong_hints += 1
         if self._wrong_hints >= REFRESH_WRONG_HINTS:
-            self.refresh_at = min(self.refresh_at, self._loaded_at + REFRESH_WRONG_SECONDS)
+            self.refresh_at = min(self.refresh_at, self._loaded_at + REFRESH_WRONG_S)
 
     def learn_primary(
         self, address: str, slots: list[int], results: list[Result], leads: dict[int, int]
@@ -279,7 +279,7 @@ class RoutingTable:
     def note_failure(self, address: str, now: float, *, silent: bool) -> None:
         """Avoid a node that could not be reached or did not answer."""
         self._speeds.pop(address, None)
-        shortest, longest = AVOID_SILENT_SECONDS if silent else AVOID_REFUSED_SECONDS
+        shortest, longest = AVOID_SILENT_S if silent else AVOID_REFUSED_S
         failures = self.avoided.get(address, _NO_FAILURE).failures
         until = now + min(longest, shortest * 2.0 ** min(failures, 10))
         self.avoided[address] = Avoidance(until, failures + 1, failed_at=now)
@@ -307,7 +307,7 @@ class RoutingTable:
         if self.avoided:
             self.avoided.pop(address, None)
 
-    def note_seconds(self, address: str, seconds: float) -> None:
+    def note_s(self, address: str, seconds: float) -> None:
         """Record the latency of a reply from the node at `address`.
 
         The latency samples are reset when the routing table is refreshed.
@@ -330,7 +330,7 @@ class RoutingTable:
         if len(speeds) < 2:
             return groups
         near = min(speeds, key=speeds.__getitem__)
-        far = max(2 * speeds[near], speeds[near] + FAR_SECONDS)
+        far = max(2 * speeds[near], speeds[near] + FAR_S)
         found: defaultdict[str, list[int]] = defaultdict(list)
         for primary, group in groups.items():
             found[near if speeds.get(primary, 0.0) > far else primary] += group

@@ -49,7 +49,7 @@ def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Ac
     if isinstance(admitted, Refusal):
         if admitted.is_for_now:
             seconds = ceil(admitted.retry_after_s)
-            raise ProblemError("unavailable", f"{admitted.detail}.", retry_seconds=seconds)
+            raise ProblemError("unavailable", f"{admitted.detail}.", retry_s=seconds)
         headers = dict(_ASK)
         if admitted.retry_after_s:
             headers["Retry-After"] = str(int(admitted.retry_after_s) + 1)

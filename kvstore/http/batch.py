@@ -68,7 +68,7 @@ assert OPERATIONS_MAX <= TRANSACTION_KEYS_MAX, "they may all be one operation"
 async def batch(call: Call) -> Answer:
     """Handle `POST /v1/batch`: execute the operations and return their results in order."""
     form = negotiate(call.request.headers)
-    timeout = call.timeout_seconds
+    timeout = call.timeout_s
     sent = structured_type(single_header(call.request, "Content-Type") or "")
     if sent is None:
         raise ProblemError(

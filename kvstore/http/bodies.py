@@ -147,7 +147,7 @@ async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int
     Raises:
         ProblemError: this takes too long, or the body is cut off.
     """
-    seconds = call.context.settings.body_seconds_max
+    seconds = call.context.settings.body_s_max
     body = bytearray()
     try:
         async with asyncio.timeout(seconds):
@@ -161,7 +161,7 @@ async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int
 
 
 async def _arriving(call: Call) -> AsyncIterator[bytes]:
-    seconds = call.context.settings.body_seconds_max
+    seconds = call.context.settings.body_s_max
     while True:
         try:
             async with asyncio.timeout(seconds):

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CONNECT_SECONDS: Final = 2.0
+CONNECT_S: Final = 2.0
 
 _UNSERVED: Final = (Overloaded, DeadlineExceeded, DiskFull, AuthError, Unavailable)
 """Client errors which mean that the operation was not executed."""
@@ -58,7 +58,7 @@ class ClusterClient:
         self._node = node
         self._transport = _NodeTransport(node)
         self.core = ClientCore([IN_PROCESS], token_aware=False, retries_overload=False)
-        self._driver = AsyncDriver(self.core, self._transport, CONNECT_SECONDS)
+        self._driver = AsyncDriver(self.core, self._transport, CONNECT_S)
         self._topology: Topology | None = None
         self._addresses: dict[NodeId, str] = {}
         """The HTTP addresses of the nodes in `_topology`."""
@@ -165,7 +165,7 @@ class _NodeTransport:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._inside = InProcessTransport(_ForCaller(node))
-        self._outside = StreamTransport(connect_timeout=CONNECT_SECONDS, dial=node.dialler.connect)
+        self._outside = StreamTransport(connect_timeout=CONNECT_S, dial=node.dialler.connect)
         self.exchange = self._inside.exchange
 
     def ask(self, address: str, request: Request, deadline: float) -> Awaitable[Response]:
@@ -192,7 +192,7 @@ def _problem_of(error: KVError) -> ProblemError:
     match error:
         case Overloaded():
             seconds = ceil(error.retry_after)
-            return ProblemError("overloaded", f"{error}.", retry_seconds=seconds)
+            return ProblemError("overloaded", f"{error}.", retry_s=seconds)
         case DeadlineExceeded():
             return ProblemError("deadline-exceeded", f"{error}.")
         case DiskFull():

@@ -231,10 +231,10 @@ class HttpConnection(BaseProtocol):
     async def _drop(self, body: StreamReader) -> bool:
         """Discard the rest of a refused body, so that the client receives the response.
 
-        Returns False if the body does not end within `linger_seconds_max`.
+        Returns False if the body does not end within `linger_s_max`.
         """
         with suppress(TimeoutError, web.RequestPayloadError):
-            async with asyncio.timeout(self._settings.linger_seconds_max):
+            async with asyncio.timeout(self._settings.linger_s_max):
                 while not body.is_eof():
                     await body.readany()
         return body.is_eof()
@@ -282,16 +282,16 @@ class HttpConnection(BaseProtocol):
             unread = self.transport.get_write_buffer_size()
             if unread < self._unread_bytes:  # slow, but it reads
                 self._unread_bytes, self._since = unread, now
-            elif waited >= settings.answer_seconds_max:
+            elif waited >= settings.answer_s_max:
                 self._app.metrics.refused("slow_reader")
                 self.transport.abort()
         elif self._is_half_closed:
             self._look_for_client(self.transport)
         elif self._arrival is not None and (self._is_new or self._head_bytes):
-            if waited >= settings.head_seconds_max:
-                detail = f"No whole request arrived within {settings.head_seconds_max:g} seconds."
+            if waited >= settings.head_s_max:
+                detail = f"No whole request arrived within {settings.head_s_max:g} seconds."
                 self._reject(ProblemError("slow-request", detail))
-        elif self._arrival is not None and waited >= settings.keepalive_seconds_max:
+        elif self._arrival is not None and waited >= settings.keepalive_s_max:
             self.transport.close()
 
     def _look_for_client(self, transport: asyncio.Transport) -> None:

@@ -95,7 +95,7 @@ class Call(msgspec.Struct, frozen=True):
     request_id: str
 
     @property
-    def timeout_seconds(self) -> float:
+    def timeout_s(self) -> float:
         """The timeout of the whole request: `?timeout=`, or the default."""
         return timeout_of(self.query, self.context.settings)
 
@@ -161,10 +161,8 @@ class Route:
 def timeout_of(query: Query, settings: HttpSettings) -> float:
     """Return a request's timeout in seconds: `?timeout=`, or the default."""
     if not query:
-        return settings.timeout_seconds_default
-    return query.seconds(
-        "timeout", settings.timeout_seconds_default, most=settings.timeout_seconds_max
-    )
+        return settings.timeout_s_default
+    return query.seconds("timeout", settings.timeout_s_default, most=settings.timeout_s_max)
 
 
 def json_answer(document: object) -> Answer:

@@ -113,7 +113,7 @@ async def get(call: Call) -> Answer | web.StreamResponse:
     if call.query:
         consistency = call.query.choice("consistency", consistency, (consistency, "eventual"))
     operation = Get(key, consistency == "eventual")
-    result = await call.context.client.call_one(operation, call.timeout_seconds)
+    result = await call.context.client.call_one(operation, call.timeout_s)
     if not isinstance(result, Found):
         raise absent(key) if isinstance(result, Absent) else failure(result)
     is_large = is_manifest(result.record)
@@ -167,7 +167,7 @@ async def put(call: Call) -> Answer:
     if call.query:
         ttl = KEEP_TTL_MS if call.query.get("ttl") == b"keep" else ttl_ms(call)
     match, if_absent = _conditions_of_put(call)
-    timeout = call.timeout_seconds
+    timeout = call.timeout_s
     content_type = single_header(call.request, "Content-Type") or ""
     is_raw = structured_type(content_type) is None
     check_room(call)
@@ -259,7 +259,7 @@ async def delete(call: Call) -> Answer:
     """Answer DELETE of a key: 204, or 404 if it did not exist."""
     key = check_key(call.key)
     match = _tags(call, "If-Match")
-    id_, timeout = call.idempotency(), call.timeout_seconds
+    id_, timeout = call.idempotency(), call.timeout_s
 
     def remove(expect: bytes | None) -> Delete:
         return Delete(key, expect)
@@ -282,7 +282,7 @@ async def incr(call: Call) -> Answer:
     by = call.query.integer("by", 1, least=-(2**63), most=2**63 - 1)
     ttl = ttl_ms(call)
     result = await call.context.client.call_one(
-        incr_with_ttl(key, by, ttl), call.timeout_seconds, call.idempotency(b"%d" % by)
+        incr_with_ttl(key, by, ttl), call.timeout_s, call.idempotency(b"%d" % by)
     )
     number = _committed(result, Number, key)
     headers = {"ETag": etag_of(number.version), "Content-Type": JSON} | call.primary_headers()
@@ -295,7 +295,7 @@ async def touch(call: Call) -> Answer:
     await refuse_arguments(call)
     ttl = ttl_ms(call)
     match = _tags(call, "If-Match")
-    id_, timeout = call.idempotency(b"touch"), call.timeout_seconds
+    id_, timeout = call.idempotency(b"touch"), call.timeout_s
     if match is None or match.anything:  # only an existing key can be touched
         result = await call.context.client.call_one(Touch(key, ttl), timeout, id_)
     else:

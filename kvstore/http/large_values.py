@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from kvstore.client.large_values.downloads import Content
-from kvstore.client.large_values.uploads import ABANDON_SECONDS, WINDOW_BYTES, Upload, cut
+from kvstore.client.large_values.uploads import ABANDON_S, WINDOW_BYTES, Upload, cut
 from kvstore.client.outcomes import text_key
 from kvstore.cluster.operations import ABSENT, PRESENT, Absent, Conflict, Found, Get
 from kvstore.cluster.records import record_version
@@ -67,7 +67,7 @@ async def send(
     client, at = call.context.client, part.start
 
     def read_on(begin: int) -> asyncio.Task[list[memoryview]]:
-        deadline = client.core.now() + call.timeout_seconds
+        deadline = client.core.now() + call.timeout_s
         return asyncio.ensure_future(client.run(content.read(begin, part.stop, deadline)))
 
     reading = read_on(at)
@@ -115,7 +115,7 @@ async def receive(
     """
     wanted = digest_of(call)
     expect, existed = await _expected(call, condition, if_absent=if_absent)
-    client, seconds = call.context.client, call.timeout_seconds
+    client, seconds = call.context.client, call.timeout_s
     now, run = client.core.now, client.run
     upload = Upload(client.core, text_key(call.key), call.key, expect, ttl_ms, content_type)
     digest = sha256()
@@ -151,7 +151,7 @@ async def receive(
 async def _abandon(call: Call, upload: Upload) -> None:
     client = call.context.client
     with suppress(KVError, ProblemError):
-        await client.run(upload.abandon(client.core.now() + ABANDON_SECONDS))
+        await client.run(upload.abandon(client.core.now() + ABANDON_S))
 
 
 async def _windows(begin: bytes, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytearray]:
@@ -177,7 +177,7 @@ async def _expected(
     Raises:
         ProblemError: no tag is the present version.
     """
-    found = await call.context.client.call_one(Get(call.key), call.timeout_seconds)
+    found = await call.context.client.call_one(Get(call.key), call.timeout_s)
     if not isinstance(found, Found | Absent):
         raise failure(found)
     current = record_version(found.record) if isinstance(found, Found) else b""

@@ -78,7 +78,7 @@ async def list_keys(call: Call) -> Answer:
         within = checked_range(text_key(prefix), query.get("start"), query.get("stop"), reverse)
     except BadRequest as error:
         raise ProblemError("bad-parameter", f"{error}.") from None
-    deadline = client.core.now() + call.timeout_seconds
+    deadline = client.core.now() + call.timeout_s
     try:
         cursor_text = query.text("cursor") or None
         skips = may_skip and bool(call.context.node.board.down())

@@ -103,7 +103,7 @@ _CODES: Final[Mapping[Code, str]] = {
 }
 assert set(_CODES) == set(Code), "every failure of an operation has its problem"
 
-RETRY_SECONDS_DEFAULT: Final = 1
+RETRY_S_DEFAULT: Final = 1
 """Default for `Retry-After`, in seconds. A failover usually takes less."""
 
 
@@ -115,7 +115,7 @@ class ProblemError(Exception):
         detail: A human-readable message: what happened, and what to do.
         headers: Added to the answer.
         members: Added to the document (``current``, ``operation_id``).
-        retry_seconds: For `Retry-After`, which 429 and 503 always have.
+        retry_s: For `Retry-After`, which 429 and 503 always have.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class ProblemError(Exception):
         *,
         headers: Mapping[str, str] | None = None,
         members: Mapping[str, object] | None = None,
-        retry_seconds: int = RETRY_SECONDS_DEFAULT,
+        retry_s: int = RETRY_S_DEFAULT,
     ) -> None:
         super().__init__(f"{slug}: {detail}")
         self.kind = PROBLEMS[slug]
@@ -133,7 +133,7 @@ class ProblemError(Exception):
         self.headers = dict(headers or {})
         self.members = dict(members or {})
         if self.kind.status in (429, 503):
-            self.headers.setdefault("Retry-After", str(max(retry_seconds, 1)))
+            self.headers.setdefault("Retry-After", str(max(retry_s, 1)))
 
     def document(self) -> dict[str, object]:
         """Return the problem document."""
@@ -188,4 +188,4 @@ def failure(outcome: Outcome) -> ProblemError:
         )
     # Only a read ends with this code: the outcome of a write would be `Unsettled`.
     slug = "unavailable" if outcome.code is Code.UNKNOWN else _CODES[outcome.code]
-    return ProblemError(slug, outcome.detail, retry_seconds=-(-outcome.retry_after_ms // 1000))
+    return ProblemError(slug, outcome.detail, retry_s=-(-outcome.retry_after_ms // 1000))

@@ -14,10 +14,10 @@ from kvstore.security.listener import TlsListener
 if TYPE_CHECKING:
     from kvstore.http.app import App
 
-LOOK_SECONDS: Final = 0.25
+LOOK_S: Final = 0.25
 """Interval in seconds between checks of all connections for timeouts and disconnects."""
 
-SHUTDOWN_SECONDS: Final = 5.0
+SHUTDOWN_S: Final = 5.0
 """Grace period in seconds for responses in progress when the node stops."""
 
 _NO_TLS: Final = (
@@ -65,7 +65,7 @@ class HttpRunner:
         self._connections: set[HttpConnection] = set()
         self._listener: asyncio.Server | TlsListener | None = None
         self._loop = asyncio.get_running_loop()
-        self._next_look = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._next_look = self._loop.call_later(LOOK_S, self._look)
         self.port = 0
         """The port of the first socket."""
 
@@ -98,7 +98,7 @@ class HttpRunner:
         elif self._listener is not None:
             self._listener.close()
         await self._app.close()
-        await asyncio.gather(*[one.shutdown(SHUTDOWN_SECONDS) for one in self._connections])
+        await asyncio.gather(*[one.shutdown(SHUTDOWN_S) for one in self._connections])
         self._next_look.cancel()
 
     def _make(self) -> HttpConnection:
@@ -108,4 +108,4 @@ class HttpRunner:
         now = self._loop.time()
         for connection in [*self._connections]:
             connection.look(now)
-        self._next_look = self._loop.call_later(LOOK_SECONDS, self._look)
+        self._next_look = self._loop.call_later(LOOK_S, self._look)

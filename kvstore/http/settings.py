@@ -21,23 +21,23 @@ class HttpSettings:
     """URL at which `kvstore up` accepts the dashboard's commands; empty unless it runs the node."""
     cors_origins: frozenset[str] = frozenset()
     """Origins whose pages may send requests, such as ``https://app.example.com``."""
-    head_seconds_max: float = 10.0
+    head_s_max: float = 10.0
     """Timeout for a request's headers, from the start of the connection or of the request."""
-    body_seconds_max: float = 30.0
+    body_s_max: float = 30.0
     """Timeout for receiving a request's body, counted from the end of the headers."""
-    answer_seconds_max: float = 30.0
+    answer_s_max: float = 30.0
     """Time after which a client that reads nothing of its response is disconnected."""
-    keepalive_seconds_max: float = 75.0
+    keepalive_s_max: float = 75.0
     """How long a connection may be idle between requests."""
-    linger_seconds_max: float = 1.0
+    linger_s_max: float = 1.0
     """Time spent discarding the body of a refused request, so that the client gets the response."""
     connections_max: int = 4_096
     """Limit on open connections. Further connections are answered with 503 and closed."""
     headers_max: int = 64
     """Maximum number of header fields in a request."""
-    timeout_seconds_default: float = 5.0
+    timeout_s_default: float = 5.0
     """Timeout of a request without `?timeout=`."""
-    timeout_seconds_max: float = 60.0
+    timeout_s_max: float = 60.0
     """Largest value allowed for `?timeout=`."""
     body_bytes_max: int = limits.VALUE_BYTES_MAX
     """Maximum size of a body with one value. Its MessagePack form has the same limit."""

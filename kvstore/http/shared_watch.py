@@ -11,7 +11,7 @@ No stream joins a watch at a position after a reset. From there on, a resume tok
 describe what a stream has received: the current keys follow in many messages, and later changes
 that these already contain are left out.
 
-A stream that joins a watch may begin with changes that were made up to `LATE_SECONDS` before it.
+A stream that joins a watch may begin with changes that were made up to `LATE_S` before it.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from kvstore.client.watch.watch import AsyncWatch, WatchEvent
     from kvstore.http.context import AppContext
 
-LATE_SECONDS: Final = 0.1
+LATE_S: Final = 0.1
 """Seconds for which changes are batched into one message, so that they share a resume token."""
 
-LOOK_SECONDS: Final = 1.0
+LOOK_S: Final = 1.0
 """Seconds without a change after which readers are woken to check that their client is there."""
 
 KEPT_BYTES_MAX: Final = 4 * 1_048_576
@@ -94,7 +94,7 @@ class SharedWatch:
         """Resolved when the watch has started; holds the exception if it cannot start."""
         self.begun.add_done_callback(_look_at)
         self._news = asyncio.Event()
-        """Wakes the readers on a new message, at the end, and after `LOOK_SECONDS` without changes.
+        """Wakes the readers on a new message, at the end, and after `LOOK_S` without changes.
         It is replaced by a new event each time."""
         self._task = loop.create_task(self._run())
 
@@ -127,7 +127,7 @@ class SharedWatch:
         return self._token if number == self.first else self._kept[number - self.first - 1].token
 
     async def message(self, number: int) -> Message | None:
-        """Return message `number`, waiting up to `LOOK_SECONDS` for it to arrive.
+        """Return message `number`, waiting up to `LOOK_S` for it to arrive.
 
         Returns None if the message has not arrived, or has already left the buffer.
         """
@@ -156,7 +156,7 @@ class SharedWatch:
         CALLER.set(EVERYTHING)  # what each reader may read was checked
         opened: AsyncWatch | None = None
         try:
-            seconds = self._context.settings.timeout_seconds_default
+            seconds = self._context.settings.timeout_s_default
             opened = await self._context.client.watch(self.prefix, self._resume, seconds)
             await opened.begin()
             if opened.closed:
@@ -198,7 +198,7 @@ class SharedWatch:
     async def _gather(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
         """Collect the encoded changes for one message.
 
-        Returns an empty list after `LOOK_SECONDS` without a change, and None once the watch is
+        Returns an empty list after `LOOK_S` without a change, and None once the watch is
         closed.
         """
         batch: list[bytes] = []
@@ -208,7 +208,7 @@ class SharedWatch:
         elif token_bytes < MESSAGE_BYTES_MAX:
             enough = token_bytes
         now = asyncio.get_running_loop().time
-        until = now() + LOOK_SECONDS
+        until = now() + LOOK_S
         while size <= enough and (left := until - now()) > 0:
             try:
                 event = await opened.poll(left)
@@ -218,7 +218,7 @@ class SharedWatch:
             if event is None:
                 return None if opened.closed and not batch else batch
             if not batch:
-                until = now() + LATE_SECONDS
+                until = now() + LATE_S
             if event.type == "reset":
                 self._first_reset = min(self._first_reset, self.first + len(self._kept))
             batch.append(_encoded(event, self._context.node.topology.slot_count))
@@ -269,7 +269,7 @@ class Reader:
         return self._token
 
     async def next(self) -> bytes | None:
-        """Return the next message; None after `LOOK_SECONDS` without one, or if the watch ended.
+        """Return the next message; None after `LOOK_S` without one, or if the watch ended.
 
         Raises:
             KVError, ProblemError: this reader fell behind the buffer, and its new watch cannot

@@ -41,7 +41,7 @@ async def topology(call: Call) -> Answer:
 async def change(call: Call) -> Answer:
     """Change the topology; answers when the change is committed."""
     wanted = await _body(call, _changes)
-    timeout_ms = int(1_000 * call.timeout_seconds)
+    timeout_ms = int(1_000 * call.timeout_s)
     by = CALLER.get().name or call.request.remote or "?"
     call.context.node.security.audit.write("topology", by=by, change=repr(wanted))
     with _refusals():

@@ -3,7 +3,7 @@
 A resume token holds a position in every slot of the prefix, usually in all slots, so it may be much
 longer than a change (`watch.tokens`). Therefore a message carries several changes, a JSON array,
 and one ``id``, the token after all of them. It is sent when its changes are as long as the token,
-or `LATE_SECONDS` after the first change. A browser takes over the ``id`` only with the whole
+or `LATE_S` after the first change. A browser takes over the ``id`` only with the whole
 message. So the changes that it has handled always agree with the place where it resumes.
 
 ========== ==============================================================================
@@ -38,17 +38,17 @@ from kvstore.json_values import dump_json
 if TYPE_CHECKING:
     from aiohttp import web
 
-PING_SECONDS: Final = 10.0
+PING_S: Final = 10.0
 """Seconds between keep-alive comments, which keep proxies from closing the connection and let both
 sides notice a disconnect."""
 
-SEND_SECONDS: Final = 10.0
+SEND_S: Final = 10.0
 """Seconds after which a client that reads nothing is disconnected."""
 
-LOST_SECONDS: Final = 30.0
+LOST_S: Final = 30.0
 """TCP timeout: seconds without any acknowledgement after which the kernel drops a connection.
 
-This is longer than `SEND_SECONDS`. Otherwise the kernel would often be first: it counts from the
+This is longer than `SEND_S`. Otherwise the kernel would often be first: it counts from the
 moment when its own buffers are full, and cannot tell a slow client from one that has left.
 """
 
@@ -80,8 +80,8 @@ async def watch(call: Call) -> Answer | web.StreamResponse:
         response = EventSourceResponse(
             headers=call.stream_headers,
             sep="\n",
-            ping_interval=PING_SECONDS,
-            send_timeout=LOST_SECONDS,
+            ping_interval=PING_S,
+            send_timeout=LOST_S,
         )
         response.force_close()  # HTTP/1.0 would not notice the end otherwise
         await response.prepare(call.request)
@@ -108,7 +108,7 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
             if message is None:
                 detail = reader.end
                 continue
-            async with asyncio.timeout(SEND_SECONDS):
+            async with asyncio.timeout(SEND_S):
                 await response.write(message)
     except TimeoutError:  # the client does not read, so it cannot be told
         call.context.metrics.refused("slow_watcher")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.exchange import LinkLost, Listen
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.client.watch.session import SILENCE_SECONDS
+from kvstore.client.watch.session import SILENCE_S
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.node.watching import SENT_BYTES_MAX
 from kvstore.security.access import visible
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 RELAYS_MAX: Final = 1_000
 """Limit on the relayed watch requests of all clients together."""
 
-CONNECT_SECONDS: Final = 2.0
-_FULL_PAUSE_SECONDS: Final = 0.05
-_LISTEN_SECONDS: Final = 1.0
+CONNECT_S: Final = 2.0
+_FULL_PAUSE_S: Final = 0.05
+_LISTEN_S: Final = 1.0
 """Interval between checks for upstream nodes that have stopped sending."""
 
 
@@ -46,7 +46,7 @@ class WatchRelay:
 
     def __init__(self, address_of: Callable[[int], str | None], dial: Dial) -> None:
         self._address_of = address_of
-        self._transport = StreamTransport(connect_timeout=CONNECT_SECONDS, dial=dial)
+        self._transport = StreamTransport(connect_timeout=CONNECT_S, dial=dial)
         self._tasks: dict[asyncio.Task[None], Connection] = {}
 
     def take(self, client: Connection, watch: Watch) -> Watch | None:
@@ -100,13 +100,13 @@ class WatchRelay:
             while slots:
                 # meanwhile the upstream nodes buffer the events
                 if client.unsent_bytes > SENT_BYTES_MAX:
-                    await asyncio.sleep(_FULL_PAUSE_SECONDS)
+                    await asyncio.sleep(_FULL_PAUSE_S)
                     heard_at = dict.fromkeys(slots, now())
                     continue
-                arrivals = await links.listen(Listen(silent, sends, now() + _LISTEN_SECONDS))
+                arrivals = await links.listen(Listen(silent, sends, now() + _LISTEN_S))
                 sends = []
                 heard_at |= dict.fromkeys((address for address, _ in arrivals), now())
-                silent = [one for one in slots if now() - heard_at[one] > SILENCE_SECONDS]
+                silent = [one for one in slots if now() - heard_at[one] > SILENCE_S]
                 arrivals += [(one, LinkLost("", "it is silent", silent=True)) for one in silent]
                 for address, item in arrivals:
                     if isinstance(item, Watched):

@@ -30,7 +30,7 @@ DATABASES_MAX: Final = 16
 
 SCRIPTS_MAX: Final = 1_000
 
-CHECK_SECONDS: Final = 1.0
+CHECK_S: Final = 1.0
 """How often a gateway asks whether the tokens of its clients are still valid."""
 
 
@@ -211,7 +211,7 @@ class Gateway(Generic[SessionT]):
     async def _keep_checking(self) -> None:
         """Periodically recheck all tokens, and disconnect the clients of revoked ones."""
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
+            await asyncio.sleep(CHECK_S)
             valid = self._open_realms()
             for token, entry in list(self._realms.items()):
                 if entry.done() and token not in valid:

@@ -26,7 +26,7 @@ from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import RedisError, ScriptPending, TooManyConflicts
 from kvstore.redis.lua.jobs import (
-    GUESSING_SECONDS_MAX,
+    GUESSING_S_MAX,
     CursorQuestion,
     Guess,
     Job,
@@ -52,7 +52,7 @@ NAMES_MAX: Final = 10_000
 """Limit on the number of keys that a script may read."""
 
 RESTARTS_MAX: Final = 20
-TRIES_SECONDS_MAX: Final = 30.0
+TRIES_S_MAX: Final = 30.0
 """A transaction fails as a whole once one of its scripts has exceeded both retry limits. This
 needs inputs that change despite the partition's lock, such as a channel's subscriber count."""
 
@@ -76,7 +76,7 @@ class Script:
         self._background: asyncio.Task[None]
         """The task that serves the running script. Only valid in the phase BACKGROUND."""
         self._restarts = 0
-        self._tries_until = time.monotonic() + TRIES_SECONDS_MAX
+        self._tries_until = time.monotonic() + TRIES_S_MAX
 
     def __call__(self, tx: Transaction, source: bytes, keys: bytes, *rest: bytes) -> Any:
         """Run the script in a transaction, or use the outcome of an earlier run if it is valid.
@@ -120,7 +120,7 @@ class Script:
                 seed=tx.seed,
                 now_ms=tx.now_ms,
                 now_us=self._processes.next_us(tx.now_ms),
-                seconds_max=GUESSING_SECONDS_MAX if tx.missed else SECONDS_MAX,
+                seconds_max=GUESSING_S_MAX if tx.missed else SECONDS_MAX,
             )
             self._run(tx, job)
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-REFRESH_SECONDS: Final = 5.0
+REFRESH_S: Final = 5.0
 """Interval between checks for a renewed TLS certificate."""
 
 
@@ -66,6 +66,6 @@ class RedisServer:
 async def _keep_fresh(credentials: Credentials) -> None:
     """Reload the certificate when it has been renewed."""
     while True:
-        await asyncio.sleep(REFRESH_SECONDS)
+        await asyncio.sleep(REFRESH_S)
         if problem := credentials.refresh():
             log.error("the new certificate is not used", reason=problem)

@@ -8,7 +8,7 @@ The input ends when the client closes its sending side or violates the protocol.
 commands that arrived before are still carried out and answered, up to the first one that would
 block. That one must not wait: a client that has closed both directions looks the same to the
 gateway, and an item popped for it would be lost. For the same reason, a blocking command is not
-tried at all if its client has waited for a while before it closed (`HALF_CLOSE_SECONDS_MAX`).
+tried at all if its client has waited for a while before it closed (`HALF_CLOSE_S_MAX`).
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ TOGETHER_BYTES_MAX: Final = 1_048_576
 UNSERVED_BYTES_MAX: Final = 1_048_576
 """Backpressure limit: above this much unprocessed input, the session stops reading."""
 
-PROBE_SECONDS: Final = 100
+PROBE_S: Final = 100
 PROBES_MAX: Final = 2
 """TCP keepalive: a client whose machine has vanished is disconnected after 300 seconds."""
 
@@ -62,7 +62,7 @@ UNAUTHENTICATED_BYTES_MAX: Final = 65_536
 UNSENT_BYTES_MAX: Final = 32 * 1_048_576
 """Limit on a subscriber's unsent data, not counting its longest message. Above it, disconnect."""
 
-HALF_CLOSE_SECONDS_MAX: Final = 1.0
+HALF_CLOSE_S_MAX: Final = 1.0
 """A client that closes later than this after its last input probably timed out or was stopped."""
 
 _INPUT_ENDED: Final = object()
@@ -109,7 +109,7 @@ class Session(asyncio.Protocol):
         self._last_input_at = 0.0
         self._has_input_ended = False
         self._has_given_up = False
-        """Whether the input ended more than `HALF_CLOSE_SECONDS_MAX` after the last command."""
+        """Whether the input ended more than `HALF_CLOSE_S_MAX` after the last command."""
         self._protocol_error: RedisError | None = None
         """Sent after the replies to the commands that preceded the invalid input."""
         self._longest_unsent_bytes = 0
@@ -127,7 +127,7 @@ class Session(asyncio.Protocol):
         self._transport = transport  # type: ignore[assignment]
         sock = transport.get_extra_info("socket")
         if sock is not None:
-            probe_when_silent(sock, PROBE_SECONDS, PROBES_MAX)
+            probe_when_silent(sock, PROBE_S, PROBES_MAX)
         self.gateway.sessions[self.id] = self
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -180,7 +180,7 @@ class Session(asyncio.Protocol):
 
     def _end_input(self) -> None:
         self._has_input_ended = True
-        self._has_given_up = time.monotonic() - self._last_input_at > HALF_CLOSE_SECONDS_MAX
+        self._has_given_up = time.monotonic() - self._last_input_at > HALF_CLOSE_S_MAX
         if self.blocked is not None:
             self._stop_blocking(self.blocked)
         if self._worker is None:

@@ -33,7 +33,7 @@ log = get_logger(__name__)
 
 
 REFUSALS_MAX: Final = 100
-REFUSALS_SECONDS: Final = 60.0
+REFUSALS_S: Final = 60.0
 """Rate limit of the audit log: at most `REFUSALS_MAX` refusals are written in this time."""
 
 
@@ -52,7 +52,7 @@ class AuditLog:
         self._node = node
         self._refused: set[tuple[str, str]] = set()
         """The refused names or addresses, each with the reason, since `_refused_since`."""
-        self._refused_since = -REFUSALS_SECONDS
+        self._refused_since = -REFUSALS_S
         self._missing = 0
         """Number of refusals that were left out since the last line."""
         self._logger = logging.Logger("kvstore.audit")
@@ -80,13 +80,13 @@ class AuditLog:
     def _is_news(self, by: str, why: str) -> bool:
         """Return whether to log a refused request, and remember the refusal if so.
 
-        In each period of `REFUSALS_SECONDS`, the same caller and reason are logged only once, and
+        In each period of `REFUSALS_S`, the same caller and reason are logged only once, and
         at most `REFUSALS_MAX` refusals are logged in total.
         """
         host, _, port = by.rpartition(":")
         caller = host if port.isdecimal() else by
         now = time.monotonic()
-        if now - self._refused_since >= REFUSALS_SECONDS:
+        if now - self._refused_since >= REFUSALS_S:
             self._refused_since = now
             self._refused.clear()
         if (caller, why) in self._refused or len(self._refused) >= REFUSALS_MAX:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from kvstore.security.tokens import Token, TokenList
 
 FAILURES_FREE: Final = 5
-WAIT_SECONDS_MAX: Final = 60.0
+WAIT_S_MAX: Final = 60.0
 ADDRESSES_MAX: Final = 10_000
 """Limit on the addresses whose wrong tokens are counted; beyond it the oldest is forgotten."""
 
@@ -145,7 +145,7 @@ class Guard:
         before = self._failures.pop(address, None)
         count = 1 + (before.in_a_row if before is not None else 0)
         doublings = min(count - FAILURES_FREE, 10)
-        wait = min(2.0**doublings, WAIT_SECONDS_MAX) if doublings > 0 else 0.0
+        wait = min(2.0**doublings, WAIT_S_MAX) if doublings > 0 else 0.0
         if len(self._failures) >= ADDRESSES_MAX:
             del self._failures[next(iter(self._failures))]
         self._failures[address] = _Failures(count, now + wait)

@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Iterable
 
-HANDSHAKE_PAUSE_SECONDS: Final = 0.001
+HANDSHAKE_PAUSE_S: Final = 0.001
 """Minimum interval between the starts of two TLS handshakes."""
 
-SILENT_SECONDS_MAX: Final = 5.0
+SILENT_S_MAX: Final = 5.0
 """Timeout for the first byte of a newly accepted connection."""
 
-HANDSHAKE_SECONDS_MAX: Final = 5.0
+HANDSHAKE_S_MAX: Final = 5.0
 """Timeout of a TLS handshake, not counting its time in the queue.
 
 If a client disconnects while it is queued, its handshake is skipped.
@@ -37,7 +37,7 @@ If a client disconnects while it is queued, its handshake is skipped.
 ARRIVING_MAX: Final = 1_024
 """Limit on accepted connections that await their handshake; more wait in the listen backlog."""
 
-_ACCEPT_PAUSE_SECONDS: Final = 0.1
+_ACCEPT_PAUSE_S: Final = 0.1
 """Pause after a failed accept, such as "too many open files", which clears as connections close."""
 
 _TLS_HANDSHAKE: Final = b"\x16"
@@ -95,7 +95,7 @@ class TlsListener:
             try:
                 accepted, _ = await loop.sock_accept(listening)
             except OSError:
-                await asyncio.sleep(_ACCEPT_PAUSE_SECONDS)
+                await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
             task = loop.create_task(self._admit(accepted))
             self._arriving.add(task)
@@ -108,19 +108,19 @@ class TlsListener:
         is_handed_over = False
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(SILENT_SECONDS_MAX):
+            async with asyncio.timeout(SILENT_S_MAX):
                 first = await _peek(accepted)
             if first == _TLS_HANDSHAKE:
                 async with self._next:
                     if has_left(accepted):
                         return
-                    await asyncio.sleep(HANDSHAKE_PAUSE_SECONDS)
+                    await asyncio.sleep(HANDSHAKE_PAUSE_S)
                 is_handed_over = True
                 await loop.connect_accepted_socket(
                     self._make,
                     accepted,
                     ssl=self._context,
-                    ssl_handshake_timeout=HANDSHAKE_SECONDS_MAX,
+                    ssl_handshake_timeout=HANDSHAKE_S_MAX,
                 )
             elif first and self._allows_plain:
                 is_handed_over = True

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _NODE_FILES: Final = ("ca.crt", "node.crt", "node.key")
 _ADMIN_FILES: Final = ("ca.crt", "admin.crt", "admin.key")
 
-REFUSED_SECONDS: Final = 30.0
+REFUSED_S: Final = 30.0
 """Time for which a refused certificate is still reported after the last connection attempt."""
 
 
@@ -146,7 +146,7 @@ class RefusedCertificates:
 
     def by_address(self) -> dict[str, str]:
         """Return the recent failures: each node's address, mapped to the reason."""
-        begin = time.monotonic() - REFUSED_SECONDS
+        begin = time.monotonic() - REFUSED_S
         self._by_address = {a: entry for a, entry in self._by_address.items() if entry[1] > begin}
         return {address: reason for address, (reason, _) in sorted(self._by_address.items())}
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     OnError = Callable[[Exception], None]
 
 
-NOTE_SECONDS: Final = 0.02
+NOTE_S: Final = 0.02
 """Delay after a sync before the synced log sizes are recorded (`storage.synced_mark`)."""
 
 
@@ -189,7 +189,7 @@ class GroupCommit:
         if stopped:
             self._release()
         elif self._noted < self._durable and self._timer is None:
-            self._timer = self._loop.call_later(NOTE_SECONDS, self._note)
+            self._timer = self._loop.call_later(NOTE_S, self._note)
 
     def _note(self) -> None:
         """Ask the fsync thread to also store how many bytes of each write-ahead log are durable.
@@ -202,7 +202,7 @@ class GroupCommit:
             self._to_thread.ring()
         elif self._noted < self._durable:
             self._is_note_due = True
-            self._timer = self._loop.call_later(NOTE_SECONDS, self._note)
+            self._timer = self._loop.call_later(NOTE_S, self._note)
 
     def _fail(self, exc: Exception) -> None:
         self._failed = True

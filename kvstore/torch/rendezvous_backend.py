@@ -34,7 +34,7 @@ DEATHS: Final = 4
 """TTL of the rendezvous record, as a multiple of an agent's heartbeat timeout."""
 
 STORE_TTL_S: Final = 86_400.0
-_PAUSE_SECONDS: Final = (0.01, 0.2)
+_PAUSE_S: Final = (0.01, 0.2)
 _TIMEOUT_S: Final = 15.0
 """Timeout for each call to the store. It is longer than a failover."""
 
@@ -172,12 +172,12 @@ class JobStore(Store):  # type: ignore[misc] # torch is not there when types are
         """
         limit = self._default_timeout if timeout is None else timeout
         until = time.monotonic() + limit.total_seconds()
-        pause = _PAUSE_SECONDS[0]
+        pause = _PAUSE_S[0]
         while not self.check(keys):
             if time.monotonic() >= until:
                 raise LookupError(f"not within {limit}: {', '.join(keys):.200}")
             time.sleep(pause)
-            pause = min(2 * pause, _PAUSE_SECONDS[1])
+            pause = min(2 * pause, _PAUSE_S[1])
 
 
 def _bytes(value: Any) -> bytes:

@@ -39,7 +39,7 @@ STILL_CHECKS: Final = 4
 RAW_RECORDS: Final = 100_000
 RECORD_BYTES: Final = 126
 PAGE_RECORDS: Final = 1_000
-PACED_SECONDS: Final = 20.0
+PACED_S: Final = 20.0
 TIMEOUT_S: Final = 60.0
 
 
@@ -244,7 +244,7 @@ def run_speeds(cluster: LocalCluster) -> list[Speed]:
     rows.append(measured(cluster, "kill -9 and a new disk", lambda: replace_lost(cluster, lost)))
     replicate(cluster, 1)
     least = plan(cluster, Replicate(3))
-    set_rate(cluster, max(int(least.copies_bytes / 3 / PACED_SECONDS), 65_536))
+    set_rate(cluster, max(int(least.copies_bytes / 3 / PACED_S), 65_536))
     predicted = plan(cluster, Replicate(3))
     rows.append(
         measured(

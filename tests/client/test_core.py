@@ -26,7 +26,7 @@ from kvstore.client.exchange import (
     TimedOut,
 )
 from kvstore.client.operation_id import OperationId, operation_id_from_text
-from kvstore.client.retry import CREDITS_MAX, RetryBudget, attempt_seconds, backoff_seconds
+from kvstore.client.retry import CREDITS_MAX, RetryBudget, attempt_timeout_s, retry_delay_s
 from kvstore.client.routing import RoutingTable
 from kvstore.client.transport.greeting import Greeting
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
@@ -602,9 +602,9 @@ def test_a_node_that_accepts_no_connection_counts_as_silent(bench: Bench) -> Non
 
 
 def test_backoff_and_budget() -> None:
-    assert [backoff_seconds(n, FixedRandom()) for n in (1, 2, 50)] == [0.004, 0.008, 0.2]
-    assert attempt_seconds(1, 0, 0) == 2 * attempt_seconds(0, 0, 0)
-    assert attempt_seconds(0, 10_000, 8_000_000) > 2
+    assert [retry_delay_s(n, FixedRandom()) for n in (1, 2, 50)] == [0.004, 0.008, 0.2]
+    assert attempt_timeout_s(1, 0, 0) == 2 * attempt_timeout_s(0, 0, 0)
+    assert attempt_timeout_s(0, 10_000, 8_000_000) > 2
     budget = RetryBudget(0.0)
     retries = 0
     while budget.spend(0.0):

@@ -295,7 +295,7 @@ def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
     with db.open("steps", "wb") as file:
         stored = []
         for count, seconds in ((WINDOW_PARTS + 1, 1e6), (WINDOW_PARTS_MAX, 0), (WINDOW_PARTS, 0)):
-            monkeypatch.setattr(uploads, "WINDOW_SECONDS", seconds)
+            monkeypatch.setattr(uploads, "WINDOW_S", seconds)
             file.write(data[file.tell() :][: count * PART_BYTES])
             stored.append(int(file.token.rpartition(".")[2]))
         file.write(data[file.tell() :])
@@ -305,7 +305,7 @@ def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
 
 def test_the_steps_of_parallel_uploads_stay_small(tmp_path, monkeypatch):
     monkeypatch.setattr(uploads, "WINDOW_PARTS", 1)
-    monkeypatch.setattr(uploads, "WINDOW_SECONDS", 1e6)
+    monkeypatch.setattr(uploads, "WINDOW_S", 1e6)
     with kvstore.open(tmp_path, durability="os", timeout=600) as db:
         plan_parallel_uploads(db)
         with db.open("steps", "wb") as file:

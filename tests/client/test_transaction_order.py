@@ -80,7 +80,7 @@ class Stuck:
 
 
 async def test_callers_that_leave_the_line_block_nobody(db, monkeypatch):
-    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_SECONDS_MAX", 600)
+    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_S_MAX", 600)
     head, line = Stuck(db), db._core.waiting_line
     await head.hangs.wait()
     assert await db.transact(lambda tx: tx.get("{s}n")) == 1
@@ -101,7 +101,7 @@ async def test_a_commit_that_cannot_harm_earlier_callers_does_not_wait(db, monke
     async def copy(tx):
         tx.put("{s}copy", await tx.get("{s}n"))
 
-    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_SECONDS_MAX", 600)
+    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_S_MAX", 600)
     head = Stuck(db)
     await head.hangs.wait()
     await db.transact(copy)
@@ -111,7 +111,7 @@ async def test_a_commit_that_cannot_harm_earlier_callers_does_not_wait(db, monke
 
 
 async def test_a_function_that_hangs_is_overtaken(db, monkeypatch):
-    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_SECONDS_MAX", 0.02)
+    monkeypatch.setattr("kvstore.client.transactions.contention.RUN_S_MAX", 0.02)
     head = Stuck(db)
     await head.hangs.wait()
     await db.transact(add)
@@ -151,7 +151,7 @@ def test_an_interrupt_at_any_line_leaves_later_transactions_intact(tmp_path):
                 is_done = True
             sys.settrace(tracer)
             for place in [*db._core.waiting_line._readers.get(b"n", ())]:
-                assert place.expires_at <= db._core.now() + waiting_line.RUN_SECONDS_MAX
+                assert place.expires_at <= db._core.now() + waiting_line.RUN_S_MAX
                 db._core.waiting_line.leave(place)  # saves the wait
             db.transact(fee)
             assert db.get("n") - before in (1, 3)

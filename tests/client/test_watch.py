@@ -428,7 +428,7 @@ async def test_many_asyncio_watches_begin_in_turns(aio_db: AsyncClient, monkeypa
         beginning.remove(session)
 
     monkeypatch.setattr(WatchSession, "begin", counted)
-    monkeypatch.setattr("kvstore.client.watch.watch._PERMIT_SECONDS", WAIT_S)
+    monkeypatch.setattr("kvstore.client.watch.watch._PERMIT_S", WAIT_S)
     watches = [aio_db.watch("a:") for _ in range(3 * BEGINNING_MAX)]
     await aio_db.put("a:1", 1)
     assert most == BEGINNING_MAX

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
 BLOCK: Final = 1_000
-HANG_SECONDS: Final = 2.0
+HANG_S: Final = 2.0
 """The limit of CPU time for one input of up to 64 KiB; most take some microseconds."""
 
 GROWTH_BYTES_MAX: Final = 192 << 20
@@ -83,7 +83,7 @@ def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> 
     mutator, run = Mutator(Random(f"{target} {seed} {block}")), TARGETS[target]
     for number in range(inputs):
         begin = time.process_time()
-        signal.setitimer(signal.ITIMER_PROF, HANG_SECONDS)
+        signal.setitimer(signal.ITIMER_PROF, HANG_S)
         try:
             run(mutator)
         except (Exception, Hang):
@@ -96,7 +96,7 @@ def run_block(found: Found, target: str, inputs: int, seed: int, block: int) -> 
 
 
 def _hang(number: int, frame: FrameType | None) -> None:
-    raise Hang(f"{HANG_SECONDS:g} s of CPU time on one input")
+    raise Hang(f"{HANG_S:g} s of CPU time on one input")
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.cluster.operations import ABSENT, Get, Incr, Put
 from kvstore.http.exposition import expose
 from kvstore.node.views.cluster_report import ClusterReport
-from kvstore.traffic import LATENCY_BOUNDS_SECONDS, Metrics, Tally, Traffic
+from kvstore.traffic import LATENCY_BOUNDS_S, Metrics, Tally, Traffic
 from tests.support.fake_node import FakeNode
 from tests.support.node_harness import RAW, running
 from tests.support.reports import REPORT
@@ -86,7 +86,7 @@ def test_metric_names_have_our_prefix_and_base_units() -> None:
 
 
 def test_latency_buckets_are_in_ascending_order() -> None:
-    assert list(LATENCY_BOUNDS_SECONDS) == sorted(set(LATENCY_BOUNDS_SECONDS))
+    assert list(LATENCY_BOUNDS_S) == sorted(set(LATENCY_BOUNDS_S))
 
 
 async def test_requests_and_connections_of_the_client_port_are_counted() -> None:

@@ -27,7 +27,7 @@ from tests.support.openapi_schemas import schema_of
 pytestmark = pytest.mark.virtual_time
 
 JSON = "application/json"
-QUICK = HttpSettings(head_seconds_max=0.05, body_seconds_max=0.05)
+QUICK = HttpSettings(head_s_max=0.05, body_s_max=0.05)
 CHANGE = b'{"type": "zone", "node": "n1", "zone": "b"}'
 BODIES = {
     "put": b"1",
@@ -309,10 +309,8 @@ def test_every_problem_is_in_the_document() -> None:
 
 def test_the_limits_in_the_document_hold() -> None:
     settings, parameters = HttpSettings(), document()["components"]["parameters"]
-    assert parameters["Timeout"]["schema"]["maximum"] == settings.timeout_seconds_max
-    assert (
-        f"{settings.timeout_seconds_default:g} without it" in parameters["Timeout"]["description"]
-    )
+    assert parameters["Timeout"]["schema"]["maximum"] == settings.timeout_s_max
+    assert f"{settings.timeout_s_default:g} without it" in parameters["Timeout"]["description"]
     assert parameters["Ttl"]["schema"]["maximum"] == TTL_MS_MAX / 1000
     assert parameters["Limit"]["schema"]["maximum"] == LIMIT_MAX
     assert parameters["Limit"]["schema"]["default"] == LIMIT_DEFAULT

@@ -12,7 +12,7 @@ from kvstore.cluster.limits import HTTP_HEADER_BYTES_MAX, HTTP_LINE_BYTES_MAX
 from kvstore.errors import SetupError
 from kvstore.http import App, HttpSettings, start_http
 from kvstore.http.connection import HttpConnection
-from kvstore.http.server import LOOK_SECONDS
+from kvstore.http.server import LOOK_S
 from kvstore.traffic import Metrics
 from tests.support.fake_node import FakeNode, SlowNode
 from tests.support.http_harness import Harness, serving
@@ -21,7 +21,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
-QUICK = HttpSettings(head_seconds_max=0.15, body_seconds_max=0.15, linger_seconds_max=0.1)
+QUICK = HttpSettings(head_s_max=0.15, body_s_max=0.15, linger_s_max=0.1)
 
 
 async def assert_refused(http: Harness, data: bytes, status: int, problem: str) -> None:
@@ -122,7 +122,7 @@ async def test_a_second_request_head_that_stops_midway_gets_a_408_too() -> None:
 
 
 async def test_a_client_that_does_not_read_its_answer_is_disconnected() -> None:
-    async with serving(settings=HttpSettings(answer_seconds_max=0.05)) as http:
+    async with serving(settings=HttpSettings(answer_s_max=0.05)) as http:
         await http.ask("PUT", "/v1/kv/k", b"x" * 1_000_000)
         async with http.connect() as connection:
             connection.writer.write(b"GET /v1/kv/k HTTP/1.1\r\nHost: a\r\n\r\n" * 100)
@@ -131,7 +131,7 @@ async def test_a_client_that_does_not_read_its_answer_is_disconnected() -> None:
 
 
 async def test_an_idle_connection_is_closed_without_a_word() -> None:
-    idle = replace(QUICK, keepalive_seconds_max=0.1)
+    idle = replace(QUICK, keepalive_s_max=0.1)
     async with serving(settings=idle) as http, http.connect() as connection:
         await connection.send(b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n")
         assert (await connection.answer()).status == 200
@@ -145,7 +145,7 @@ async def test_a_connection_is_idle_also_after_a_request_that_came_with_it(monke
 
     original = HttpConnection.connection_made
     monkeypatch.setattr(HttpConnection, "connection_made", made)
-    idle = replace(QUICK, keepalive_seconds_max=0.2)
+    idle = replace(QUICK, keepalive_s_max=0.2)
     async with serving(settings=idle) as http, http.connect() as connection:
         assert (await connection.answer()).status == 200
         assert await connection.ended(), "no 408 comes before"
@@ -451,7 +451,7 @@ async def test_a_client_that_has_closed_its_sending_side_is_answered(version: st
                     connection.writer.write(head * requests)
                     connection.writer.write_eof()
                     if slow:
-                        await asyncio.sleep(2 * LOOK_SECONDS)  # until a probe
+                        await asyncio.sleep(2 * LOOK_S)  # until a probe
                         node.go_on.set()
                     answer = await asyncio.wait_for(connection.reader.read(), 20)
                 assert answer.count(b"404 Not Found") == requests

@@ -216,8 +216,8 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
 
 @pytest.mark.usefixtures("short_logs")
 async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_watch, "LOOK_SECONDS", 0.01)
-    monkeypatch.setattr(shared_watch, "LATE_SECONDS", 0.01)
+    monkeypatch.setattr(shared_watch, "LOOK_S", 0.01)
+    monkeypatch.setattr(shared_watch, "LATE_S", 0.01)
     async with running() as harness, harness.client() as good:
         async with stream(harness, "k") as events:
             token = (await events.message()).id
@@ -307,7 +307,7 @@ async def test_a_value_that_json_cannot_hold_is_an_event_and_the_watch_continues
 
 
 async def test_an_idle_stream_gets_comments(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "PING_SECONDS", 0.02)
+    monkeypatch.setattr(watching, "PING_S", 0.02)
     async with running() as harness, harness.client() as good, stream(harness) as events:
         await events.message()
         await asyncio.sleep(0.1)
@@ -356,7 +356,7 @@ async def test_a_watch_that_has_not_begun_when_the_node_stops_is_refused() -> No
 async def test_a_watcher_that_does_not_read_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watching, "SEND_SECONDS", 0.05)
+    monkeypatch.setattr(watching, "SEND_S", 0.05)
     large = msgspec.Raw(msgspec.msgpack.encode("x" * 100_000))
     async with running() as harness, harness.client() as good:
         reader, writer = await asyncio.open_connection("127.0.0.1", harness.http_port, limit=1)

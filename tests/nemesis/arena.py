@@ -35,9 +35,9 @@ PLACES: Final = 7
 SLOT_COUNT: Final = 256
 SMALL_DISK: Final = "768m"
 RESERVE_BYTES: Final = 128 << 20
-READY_SECONDS: Final = 60.0
-POLL_SECONDS: Final = 0.1
-FETCH_SECONDS: Final = 5.0
+READY_S: Final = 60.0
+POLL_S: Final = 0.1
+FETCH_S: Final = 5.0
 SETTINGS: Final = (
     *("--scrub-bytes-per-s", "4MiB", "--disk-reserve-bytes", str(RESERVE_BYTES), "--insecure"),
     *("--log-format", "text", "--key-log-bytes", "2MiB"),
@@ -46,7 +46,7 @@ SETTINGS: Final = (
 
 def fetch(node: LocalNode, path: str) -> Any:
     """Fetch a JSON document from a node; return None if the node does not answer in time."""
-    return node.fetch(path, FETCH_SECONDS)
+    return node.fetch(path, FETCH_S)
 
 
 class Arena:
@@ -82,7 +82,7 @@ class Arena:
             self._mount()
             self._exits.callback(self.kill)
             self.cluster.start()
-            self.cluster.wait_ready(READY_SECONDS)
+            self.cluster.wait_ready(READY_S)
         except BaseException:
             self._exits.close()
             raise
@@ -180,7 +180,7 @@ class Arena:
                 return True
             if node.process is None or node.process.poll() is not None:
                 return False
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_S)
         return False
 
     def unwell(self) -> str:
@@ -243,7 +243,7 @@ class Arena:
         """Repeat a check until it returns an empty string; return its last result."""
         deadline = time.monotonic() + seconds
         while (wrong := question()) and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_S)
         return str(wrong)
 
     # -- setup -------------------------------------------------------------------------------

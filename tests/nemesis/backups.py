@@ -14,7 +14,7 @@ from kvstore.errors import Unavailable
 from tests.nemesis import tellers, wide_transactions
 from tests.nemesis.ledger import chunk_of
 
-PAUSE_SECONDS = 3.0
+PAUSE_S = 3.0
 
 
 def run_backups(url, directory, opened, stop, total, errors):
@@ -35,7 +35,7 @@ def run_backups(url, directory, opened, stop, total, errors):
                     return  # without pruning, so that it can be examined
                 total.value += 1
                 prune(folder, keep=1)
-            stop.wait(PAUSE_SECONDS)
+            stop.wait(PAUSE_S)
 
 
 def faults_of(directory):

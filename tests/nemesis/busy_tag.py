@@ -10,10 +10,10 @@ import asyncio
 
 import kvstore
 from kvstore.errors import KVError, OutcomeUnknown
-from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_SECONDS, TIMEOUTS
+from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, TIMEOUTS
 
 KEYS = [f"{{busy}}{number}" for number in range(32)]
-PAUSE_SECONDS = 0.02
+PAUSE_S = 0.02
 
 
 def run_counters(url, stop, total, errors):
@@ -33,14 +33,14 @@ async def _run(url, stop, total):
             except OutcomeUnknown:
                 unknown += 1
             except KVError:
-                await asyncio.sleep(STOP_LOOK_SECONDS)
+                await asyncio.sleep(STOP_LOOK_S)
             else:
                 others = found - value - 1
                 if not 0 <= others <= unknown:
                     faults.append(f"{key} went from {value} to {found}, with {unknown} unknown")
                 value, unknown = found, max(unknown - others, 0)
                 total.value += 1
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_S)
 
     async with kvstore.connect_async(url, timeout=max(TIMEOUTS)) as db:
         await asyncio.gather(*map(count, KEYS))

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 import kvstore
 from kvstore.errors import CorruptValue, KVError, OutcomeUnknown, PartialFailure
 from tests.nemesis.http_client import HttpClient
-from tests.nemesis.ledger import EPOCH_SECONDS, Files, Ledger
+from tests.nemesis.ledger import EPOCH_S, Files, Ledger
 from tests.simulation.checkers import Batch, Delete, Get, Put
-from tests.simulation.workload import REFUSALS, TTL_SECONDS, Customer
+from tests.simulation.workload import REFUSALS, TTL_S, Customer
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -42,7 +42,7 @@ KINDS: Final = (
 KEYS: Final = 6
 MANY_KEYS: Final = 48
 TIMEOUTS: Final = (2.0, 5.0, 5.0)
-STOP_LOOK_SECONDS: Final = 0.1
+STOP_LOOK_S: Final = 0.1
 ERRORS_MAX: Final = 20
 
 
@@ -134,7 +134,7 @@ class CellClient(Customer):
             await asyncio.sleep(self._pause_seconds * 2 * self._rng.random())
 
     def _epoch(self) -> int:
-        return int(self.ledger.now // EPOCH_SECONDS)
+        return int(self.ledger.now // EPOCH_S)
 
     def _present(self, name: str) -> str:
         """Return the key that currently has this name in this cell."""
@@ -156,7 +156,7 @@ class CellClient(Customer):
     async def _batch_across_slots(self, key: str) -> None:
         """Delete one key of the cell, and write others, with or without a time to live."""
         gone, *names = self._some_keys(2, 4)
-        ttl = self._rng.choice((None, None, TTL_SECONDS))
+        ttl = self._rng.choice((None, None, TTL_S))
         values = {name: self._value() for name in names}
         puts = [(name, Put(value, None, ttl)) for name, value in values.items()]
 
@@ -237,7 +237,7 @@ async def _run_async(settings: ClientSettings, files: Files, stop: Flag, total: 
             )
         tasks = [asyncio.create_task(worker.run()) for worker in workers]
         while not stop.is_set():
-            await asyncio.sleep(STOP_LOOK_SECONDS)
+            await asyncio.sleep(STOP_LOOK_S)
             total.value = files.count
         for worker in workers:
             worker.stopping = True
@@ -269,7 +269,7 @@ def _run_threads(settings: ClientSettings, files: Files, stop: Flag, total: Tota
     for thread in threads:
         thread.start()
     while not stop.is_set():
-        time.sleep(STOP_LOOK_SECONDS)
+        time.sleep(STOP_LOOK_S)
         total.value = files.count
     for worker in workers:
         worker.stopping = True
@@ -303,4 +303,4 @@ async def look(url: str, keys: list[str], timeout: float) -> dict[str, Any]:
             except KVError:
                 if time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(STOP_LOOK_SECONDS)
+                await asyncio.sleep(STOP_LOOK_S)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.cli.membership import send_change
 from kvstore.cluster.topology.changes import Leave
 from kvstore.errors import KVError
-from tests.nemesis.arena import FOUNDERS, PLACES, POLL_SECONDS, RESERVE_BYTES, fetch
+from tests.nemesis.arena import FOUNDERS, PLACES, POLL_S, RESERVE_BYTES, fetch
 from tests.nemesis.judge import Span
 from tests.nemesis.proxies import Proxies
 
@@ -46,10 +46,10 @@ LIGHT: Final[tuple[str, ...]] = (
 
 HEAVY: Final[tuple[str, ...]] = ("wipe", "rot-log", "rot-table", "rot-live", "full", "brim", "join")
 DISK: Final = ("full", "brim")
-CALM_SECONDS: Final = (1.0, 5.0)
-HEAVY_CALM_SECONDS: Final = (2.0, 8.0)
-HEAL_SECONDS: Final = 120.0
-WHOLE_SECONDS: Final = 300.0
+CALM_S: Final = (1.0, 5.0)
+HEAVY_CALM_S: Final = (2.0, 8.0)
+HEAL_S: Final = 120.0
+WHOLE_S: Final = 300.0
 """Long enough for a busy machine; the summary compares the real times with the goals."""
 
 LOST_DISK: Final = 74
@@ -143,7 +143,7 @@ class Nemesis:
         return not self._stopping.wait(rng.uniform(*seconds))
 
     def _inject_light(self, rng: Random) -> None:
-        while self._rest(rng, CALM_SECONDS):
+        while self._rest(rng, CALM_S):
             with self._light_lock:
                 count = 2 if rng.random() < 0.3 else 1
                 works = []
@@ -164,21 +164,21 @@ class Nemesis:
     def _inject_heavy(self, rng: Random) -> None:
         """Inject the heavy faults in turn, so that a run of some minutes has each."""
         turn = rng.sample(self._heavy, len(self._heavy))
-        while self._rest(rng, HEAVY_CALM_SECONDS):
+        while self._rest(rng, HEAVY_CALM_S):
             kind = turn.pop(0)
             turn.append(kind)
             with self._light_lock:
-                wrong = self._arena.wait_for(self._arena.unwell, WHOLE_SECONDS)
+                wrong = self._arena.wait_for(self._arena.unwell, WHOLE_S)
                 if wrong:
-                    raise Diagnosis(f"the cluster is not whole after {WHOLE_SECONDS:g} s: {wrong}")
+                    raise Diagnosis(f"the cluster is not whole after {WHOLE_S:g} s: {wrong}")
                 borrowed = self._borrow(rng, small=kind in DISK)
                 node = borrowed.__enter__()
             try:
                 with self._span(kind, node.name):
                     self._do[kind](node, rng.choice((1.0, 3.0)))
-                    wrong = self._arena.wait_for(self._unwell_around, WHOLE_SECONDS)
+                    wrong = self._arena.wait_for(self._unwell_around, WHOLE_S)
                     if wrong:
-                        raise Diagnosis(f"not whole {WHOLE_SECONDS:g} s after {kind}: {wrong}")
+                        raise Diagnosis(f"not whole {WHOLE_S:g} s after {kind}: {wrong}")
             finally:
                 borrowed.__exit__(None, None, None)
 
@@ -190,7 +190,7 @@ class Nemesis:
 
     def _watch_exits(self, rng: Random) -> None:
         """Raise `Diagnosis` if a node exits by itself."""
-        while not self._stopping.wait(POLL_SECONDS):
+        while not self._stopping.wait(POLL_S):
             with self._lock:
                 for node in list(self._arena.nodes):
                     ended = node.process is not None and node.process.poll() is not None
@@ -223,10 +223,10 @@ class Nemesis:
             self._say(f"{kind} {name} is over after {(end - begin) / 1e9:.1f} s")
 
     def _wait_ready(self, node: LocalNode) -> None:
-        if not self._arena.wait_ready(node, HEAL_SECONDS):
+        if not self._arena.wait_ready(node, HEAL_S):
             why = fetch(node, "/v1/cluster/node") or {}
             raise Diagnosis(
-                f"{node.name} ({node.state}) does not serve after {HEAL_SECONDS:g} s: "
+                f"{node.name} ({node.state}) does not serve after {HEAL_S:g} s: "
                 f"{why.get('not_ready_reason')}\n{node.log_tail()}"
             )
 
@@ -300,7 +300,7 @@ class Nemesis:
         """Replace the node's disk by an empty one, as an operator would."""
         self._arena.end(node)
         self._arena.wipe(node)
-        deadline = time.monotonic() + HEAL_SECONDS
+        deadline = time.monotonic() + HEAL_S
         while True:  # the node that it asks may be down at the moment
             by = self._rng.choice([n for n in self._arena.nodes[:FOUNDERS] if n is not node])
             self._arena.replace(node, by)
@@ -326,7 +326,7 @@ class Nemesis:
             for _ in range(self._rng.randrange(1, 4)):
                 flip(file, self._rng.randrange(file.stat().st_size), self._rng.randrange(8))
         self._arena.start(node)
-        serves = self._arena.wait_ready(node, HEAL_SECONDS)
+        serves = self._arena.wait_ready(node, HEAL_S)
         if serves:
             time.sleep(2 * seconds)
         elif node.process is None or node.process.poll() is None:
@@ -341,11 +341,11 @@ class Nemesis:
         then: with a third copy behind, a slot that both have lost would rightly stop.
         """
         with self._light_lock, self._borrow(self._rng) as other:
-            wrong = self._arena.wait_for(self._arena.unwell, WHOLE_SECONDS)
+            wrong = self._arena.wait_for(self._arena.unwell, WHOLE_S)
             if wrong:
                 raise Diagnosis(f"the cluster is not whole before rot-live: {wrong}")
             rebuilds = {each: count_rebuilds(each) for each in (node, other)}
-            deadline = time.monotonic() + HEAL_SECONDS
+            deadline = time.monotonic() + HEAL_S
             while waiting := [each for each in rebuilds if count_rebuilds(each) == rebuilds[each]]:
                 for each in waiting:
                     if each.state != "running" or time.monotonic() > deadline:
@@ -380,10 +380,10 @@ class Nemesis:
     def _brim(self, node: LocalNode, seconds: float) -> None:
         """Fill the disk completely, so that the node exits and needs a new disk."""
         self._arena.fill_disk(0)
-        deadline = time.monotonic() + HEAL_SECONDS
+        deadline = time.monotonic() + HEAL_S
         assert node.process is not None
         while node.process.poll() is None and time.monotonic() < deadline:
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_S)
         self._arena.empty_disk()
         if node.process.poll() is None:
             return  # it had nothing to write
@@ -400,11 +400,11 @@ class Nemesis:
             self._wait_ready(new)
             time.sleep(2 * seconds)
             asyncio.run(self._leave(new.name))
-            deadline = time.monotonic() + WHOLE_SECONDS
+            deadline = time.monotonic() + WHOLE_S
             while any(self._knows(other, new.name) for other in self._arena.nodes[:FOUNDERS]):
                 if time.monotonic() > deadline:
-                    raise Diagnosis(f"{new.name} has not left after {WHOLE_SECONDS:g} s")
-                time.sleep(POLL_SECONDS)
+                    raise Diagnosis(f"{new.name} has not left after {WHOLE_S:g} s")
+                time.sleep(POLL_S)
         finally:
             with self._lock:
                 self._arena.remove(new)
@@ -412,7 +412,7 @@ class Nemesis:
 
     async def _leave(self, name: str) -> None:
         """Request the removal of a node until the cluster accepts it."""
-        deadline = time.monotonic() + HEAL_SECONDS
+        deadline = time.monotonic() + HEAL_S
         while True:
             try:
                 await send_change(self._arena.cluster.url, Leave(name), 5.0)
@@ -420,7 +420,7 @@ class Nemesis:
             except KVError:
                 if time.monotonic() > deadline:
                     raise
-                await asyncio.sleep(POLL_SECONDS)
+                await asyncio.sleep(POLL_S)
 
     @staticmethod
     def _knows(node: LocalNode, name: str) -> bool:

@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from random import Random
 
-CONNECT_SECONDS: Final = 1.0
-GRACE_SECONDS: Final = 1.5
+CONNECT_S: Final = 1.0
+GRACE_S: Final = 1.5
 """Wait this much longer than the node's own time limit before giving up on the answer."""
 
 OWN_KEY: Final = "own:"
 """The prefix of this client's keys, which no operation id from a node has."""
 
-PAUSE_SECONDS: Final = 0.05
+PAUSE_S: Final = 0.05
 LOST: Final = (OSError, http.client.HTTPException)
 
 
@@ -265,7 +265,7 @@ class HttpClient:
             try:
                 connection = self._connected(left)
             except OSError:
-                time.sleep(PAUSE_SECONDS)
+                time.sleep(PAUSE_S)
                 continue
             query = urlencode({**parameters, "timeout": f"{left:.3f}"}, quote_via=quote)
             try:
@@ -295,7 +295,7 @@ class HttpClient:
             self.close()
         if self._connection is None:
             host, _, port = self._addresses[0].rpartition(":")
-            limit = min(seconds, CONNECT_SECONDS)
+            limit = min(seconds, CONNECT_S)
             connection = http.client.HTTPConnection(host, int(port), timeout=limit)
             try:
                 connection.connect()
@@ -303,7 +303,7 @@ class HttpClient:
                 self._next_node()
                 raise
             self._connection = connection
-        self._connection.sock.settimeout(seconds + GRACE_SECONDS)
+        self._connection.sock.settimeout(seconds + GRACE_S)
         return self._connection
 
     def _next_node(self) -> None:

@@ -1,7 +1,7 @@
 """Stores the histories of clients: current operations in memory, earlier ones in files.
 
 Times come from the monotonic clock, which all processes of a machine share, so the events of
-different processes have an order. Clients use new keys every `EPOCH_SECONDS`. All operations on the
+different processes have an order. Clients use new keys every `EPOCH_S`. All operations on the
 keys of `CHUNK_EPOCHS` epochs are in the files of one *chunk*, so that the checker can read a long
 run chunk by chunk.
 """
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from tests.simulation.checkers import Action
 
-EPOCH_SECONDS: Final = 2.0
-"""Clients use new keys after this time: see `tests.simulation.workload.EPOCH_SECONDS`."""
+EPOCH_S: Final = 2.0
+"""Clients use new keys after this time: see `tests.simulation.workload.EPOCH_S`."""
 
 CHUNK_EPOCHS: Final = 15
 NS: Final = 1_000_000_000

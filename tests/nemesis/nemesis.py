@@ -38,7 +38,7 @@ from scripts.common.cluster import exit_on_signals
 from scripts.faults.load import one_key_per_slot
 from tests.nemesis import tellers
 from tests.nemesis.altered_node import NOTHING, PLANTED
-from tests.nemesis.arena import POLL_SECONDS, SLOT_COUNT, Arena
+from tests.nemesis.arena import POLL_S, SLOT_COUNT, Arena
 from tests.nemesis.backups import run_backups
 from tests.nemesis.busy_tag import KEYS as BUSY_KEYS
 from tests.nemesis.busy_tag import run_counters
@@ -46,12 +46,12 @@ from tests.nemesis.clients import ClientSettings, look, run_process
 from tests.nemesis.faults import HEAVY, LIGHT, SKEW_MS_MAX, Nemesis
 from tests.nemesis.judge import LOOK, Times, Verdict, judge_chunk
 from tests.nemesis.ledger import Files, Ledger, chunks_in, read_rows
-from tests.nemesis.watchers import HEAR_SECONDS, Watching, run_watchers
+from tests.nemesis.watchers import HEAR_S, Watching, run_watchers
 from tests.nemesis.wide_transactions import WIDTH, keys_of, run_wide_clients
 from tests.nemesis.wide_transactions import faults_of as wide_faults_of
 from tests.simulation import bank
 from tests.simulation.checkers import Get
-from tests.simulation.workload import TTL_SECONDS
+from tests.simulation.workload import TTL_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,16 +61,16 @@ if TYPE_CHECKING:
 
 KINDS: Final = ("async", "sync", "http")
 OBSERVERS: Final = 2
-SERVING_SECONDS: Final = 10.0
-EQUAL_SECONDS: Final = 60.0
+SERVING_S: Final = 10.0
+EQUAL_S: Final = 60.0
 """Goals: the time after the last fault until all slots serve, and until all replicas are equal."""
 
 TIMEOUT_FACTOR: Final = 6
 """Wait this many times longer than the goals, to tell a late recovery from none."""
 
-END_SECONDS: Final = 180.0
+END_S: Final = 180.0
 LOOK_KEYS: Final = 500
-SKEW_SECONDS: Final = 2 * SKEW_MS_MAX / 1_000 + 0.1
+SKEW_S: Final = 2 * SKEW_MS_MAX / 1_000 + 0.1
 SHOWN: Final = 5
 
 
@@ -178,13 +178,13 @@ class LoadProcesses:
         """
         for process in [self._watchers, *self._clients]:
             process.start()
-        deadline = time.monotonic() + END_SECONDS
+        deadline = time.monotonic() + END_S
         while not all(total.value for total in self._progress):
             if ended := [process.name for process in self._clients if not process.is_alive()]:
                 raise Unavailable(f"the {ended[0]} clients have ended: {self.stop_clients()}")
             if time.monotonic() > deadline:
-                raise Unavailable(f"not all clients have begun after {END_SECONDS:g} s")
-            time.sleep(POLL_SECONDS)
+                raise Unavailable(f"not all clients have begun after {END_S:g} s")
+            time.sleep(POLL_S)
 
     @property
     def operations(self) -> int:
@@ -195,13 +195,13 @@ class LoadProcesses:
         """Stop the clients after their current operation, and return their unexpected errors."""
         self._stop.set()
         found = []
-        deadline = time.monotonic() + END_SECONDS
+        deadline = time.monotonic() + END_S
         while any(p.is_alive() for p in self._clients) and time.monotonic() < deadline:
             with suppress(Empty):
-                found.append(f"a client saw: {self._errors.get(timeout=POLL_SECONDS)}")
+                found.append(f"a client saw: {self._errors.get(timeout=POLL_S)}")
         with suppress(Empty):
             while True:
-                found.append(f"a client saw: {self._errors.get(timeout=POLL_SECONDS)}")
+                found.append(f"a client saw: {self._errors.get(timeout=POLL_S)}")
         return found + [
             f"the {process.name} clients do not end (status {process.exitcode})"
             for process in self._clients
@@ -213,7 +213,7 @@ class LoadProcesses:
         self.watching.state_file.write_bytes(pickle.dumps(state))
         self._judge.set()
         try:
-            faults, resets = self._results.get(timeout=2 * HEAR_SECONDS + END_SECONDS)
+            faults, resets = self._results.get(timeout=2 * HEAR_S + END_S)
         except Empty:
             return ["the process of the watches does not end"], 0
         return [f"watch: {fault}" for fault in faults], resets
@@ -262,22 +262,22 @@ def run(plan: Plan, directory: Path) -> Outcome:
             outcome.violations += nemesis.troubles + load.stop_clients()
             outcome.spans = nemesis.spans
             healed = time.monotonic()
-            wrong = arena.wait_for(arena.difference, TIMEOUT_FACTOR * EQUAL_SECONDS)
+            wrong = arena.wait_for(arena.difference, TIMEOUT_FACTOR * EQUAL_S)
             outcome.equal_seconds = time.monotonic() - healed + outcome.serving_seconds
             if wrong:
                 outcome.violations.append(f"replicas differ: {wrong}")
             outcome.violations += _compare(arena)
-            time.sleep(2 * TTL_SECONDS)
+            time.sleep(2 * TTL_S)
             state = asyncio.run(last_look(arena.cluster.url, histories))
-            state |= asyncio.run(look(arena.cluster.url, tellers.KEYS, END_SECONDS))
+            state |= asyncio.run(look(arena.cluster.url, tellers.KEYS, END_S))
             outcome.violations += tellers.faults_of(state)
             outcome.transactions = tuple(total.value for total in load.transactions)
             outcome.backups = load.backups.value
             for chunk in chunks_in(histories):
-                wide = asyncio.run(look(arena.cluster.url, keys_of(chunk), END_SECONDS))
+                wide = asyncio.run(look(arena.cluster.url, keys_of(chunk), END_S))
                 outcome.violations += wide_faults_of(keys_of(chunk), wide)
                 state |= wide
-            state |= asyncio.run(look(arena.cluster.url, BUSY_KEYS, END_SECONDS))
+            state |= asyncio.run(look(arena.cluster.url, BUSY_KEYS, END_S))
             faults, outcome.resets = load.ask_watchers(state)
             outcome.violations += faults
         except KVError as error:
@@ -293,7 +293,7 @@ def _wait(plan: Plan, load: LoadProcesses, nemesis: Nemesis, began: float) -> No
     """Wait until the run is long enough or a fault has failed to heal."""
     said = began
     while not nemesis.is_over:
-        time.sleep(POLL_SECONDS)
+        time.sleep(POLL_S)
         now, done = time.monotonic(), load.operations
         if now - said > 10.0:
             said = now
@@ -310,8 +310,8 @@ def _heal(arena: Arena, outcome: Outcome) -> None:
     begin = time.monotonic()
     waiting: list[Any] = list(one_key_per_slot(SLOT_COUNT, "nothing/"))
     last_error = ""
-    with kvstore.connect(arena.cluster.url, timeout=SERVING_SECONDS) as client:
-        while waiting and time.monotonic() - begin < TIMEOUT_FACTOR * SERVING_SECONDS:
+    with kvstore.connect(arena.cluster.url, timeout=SERVING_S) as client:
+        while waiting and time.monotonic() - begin < TIMEOUT_FACTOR * SERVING_S:
             try:
                 client.delete_many(waiting)
                 waiting = []
@@ -333,7 +333,7 @@ async def last_look(url: str, histories: Path) -> dict[str, Any]:
         for at in range(0, len(keys), LOOK_KEYS):
             some = keys[at : at + LOOK_KEYS]
             begun = [ledger.begin(LOOK, key, Get()) for key in some]
-            found = await look(url, some, END_SECONDS)
+            found = await look(url, some, END_S)
             for event in begun:
                 ledger.end(event, (found[event.key], None) if event.key in found else None)
             state |= found
@@ -346,7 +346,7 @@ def _compare(arena: Arena) -> list[str]:
     """Let the nodes compare the digests of all copies (rule 18), and return any difference."""
     say("comparing copies")
     before = arena.scrubs()
-    wrong = arena.wait_for(lambda: arena.uncompared(before), TIMEOUT_FACTOR * EQUAL_SECONDS)
+    wrong = arena.wait_for(lambda: arena.uncompared(before), TIMEOUT_FACTOR * EQUAL_S)
     if wrong:
         return [wrong]
     after = arena.scrubs()
@@ -360,7 +360,7 @@ def _compare(arena: Arena) -> list[str]:
 def _judge(histories: Path, outcome: Outcome) -> None:
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
         judging = [
-            pool.submit(judge_chunk, histories, chunk, outcome.spans, SKEW_SECONDS)
+            pool.submit(judge_chunk, histories, chunk, outcome.spans, SKEW_S)
             for chunk in chunks_in(histories)
         ]
         for judged in judging:

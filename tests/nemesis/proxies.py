@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 READ_BYTES: Final = 1 << 16
-SLOW_SECONDS: Final = 0.03
+SLOW_S: Final = 0.03
 """The delay of each read to or from a slow node."""
 
-START_SECONDS: Final = 30.0
+START_S: Final = 30.0
 
 Pair = tuple[int, int]
 """The numbers of sender and receiver, or of the connecting and the accepting node, from 1."""
@@ -54,7 +54,7 @@ class Proxies:
 
     def __enter__(self) -> Self:
         self._thread.start()
-        if not self._ready.wait(START_SECONDS):
+        if not self._ready.wait(START_S):
             raise OSError("the proxies do not start")
         return self
 
@@ -120,7 +120,7 @@ class Proxies:
             self._changed.notify_all()
 
     def _do(self, work: Coroutine[object, object, None]) -> None:
-        asyncio.run_coroutine_threadsafe(work, self._loop).result(START_SECONDS)
+        asyncio.run_coroutine_threadsafe(work, self._loop).result(START_S)
 
     def _run(self) -> None:
         try:
@@ -184,7 +184,7 @@ class Proxies:
             with suppress(OSError):
                 while data := await reader.read(READ_BYTES):
                     if self._slow[way[0]] > 0 or self._slow[way[1]] > 0:
-                        await asyncio.sleep(SLOW_SECONDS)
+                        await asyncio.sleep(SLOW_S)
                     await self._wait_open(way)
                     writer.write(data)
                     await writer.drain()

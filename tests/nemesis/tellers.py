@@ -11,11 +11,11 @@ from random import Random
 import pytest
 
 import kvstore
-from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_SECONDS, TIMEOUTS
+from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, TIMEOUTS
 from tests.simulation import bank
 
 TELLERS = 4
-PAUSE_SECONDS = 0.1
+PAUSE_S = 0.1
 TAGS = (bank.TAG, "")
 KEYS = [
     key
@@ -48,9 +48,9 @@ async def _run(url, seed, opened, stop, totals):
             bank.Teller(db, number, Random(f"{seed} teller {tag}{number}"), faults, tag)
             for number in range(TELLERS)
         ]
-        tasks = [asyncio.create_task(teller.run(PAUSE_SECONDS)) for teller in tellers]
+        tasks = [asyncio.create_task(teller.run(PAUSE_S)) for teller in tellers]
         while not stop.is_set():
-            await asyncio.sleep(STOP_LOOK_SECONDS)
+            await asyncio.sleep(STOP_LOOK_S)
             total.value = sum(teller.transfers + teller.audits for teller in tellers)
         for teller in tellers:
             teller.stopping = True

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     from kvstore.client.watch.watch import WatchEvent
     from tests.simulation.machines import Caller
 
-QUIET_SECONDS: Final = 1.0
+QUIET_S: Final = 1.0
 """Compare after this time without events. With a million operations a comparison takes seconds, and
 no observer receives events meanwhile."""
 
-HEAR_SECONDS: Final = 60.0
+HEAR_S: Final = 60.0
 """The time after the end of the run in which all events must arrive."""
 
 STOP_CHANCE: Final = 0.0001
@@ -116,7 +116,7 @@ async def _watch(watching: Watching, judge: Flag) -> tuple[list[str], int]:
         for observer in observers:  # from now on a watch must run to its end
             observer.stop_chance = 0.0
         state = pickle.loads(watching.state_file.read_bytes())
-        deadline = time.monotonic() + HEAR_SECONDS
+        deadline = time.monotonic() + HEAR_S
         events = [row.event for row in read_rows(watching.directory)]
         await _quiet(observers, deadline)
         while any(o.missed(events) or o.differences(state) for o in observers):
@@ -136,4 +136,4 @@ async def _quiet(observers: list[Listener], deadline: float) -> None:
     heard = -1
     while heard != (now := sum(o.events for o in observers)) and time.monotonic() < deadline:
         heard = now
-        await asyncio.sleep(QUIET_SECONDS)
+        await asyncio.sleep(QUIET_S)

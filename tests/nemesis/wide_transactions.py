@@ -13,8 +13,8 @@ from random import Random
 
 import kvstore
 from kvstore.errors import OutcomeUnknown
-from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_SECONDS, CallerStandIn
-from tests.nemesis.ledger import CHUNK_EPOCHS, EPOCH_SECONDS, Files, Ledger
+from tests.nemesis.clients import ERRORS_MAX, STOP_LOOK_S, CallerStandIn
+from tests.nemesis.ledger import CHUNK_EPOCHS, EPOCH_S, Files, Ledger
 from tests.simulation.checkers import Get, Put, Swap
 from tests.simulation.workload import REFUSALS, Customer
 
@@ -23,8 +23,8 @@ WIDTH = 400
 """These keys lie in about 200 of 256 slots."""
 
 CLIENTS = 3
-PAUSE_SECONDS = 0.5
-TIMEOUT_SECONDS = 30.0
+PAUSE_S = 0.5
+TIMEOUT_S = 30.0
 """Above the default timeout, so that a run shows how long these transactions need."""
 
 
@@ -44,13 +44,13 @@ class WideClient(Customer):
 
     def __init__(self, caller, number, files):
         self.ledger = Ledger()
-        super().__init__(caller, self.ledger, number, [], PAUSE_SECONDS, [])
+        super().__init__(caller, self.ledger, number, [], PAUSE_S, [])
         self._files = files
         self.faults = []
 
     async def run(self):
         while not self.stopping:
-            keys = keys_of(int(self.ledger.now // (CHUNK_EPOCHS * EPOCH_SECONDS)))
+            keys = keys_of(int(self.ledger.now // (CHUNK_EPOCHS * EPOCH_S)))
             await self._rng.choice((self._write_all, self._swap_all, self._read_all))(keys)
             self._files.write(self.ledger.take())
             await self._get_one(keys)
@@ -119,14 +119,12 @@ async def _run(url, seed, files, stop, total):
     clients = []
     async with AsyncExitStack() as stack:
         for number in range(CLIENTS):
-            db = await stack.enter_async_context(
-                kvstore.connect_async(url, timeout=TIMEOUT_SECONDS)
-            )
+            db = await stack.enter_async_context(kvstore.connect_async(url, timeout=TIMEOUT_S))
             caller = CallerStandIn(db, "wide", Random(f"{seed} wide {number}"))
             clients.append(WideClient(caller, number, files))
         tasks = [asyncio.create_task(client.run()) for client in clients]
         while not stop.is_set():
-            await asyncio.sleep(STOP_LOOK_SECONDS)
+            await asyncio.sleep(STOP_LOOK_S)
             total.value = files.count
         for client in clients:
             client.stopping = True

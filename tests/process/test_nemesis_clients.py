@@ -63,7 +63,7 @@ def test_clients_of_three_kinds_have_one_history(cluster, tmp_path, monkeypatch)
 @pytest.mark.usefixtures("long_timeouts")
 def test_transactions_are_whole_in_histories_and_backups(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.nemesis.tellers.TIMEOUTS", (60.0,))
-    monkeypatch.setattr("tests.nemesis.backups.PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr("tests.nemesis.backups.PAUSE_S", 0.1)
     opened, stop, errors = threading.Event(), threading.Event(), []
     queue = SimpleNamespace(put=errors.append)
     totals = tagged, untagged, wide, backups = [SimpleNamespace(value=0) for _ in range(4)]

@@ -21,7 +21,7 @@ def _generous_script_timeout(monkeypatch):
 
 @pytest.fixture
 def real_hold(monkeypatch):
-    """Measure `HOLD_SECONDS` on the real clock, so that a long script leaves its group.
+    """Measure `HOLD_S` on the real clock, so that a long script leaves its group.
 
     Virtual time stands still while the gateway waits for a script, so every script counts as short.
     """

@@ -186,7 +186,7 @@ async def test_a_reset_forgets_who_the_client_is(certs, tmp_path):
 
 
 async def test_tls_with_a_certificate_that_is_renewed(certs, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.redis.server.REFRESH_SECONDS", 0.01)
+    monkeypatch.setattr("kvstore.redis.server.REFRESH_S", 0.01)
     served = tmp_path / "certs"
     shutil.copytree(certs / "node", served)
     async with running_gateways(tmp_path / "data") as gateways:

@@ -31,8 +31,8 @@ KEYS = [b"key:%d" % number for number in range(7)]
 LOG = b"log"
 """Every write appends its id, so the final value shows what was committed, and in which order."""
 
-FAULTY_SECONDS = 3
-END_SECONDS = 40
+FAULTY_S = 3
+END_S = 40
 """Without faults, every command ends within this time."""
 
 
@@ -156,7 +156,7 @@ class Run:
             return gateway
 
         gateways = [start() for _ in range(3)]
-        end = time.monotonic() + FAULTY_SECONDS
+        end = time.monotonic() + FAULTY_S
         while time.monotonic() < end:
             await asyncio.sleep(self.chance.expovariate(1))
             await gateways.pop(self.chance.randrange(3)).crash()
@@ -192,7 +192,7 @@ class Run:
 
     async def must_succeed(self, command, gateway):
         try:
-            async with asyncio.timeout(END_SECONDS):
+            async with asyncio.timeout(END_S):
                 await command(gateway)
         except (TimeoutError, TooManyConflicts) as error:
             raise AssertionError(f"{command.__name__} starved") from error

@@ -117,7 +117,7 @@ async def test_gateways_at_one_queue_lose_and_double_nothing(gateways):
 
 async def test_gateways_take_turns_at_one_key(gateways, monkeypatch):
     monkeypatch.setattr(turns, "TURN_MS", 30_000)  # also a busy machine uses its turn
-    monkeypatch.setattr(turns, "CONTENDED_SECONDS", 30)
+    monkeypatch.setattr(turns, "CONTENDED_S", 30)
     clients = [await gateways.client(await gateways.open()) for _ in range(4)]
 
     async def count(client):
@@ -177,7 +177,7 @@ async def test_messages_reach_all_gateways(gateways):
 
 async def test_a_client_hears_later_that_it_has_left_its_last_channel(db, monkeypatch):
     """RQ then tells its thread to stop first. A client that sends more hears it at once."""
-    monkeypatch.setattr(messages, "LEFT_ALL_SECONDS", 60)
+    monkeypatch.setattr(messages, "LEFT_ALL_S", 60)
     async with db.pubsub() as hearing:
         await hearing.subscribe("news", "weather")
         await hearing.unsubscribe("weather")
@@ -325,7 +325,7 @@ async def test_a_pipeline_reads_its_keys_together(gateways, db, name):
 
 async def test_clients_share_batches(gateways, monkeypatch):
     """All that arrives while a batch is written shares the next one, with those just answered."""
-    monkeypatch.setattr(partition, "GATHER_SECONDS", 0.5)
+    monkeypatch.setattr(partition, "GATHER_S", 0.5)
     port = await gateways.open()
     clients = [await gateways.client(port) for _ in range(8)]
     for client in clients:

@@ -18,7 +18,7 @@ async def counts_become(db, expected):
             keyspace = await db.info("keyspace")
             if {name: fields["keys"] for name, fields in keyspace.items()} == expected:
                 return
-            await asyncio.sleep(key_counts.INTERVAL_SECONDS_MIN)
+            await asyncio.sleep(key_counts.INTERVAL_S_MIN)
 
 
 async def test_the_keys_of_each_database_are_counted(gateways, monkeypatch):
@@ -45,7 +45,7 @@ async def test_info_answers_with_the_last_count_while_the_nodes_do_not(gateways,
         raise KVError("no node answers")
 
     monkeypatch.setattr(gateways.servers[0].gateway.stores[0].client, "scan_page", scan_page)
-    await asyncio.sleep(key_counts.INTERVAL_SECONDS_MIN)
+    await asyncio.sleep(key_counts.INTERVAL_S_MIN)
     for _ in range(3):
         assert (await db.info())["db0"]["keys"] == 1
     outage.set()

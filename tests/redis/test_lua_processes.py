@@ -27,7 +27,7 @@ async def phases_of(gateways):
 
 async def test_an_idle_process_exits_and_the_next_script_gets_a_new_one(gateways, db, monkeypatch):
     """Coverage sees the worker only here: a process that is killed loses its measurements."""
-    monkeypatch.setattr(process, "IDLE_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(process, "IDLE_S_MAX", 0.2)
     await db.rpush("list", *range(3_000))
     script = (
         "redis.call('SCAN', 0) redis.call('PUBLISH', 'news', 1) return redis.call('RPOP', 'list')"

@@ -85,7 +85,7 @@ async def test_a_read_only_script_keeps_its_snapshot(db):
 
 async def test_a_transaction_that_gives_up_fails_as_a_whole(db, monkeypatch):
     monkeypatch.setattr(scripting, "RESTARTS_MAX", 2)
-    monkeypatch.setattr(scripting, "TRIES_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(scripting, "TRIES_S_MAX", 0.0)
     subscribers = count()
     monkeypatch.setattr(Subscriptions, "count", lambda *_: next(subscribers))
     async with db.pipeline() as pipe:

@@ -55,7 +55,7 @@ async def test_an_expired_turn_does_not_end_the_next_one(store, make_turns, monk
 async def test_the_lock_stops_all_other_batches_until_it_is_released(store, make_turns):
     slow, without_turn, with_turn = make_turns(), make_turns(), make_turns()
     await with_turn.take_turn()
-    await slow.take_lock(attempt_seconds=30)
+    await slow.take_lock(attempt_s=30)
     assert await without_turn.commit([WRITE]) is None
     assert await with_turn.commit([WRITE]) is None
     assert await slow.commit([WRITE])
@@ -66,11 +66,11 @@ async def test_the_lock_stops_all_other_batches_until_it_is_released(store, make
 async def test_the_lease_is_renewed_until_its_holder_dies():
     slot = Slot()
     holder = turns.Turns(ModelStore(slot, Random(1), latency=0.001), TAG)
-    await holder.take_lock(attempt_seconds=0)
-    await asyncio.sleep(2 * turns.LEASE_SECONDS_MIN)
+    await holder.take_lock(attempt_s=0)
+    await asyncio.sleep(2 * turns.LEASE_S_MIN)
     assert slot.get(TAG + LOCK) is not None
     holder.forget()
-    await asyncio.sleep(turns.LEASE_SECONDS_MIN + 0.1)
+    await asyncio.sleep(turns.LEASE_S_MIN + 0.1)
     assert slot.get(TAG + LOCK) is None
 
 
@@ -78,5 +78,5 @@ async def test_a_lock_that_is_refused_leaves_a_turn():
     store = ModelStore(Slot(), Random(1), latency=0.001)
     store.commit = AsyncMock(side_effect=DiskFull("the disk is full"))
     ours = turns.Turns(store, TAG)
-    await ours.take_lock(attempt_seconds=0)
+    await ours.take_lock(attempt_s=0)
     assert ours._holds_turn

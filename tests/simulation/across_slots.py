@@ -17,7 +17,7 @@ from kvstore.errors import OutcomeUnknown, VersionConflict
 from tests.simulation.bank import TOTAL, Teller, accounts_of, faults_of
 from tests.simulation.checkers import Batch, Conflicted, Delete, Get, Put
 from tests.simulation.process_loop import Violation
-from tests.simulation.workload import EPOCH_SECONDS, REFUSALS, TTL_SECONDS, Customer
+from tests.simulation.workload import EPOCH_S, REFUSALS, TTL_S, Customer
 
 if TYPE_CHECKING:
     from random import Random
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 KEY_PREFIX = "shared"
 BURST_OPERATIONS = 5
-CALM_TIMEOUT_SECONDS = 20.0
+CALM_TIMEOUT_S = 20.0
 
 
 class Bank:
@@ -43,7 +43,7 @@ class Bank:
 
     async def open(self, db: AsyncClient) -> None:
         """Pay in the total with a plain put, so that the first transaction may meet faults."""
-        await db.put(accounts_of("")[0], TOTAL, timeout=CALM_TIMEOUT_SECONDS)
+        await db.put(accounts_of("")[0], TOTAL, timeout=CALM_TIMEOUT_S)
 
     async def close(self, db: AsyncClient) -> None:
         """Check all accounts, and rewrite them in one transaction: no key may still be locked."""
@@ -55,7 +55,7 @@ class Bank:
                 tx.put(key, value)
             return state
 
-        self.closing_state = await db.transact(rewrite, timeout=CALM_TIMEOUT_SECONDS)
+        self.closing_state = await db.transact(rewrite, timeout=CALM_TIMEOUT_S)
         self.faults += faults_of(self.closing_state, tag="")
         for teller in self.tellers:
             teller.check_count(self.closing_state.get(teller.count_key, 0))
@@ -96,7 +96,7 @@ class TransactingCustomer(Customer):
         }
 
     def _present(self, name: str) -> str:
-        return f"{KEY_PREFIX}{self._history.now // EPOCH_SECONDS:.0f}:{name}"
+        return f"{KEY_PREFIX}{self._history.now // EPOCH_S:.0f}:{name}"
 
     def _some_keys(self, fewest: int) -> list[str]:
         picked = self._rng.sample(self._keys, self._rng.randint(fewest, len(self._keys)))
@@ -107,7 +107,7 @@ class TransactingCustomer(Customer):
         return {k: Put(self._value(), None, ttl) if rng.random() < 0.8 else Delete() for k in keys}
 
     def _some_ttl(self) -> float | None:
-        return TTL_SECONDS if "ttl" in self._kinds and self._rng.random() < 0.3 else None
+        return TTL_S if "ttl" in self._kinds and self._rng.random() < 0.3 else None
 
     async def _serve(self, _: str) -> None:
         with suppress(OutcomeUnknown, *REFUSALS):

@@ -35,12 +35,12 @@ LOSSES = frozenset(("wipe", "syncfail", "rot", "oldcopy", "snapshot"))
 CHANGE_TIMEOUT_MS = 5_000
 _OWN_STARTS = msgspec.msgpack.Decoder(tuple[Start, ...])
 _OTHERS_STARTS = msgspec.msgpack.Decoder(dict[int, Start])
-SNAPSHOT_SECONDS = 4.0
+SNAPSHOT_S = 4.0
 """Age of a snapshot of running machines when the failures begin: by then the others know of later
 writes."""
-LOOK_SECONDS = 0.005
+LOOK_S = 0.005
 """How often a fault that waits for clients looks for them."""
-SLOW_SYNC_SECONDS = 0.2
+SLOW_SYNC_S = 0.2
 """Time in which a client notices a broken connection and repeats its request."""
 COPIES_MIN = 3
 """Members that a slot needs to survive the loss of a disk."""
@@ -92,7 +92,7 @@ class Chaos:
         elif kind == "snapshot":
             for each in machines:
                 each.disk.take_copy()
-            world.universe.at(world.universe.now + SNAPSHOT_SECONDS, partial(self._old_copy, rng))
+            world.universe.at(world.universe.now + SNAPSHOT_S, partial(self._old_copy, rng))
         elif kind in ("cut", "bridge", "break", "slow", "duel", "doubt", "deafnode", "deafclient"):
             self._network(kind, machine, rng)
         else:
@@ -207,7 +207,7 @@ class Chaos:
             return
         if write is None:
             later = partial(self._lose_answers, kind, rng)
-            universe.at(universe.now + LOOK_SECONDS, later)
+            universe.at(universe.now + LOOK_S, later)
             return
         primary, others = self._some_members(rng, key=write.key)
         if primary is None or not others:
@@ -218,7 +218,7 @@ class Chaos:
         else:
             deaf, slow = write.client.partition(".")[0], others
         for machine in slow:
-            machine.disk.slow_factor = SLOW_SYNC_SECONDS / machine.disk.sync_seconds
+            machine.disk.slow_factor = SLOW_SYNC_S / machine.disk.sync_seconds
 
         def break_off() -> None:
             if not self._has_ended:
@@ -230,7 +230,7 @@ class Chaos:
                 machine.disk.slow_factor = 1.0
 
         universe.at(universe.now + rng.choice((0.01, 0.03)), break_off)
-        universe.at(universe.now + SLOW_SYNC_SECONDS, recover)
+        universe.at(universe.now + SLOW_SYNC_S, recover)
 
     def _old_copy(self, rng: Random) -> None:
         """Put a disk back to an old copy when only one other disk has the newest writes.

@@ -252,7 +252,7 @@ class Caller:
         network: The virtual network.
         number: Its name is ``c`` and this number.
         nodes: Number of machines that founded the cluster: the seeds of the client.
-        timeout_seconds: Time limit of a call.
+        timeout_s: Time limit of a call.
         rng: The source of all randomness of this client.
         balanced: Ask any node, as behind a load balancer, so that most requests are forwarded.
     """
@@ -263,7 +263,7 @@ class Caller:
         network: Network,
         number: int,
         nodes: int,
-        timeout_seconds: float,
+        timeout_s: float,
         rng: Random,
         *,
         balanced: bool = False,
@@ -281,6 +281,6 @@ class Caller:
                 core.table = Balanced(seeds)
             transport = StreamTransport(connect_timeout=2.0, now=process.time)
             transport._finalizer.detach()  # simulated processes end without closing their clients
-            return AsyncClient(core, transport, timeout=timeout_seconds)
+            return AsyncClient(core, transport, timeout=timeout_s)
 
         self.client = process.run_within(make)

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
     from tests.simulation.process_loop import Process, Universe
 
-SYN_AGAIN_SECONDS = 0.5
+SYN_AGAIN_S = 0.5
 BUFFER_BYTES = 65_536
 """Bytes that a socket takes before its writer is paused, unless it sets another limit."""
-DELAY_SECONDS_MAX = UNACKNOWLEDGED_MS_MAX / 1_000
+DELAY_S_MAX = UNACKNOWLEDGED_MS_MAX / 1_000
 """A kernel would break a link between nodes that acknowledges nothing for longer. No kernel does
 that here, so no piece may take longer than this."""
 
@@ -102,7 +102,7 @@ class Network:
             delay *= max(self.slow.get(here, 1.0), self.slow.get(there, 1.0))
         if rng.random() < self.slow_chance:
             delay *= 50 * rng.random()
-        return min(delay, DELAY_SECONDS_MAX)
+        return min(delay, DELAY_S_MAX)
 
     def open(self, address: str, process: Process, factory: Callable[[], Any]) -> None:
         """Accept connections to ``host:port``."""
@@ -120,7 +120,7 @@ class Network:
         there = address.rpartition(":")[0]
         await asyncio.sleep(self.delay(process.host, there))
         while (process.host, there) in self.cuts or (there, process.host) in self.cuts:  # noqa: ASYNC110
-            await asyncio.sleep(SYN_AGAIN_SECONDS)
+            await asyncio.sleep(SYN_AGAIN_S)
         listener = self._listeners.get(address)
         if listener is None:
             await asyncio.sleep(self.delay(process.host, there))

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.simulation.checkers import Event
     from tests.simulation.machines import Caller
 
-AGAIN_SECONDS = 0.2
+AGAIN_S = 0.2
 
 
 class Observer:
@@ -69,7 +69,7 @@ class Observer:
                             break
             except KVError:
                 pass
-            await asyncio.sleep(AGAIN_SECONDS * self._rng.random())
+            await asyncio.sleep(AGAIN_S * self._rng.random())
 
     def _take(self, event: WatchEvent) -> None:
         if event.type == "reset":

@@ -51,14 +51,14 @@ CROWDED_SHARE = 0.15
 LONG_LOGS_SHARE = 0.75
 LATER_FAULTS_A_ROUND = 1.0
 
-CHAOS_SECONDS = (8.0, 15.0, 15.0, 40.0)
+CHAOS_S = (8.0, 15.0, 15.0, 40.0)
 OPERATIONS = (15, 40, 80)
 """Short runs: in the same CPU time, many of them see more kinds of trouble than a few long
 ones, and a person can read the log of one."""
 
-BUSY_SECONDS = 1.0
+BUSY_S = 1.0
 BUSY_SHARE = 0.8
-"""Share of the faults of a round that come within `BUSY_SECONDS` of its beginning."""
+"""Share of the faults of a round that come within `BUSY_S` of its beginning."""
 
 
 class Fault(NamedTuple):
@@ -128,7 +128,7 @@ class Plan:
     burst_operations: int
     """Average number of operations before a customer rests."""
     pause_seconds: float
-    timeout_seconds: float
+    timeout_s: float
     """Time limit of a client's call; short ones leave outcomes unknown."""
     keys: int
     kinds: tuple[str, ...]
@@ -156,7 +156,7 @@ def draw_plan(seed: int) -> Plan:
     kinds = tuple(kind for kind in KINDS if rng.random() < 0.6) or ("put", "get")
     share = rng.choice((0.15, 0.4))
     allowed = tuple(fault for fault in FAULTS if rng.random() < share) or ("kill",)
-    chaos_seconds = rng.choice(CHAOS_SECONDS)
+    chaos_seconds = rng.choice(CHAOS_S)
     round_seconds = rng.choice((3.0, 6.0, 12.0))
     faults_a_round = rng.choice((0.7, 2.0, 4.0))
     customers = rng.choice((1, 1, 2, 4))
@@ -177,7 +177,7 @@ def draw_plan(seed: int) -> Plan:
         round_seconds=round_seconds,
         burst_operations=max(2, round(burst)),
         pause_seconds=rng.choice((0.001, 0.01, 0.1)),
-        timeout_seconds=rng.choice((0.2, 1.0, 5.0)),
+        timeout_s=rng.choice((0.2, 1.0, 5.0)),
         keys=rng.choice((1, 2, 4)),
         kinds=kinds,
         chaos_seconds=chaos_seconds,
@@ -259,7 +259,7 @@ def _draw_faults(
     for begin in range(0, int(chaos_seconds), int(round_seconds)):
         for _ in range(int(faults_a_round + rng.random())):
             busy = rng.random() < BUSY_SHARE
-            times.append(begin + rng.random() * (BUSY_SECONDS if busy else round_seconds))
+            times.append(begin + rng.random() * (BUSY_S if busy else round_seconds))
     return tuple(Fault(at, rng.choice(allowed), n) for n, at in enumerate(sorted(times)))
 
 

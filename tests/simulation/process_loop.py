@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ITERATION_SECONDS = 20e-6
-HANDLE_SECONDS = 5e-6
+ITERATION_S = 20e-6
+HANDLE_S = 5e-6
 """Duration of an iteration and of each callback, roughly as on a real machine."""
 NEVER = float("inf")
 
@@ -267,7 +267,7 @@ class Process:
                 raise
             except BaseException as error:
                 self.call_exception_handler({"exception": error})
-        self._free_at = now + ITERATION_SECONDS + iteration * HANDLE_SECONDS
+        self._free_at = now + ITERATION_S + iteration * HANDLE_S
 
     def time(self) -> float:
         return self.universe.now

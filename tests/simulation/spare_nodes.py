@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from tests.simulation.machines import Machine
     from tests.simulation.world import World
 
-OLD_SECONDS = LAG_MS_MAX / 1_000 + 0.01
+OLD_S = LAG_MS_MAX / 1_000 + 0.01
 
 
 class SpareNodes:
@@ -60,9 +60,9 @@ class SpareNodes:
     def _committed_earlier(self, primary: Primary) -> int:
         now, seen = self._world.universe.now, self._seen[primary]
         seen.append((now, primary.committed))
-        while len(seen) > 1 and seen[1][0] < now - OLD_SECONDS:
+        while len(seen) > 1 and seen[1][0] < now - OLD_S:
             seen.popleft()
-        return seen[0][1] if seen[0][0] < now - OLD_SECONDS else 0
+        return seen[0][1] if seen[0][0] < now - OLD_S else 0
 
     def _behind(self, slot: Slot, sequence: int) -> set[NodeId]:
         return {

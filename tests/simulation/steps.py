@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     Hit = Callable[[list[Machine]], None]
 
-LATE_SECONDS = (0.005, 0.06, 0.3, 1.0)
+LATE_S = (0.005, 0.06, 0.3, 1.0)
 
 
 class Steps:
@@ -85,7 +85,7 @@ class Steps:
         if fault == "duplicated":
             self._send(delivery, slot, body)
         if fault != "lost":
-            at = universe.now + rng.uniform(0, rng.choice(LATE_SECONDS))
+            at = universe.now + rng.uniform(0, rng.choice(LATE_S))
             universe.at(at, partial(self._send_late, delivery, slot, body))
 
     def _send_late(self, delivery: Delivery, slot: int, body: StepBody) -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.simulation.plan import draw_plan
 from tests.simulation.process_loop import Violation
 from tests.simulation.simulate import quiet
-from tests.simulation.world import SERVING_SECONDS_MAX, World
+from tests.simulation.world import SERVING_S_MAX, World
 
 HEAL_AT = 9.0
 HANG_FACTOR = 20_000.0
@@ -45,7 +45,7 @@ def test_a_disk_that_hangs_is_waited_for_if_another_one_was_lost() -> None:
 
     world.universe.at(8.0, lose)
     world.run()
-    assert world._healed_at > HEAL_AT + SERVING_SECONDS_MAX
+    assert world._healed_at > HEAL_AT + SERVING_S_MAX
 
 
 def test_a_disk_that_hangs_is_no_excuse_if_all_others_are_whole(
@@ -55,4 +55,4 @@ def test_a_disk_that_hangs_is_no_excuse_if_all_others_are_whole(
     world.universe.at(8.0, lambda: monkeypatch.setattr(world.auditor, "is_served", lambda: False))
     with pytest.raises(Violation, match="not served"):
         world.run()
-    assert world.universe.now == pytest.approx(HEAL_AT + SERVING_SECONDS_MAX, abs=0.5)
+    assert world.universe.now == pytest.approx(HEAL_AT + SERVING_S_MAX, abs=0.5)

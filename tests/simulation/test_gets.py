@@ -55,8 +55,8 @@ def test_gets_that_arrive_meanwhile_share_a_question(monkeypatch) -> None:
     db = cluster.caller.client
     cluster.call(db.put_many({key: key for key in KEYS[::2]}))
 
-    async def get(key, wait_seconds):
-        await asyncio.sleep(wait_seconds)
+    async def get(key, wait_s):
+        await asyncio.sleep(wait_s)
         return await db.get(key)
 
     async def work():

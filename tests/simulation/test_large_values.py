@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 KEYS = ("model", "optimizer")
 PART = 20
-COLLECTED_SECONDS_MAX = 120.0
+COLLECTED_S_MAX = 120.0
 
 SMALLER = (
     (large_values, "PART_BYTES", PART),
@@ -120,7 +120,7 @@ class LargeWorld(World):
 
     def _look_back(self) -> None:
         universe = self.universe
-        until = universe.now + COLLECTED_SECONDS_MAX
+        until = universe.now + COLLECTED_S_MAX
         while surplus := self.surplus():
             if universe.now > until:
                 raise Violation(f"a leak: {surplus}")

@@ -10,7 +10,7 @@ from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.planted_around import router_forwards_to_the_dead
 
 KEYS = [f"k{number}" for number in range(12)]
-BEYOND_DETECTION_SECONDS_MAX = 0.5
+BEYOND_DETECTION_S_MAX = 0.5
 
 
 def cut_off(victim: int, *, balanced: bool) -> tuple[float, float]:
@@ -48,7 +48,7 @@ def cut_off(victim: int, *, balanced: bool) -> tuple[float, float]:
 @pytest.mark.parametrize("victim", range(3))
 def test_a_write_waits_little_longer_than_the_failure_detection(victim, balanced) -> None:
     slowest_seconds, detection_seconds = cut_off(victim, balanced=balanced)
-    assert slowest_seconds <= detection_seconds + BEYOND_DETECTION_SECONDS_MAX
+    assert slowest_seconds <= detection_seconds + BEYOND_DETECTION_S_MAX
 
 
 def forwarded_to_a_dead_node() -> int:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.simulation.plan import Plan
     from tests.simulation.planted import Plant
 
-CHAOS_SECONDS = 5.0
+CHAOS_S = 5.0
 """Limit for the length of a seed here: many short ones show more than a few long ones."""
 
 pytestmark = pytest.mark.timeout(900)
@@ -159,5 +159,5 @@ def first_fault() -> tuple[int, str] | None:
 
 def shortened(plan: Plan) -> Plan:
     """Return only the beginning of a plan."""
-    faults = tuple(fault for fault in plan.faults if fault.at < CHAOS_SECONDS)
-    return replace(plan, chaos_seconds=CHAOS_SECONDS, round_seconds=3.0, faults=faults)
+    faults = tuple(fault for fault in plan.faults if fault.at < CHAOS_S)
+    return replace(plan, chaos_seconds=CHAOS_S, round_seconds=3.0, faults=faults)

@@ -51,14 +51,14 @@ if TYPE_CHECKING:
     from tests.simulation.process_loop import Universe
 
 REFUSALS = (Unavailable, DeadlineExceeded, Overloaded)
-TTL_SECONDS = 0.4
-REST_LOOK_SECONDS = 1.0
-JITTER_SECONDS = 0.3
+TTL_S = 0.4
+REST_LOOK_S = 1.0
+JITTER_S = 0.3
 """Customers begin a round together, within this time."""
 ODD_JOBS = ("put", "get", "glance", "update", "mixed", "remove")
 """Kinds of operations of an additional customer in some seeds."""
 
-EPOCH_SECONDS = 1.5
+EPOCH_S = 1.5
 """Keys are renamed after this time. The search for an order is exponential in the worst case, and a
 hundred operations on a key show what a thousand would."""
 
@@ -149,7 +149,7 @@ class Customer:
         self._pause_seconds = pause_seconds
         self._kinds = kinds
         self._burst = burst
-        self._jitter_seconds = JITTER_SECONDS
+        self._jitter_seconds = JITTER_S
         self._round_seconds = round_seconds
         self._values = count(1)
         self._versions: dict[str, str] = {}
@@ -194,7 +194,7 @@ class Customer:
         jitter_seconds = self._jitter_seconds * self._rng.random()
         until = (self._history.now // seconds + 1) * seconds + jitter_seconds
         while (left := until - self._history.now) > 0 and not self.stopping:  # noqa: ASYNC110
-            await asyncio.sleep(min(left, REST_LOOK_SECONDS))
+            await asyncio.sleep(min(left, REST_LOOK_S))
 
     async def read_all(self, keys: list[str]) -> None:
         """Read everything once more when all faults have ended."""
@@ -217,7 +217,7 @@ class Customer:
 
     def _present(self, name: str) -> str:
         """Return the present name of a key."""
-        return f"{name}@{self._history.now // EPOCH_SECONDS:.0f}"
+        return f"{name}@{self._history.now // EPOCH_S:.0f}"
 
     def _value(self) -> str:
         return f"{self._name}:{next(self._values)}"
@@ -260,8 +260,8 @@ class Customer:
         value = self._value()
         await self._observe(
             key,
-            Put(value, None, TTL_SECONDS),
-            lambda settle: self._client.put(key, value, ttl=TTL_SECONDS, operation_id=settle),
+            Put(value, None, TTL_S),
+            lambda settle: self._client.put(key, value, ttl=TTL_S, operation_id=settle),
         )
 
     async def _compare_and_set(self, key: str) -> None:
@@ -314,7 +314,7 @@ class Customer:
         )
 
     async def _touch(self, key: str) -> None:
-        ttl = self._rng.choice((None, TTL_SECONDS))
+        ttl = self._rng.choice((None, TTL_S))
         await self._observe(
             key, Touch(ttl), lambda settle: self._client.touch(key, ttl, operation_id=settle)
         )
@@ -336,7 +336,7 @@ class Customer:
         """Write some keys of a slot, with and without a time to live, and delete one."""
         tag, ttl = (
             self._present(self._rng.choice(("x", "y"))),
-            self._rng.choice((None, TTL_SECONDS)),
+            self._rng.choice((None, TTL_S)),
         )
         gone, *names = self._rng.sample([f"{{{tag}}}{n}" for n in range(3)], 3)
         values = {name: self._value() for name in names}

@@ -31,7 +31,7 @@ from tests.simulation.observer import Observer
 from tests.simulation.plan import draw_plan, rng_of
 from tests.simulation.process_loop import Universe, Violation
 from tests.simulation.steps import Steps
-from tests.simulation.workload import ODD_JOBS, TTL_SECONDS, Customer, History
+from tests.simulation.workload import ODD_JOBS, TTL_S, Customer, History
 
 if TYPE_CHECKING:
     import asyncio
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
 
     from tests.simulation.plan import Plan
 
-LOOK_SECONDS = 0.2
-START_SECONDS = 30.0
-SERVING_SECONDS_MAX = 10.0
+LOOK_S = 0.2
+START_S = 30.0
+SERVING_S_MAX = 10.0
 """Limit from the last fault until every slot is served."""
-STARTS_SECONDS_MAX = 10.0
+STARTS_S_MAX = 10.0
 """Limit from the last fault until no node has to be started any more."""
-EQUAL_SECONDS_MAX = 60.0
+EQUAL_S_MAX = 60.0
 """Limit from the last fault until all moves have ended and all replicas are equal."""
-CLIENTS_SECONDS_MAX = 30.0
+CLIENTS_S_MAX = 30.0
 SLOT_COUNT = 8
 ODD_JOBS_SHARE = 0.2
 """Share of seeds with a customer for the rarer operations."""
 
-REST_SECONDS_MAX = 2.0
+REST_S_MAX = 2.0
 """Limit from the last answer until nothing is left of attempts that a client gave up before."""
 
 
@@ -90,8 +90,7 @@ class World:
         ]
         self.history = History(self.universe)
         self.callers = [
-            self._caller(n, plan.timeout_seconds, balanced=plan.balanced)
-            for n in range(plan.callers)
+            self._caller(n, plan.timeout_s, balanced=plan.balanced) for n in range(plan.callers)
         ]
         self.customers: list[Customer] = []
         self.observers = [
@@ -108,14 +107,14 @@ class World:
         self.serving_seconds = 0.0
         self.equal_seconds = 0.0
 
-    def _caller(self, number: int, timeout_seconds: float, *, balanced: bool) -> Caller:
+    def _caller(self, number: int, timeout_s: float, *, balanced: bool) -> Caller:
         rng = rng_of(self.seed, "caller", number)
         return Caller(
             self.universe,
             self.network,
             number,
             self.plan.nodes,
-            timeout_seconds,
+            timeout_s,
             rng,
             balanced=balanced,
         )
@@ -154,7 +153,7 @@ class World:
         for machine in self.machines:
             if not machine.joins:
                 machine.start()
-        if not self._settles(START_SECONDS, self.auditor.is_served):
+        if not self._settles(START_S, self.auditor.is_served):
             raise Violation("the cluster does not start")
         for observer in self.observers:
             observer.start()
@@ -164,7 +163,7 @@ class World:
     def _call(self, what: str, work: Coroutine[Any, Any, None]) -> None:
         """Let the first client do this while there are no faults."""
         task = self.callers[0].process.spawn(work)
-        if not self.universe.run(self.universe.now + CLIENTS_SECONDS_MAX, task.done):
+        if not self.universe.run(self.universe.now + CLIENTS_S_MAX, task.done):
             raise Violation(f"{what} does not end")
         task.result()
 
@@ -218,7 +217,7 @@ class World:
                 self._care()
                 self.auditor.look()
                 self.bank.check()
-                next_look = universe.now + LOOK_SECONDS
+                next_look = universe.now + LOOK_S
 
     def start_later(self, machine: Machine, seconds: float) -> None:
         """Start a stopped node after this time."""
@@ -274,21 +273,21 @@ class World:
                 machine.process.resume()
         for customer in self.customers:
             customer.stopping = True
-        if not self._settles(SERVING_SECONDS_MAX, self.auditor.is_served):
+        if not self._settles(SERVING_S_MAX, self.auditor.is_served):
             reasons = [node.board.not_ready_reason() for _, node in self.nodes()]
-            raise Violation(f"not served {SERVING_SECONDS_MAX:g} s after the last fault: {reasons}")
+            raise Violation(f"not served {SERVING_S_MAX:g} s after the last fault: {reasons}")
         begin = self._healing_since()
         self.serving_seconds = max(universe.now - begin, 0.0)
-        if not self._settles(CLIENTS_SECONDS_MAX, lambda: all(task.done() for task in tasks)):
+        if not self._settles(CLIENTS_S_MAX, lambda: all(task.done() for task in tasks)):
             raise Violation("clients do not end")
         for task in tasks:
             task.result()
         # A disk that hangs does not stop the service, but replicas are equal only when it
         # continues.
         self._healed_at = max(self._healed_at, *(m.disk.sync_ends_at for m in self.machines))
-        if not self._settles(EQUAL_SECONDS_MAX, self._is_mended):
+        if not self._settles(EQUAL_S_MAX, self._is_mended):
             why = "; ".join(self.auditor.unequal())
-            raise Violation(f"not mended {EQUAL_SECONDS_MAX:g} s after the last fault: {why}")
+            raise Violation(f"not mended {EQUAL_S_MAX:g} s after the last fault: {why}")
         self.equal_seconds = max(universe.now - self._healing_since(), 0.0)
         self.auditor.look()
 
@@ -312,7 +311,7 @@ class World:
         A node that stops again and again is no excuse.
         """
         started = max(machine.started_at for machine in self.machines)
-        return max(self._healed_at, min(started, self._healed_at + STARTS_SECONDS_MAX))
+        return max(self._healed_at, min(started, self._healed_at + STARTS_S_MAX))
 
     def _settles(self, seconds: float, is_well: Callable[[], bool]) -> bool:
         """Whether the condition holds at some moment within the limit."""
@@ -321,29 +320,29 @@ class World:
             if is_well():
                 return True
             self._care()
-            universe.run(universe.now + LOOK_SECONDS)
+            universe.run(universe.now + LOOK_S)
         return False
 
     def _look_back(self) -> None:
         """Read everything once more while nothing else happens."""
         universe = self.universe
         last = self.customers[0]
-        universe.run(universe.now + 2 * TTL_SECONDS)  # so that no key expires between two checks
+        universe.run(universe.now + 2 * TTL_S)  # so that no key expires between two checks
         self._last_look = len(self.history.events)
         self._call("the last look", last.read_all(self.history.keys()))
         if self.plan.transactions:
             self._call("the last audit", self.bank.close(self.callers[0].client))
-        until = universe.now + CLIENTS_SECONDS_MAX
+        until = universe.now + CLIENTS_S_MAX
         while any(self._unheard()):
             if universe.now > until:
                 raise Violation(f"watch: {next(filter(None, self._unheard()))[:3]}")
-            universe.run(universe.now + LOOK_SECONDS)
+            universe.run(universe.now + LOOK_S)
         self.auditor.check_exactly_once()
-        until = universe.now + REST_SECONDS_MAX
+        until = universe.now + REST_S_MAX
         while left := next(self.auditor.left_over(), ""):
             if universe.now > until:
-                raise Violation(f"{left} {REST_SECONDS_MAX:g} s after all was done")
-            universe.run(universe.now + LOOK_SECONDS)
+                raise Violation(f"{left} {REST_S_MAX:g} s after all was done")
+            universe.run(universe.now + LOOK_S)
 
     def _unheard(self) -> Iterator[list[str]]:
         """Yield for each observer what it should have heard and has not."""

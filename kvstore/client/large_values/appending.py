@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.client import flows
 from kvstore.client.large_values.downloads import Content
-from kvstore.client.large_values.uploads import STEP_SECONDS, cut, put_bytes
+from kvstore.client.large_values.uploads import STEP_S, cut, put_bytes
 from kvstore.client.large_values.writing import Writing
 from kvstore.client.outcomes import entry_of, shown, value_of
 from kvstore.cluster.large_values import (
@@ -135,7 +135,7 @@ class Appending(Writing):
         with a restricted access token, the conditional put reports success even if the key exists.
         """
         core = self._core
-        deadline = core.now() + max(timeout_s, STEP_SECONDS)
+        deadline = core.now() + max(timeout_s, STEP_S)
         slots, size = slots_of(keys, core.table.slot_count), sum(map(len, parts))
         pairs = zip(keys, parts, strict=True)
         puts = [Put(key, msgspec.Raw(pack_value(part)), expect=ABSENT) for key, part in pairs]

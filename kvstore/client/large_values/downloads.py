@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 from msgspec import DecodeError
 
-from kvstore.client.large_values.uploads import STEP_SECONDS
+from kvstore.client.large_values.uploads import STEP_S
 from kvstore.client.outcomes import Key, refuse, shown
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 WINDOW_PARTS: Final = 8
 """The most parts that are fetched at the same time."""
 
-KEEP_AFTER_SECONDS: Final = 10.0
+KEEP_AFTER_S: Final = 10.0
 """Interval at which a reader checks whether its value was replaced: several times per
 `READERS_MS`."""
 
@@ -80,8 +80,8 @@ class Content:
         last = min(-(-end // size), first + WINDOW_PARTS)
         if begin >= end:
             return []
-        if self.now() - self._looked_at >= KEEP_AFTER_SECONDS:
-            yield from self._keep(max(deadline, self.now() + STEP_SECONDS))
+        if self.now() - self._looked_at >= KEEP_AFTER_S:
+            yield from self._keep(max(deadline, self.now() + STEP_S))
         found = yield from self._parts(range(first, last), deadline)
         if last * size > end:
             found[-1] = found[-1][: end - (last - 1) * size]
@@ -97,7 +97,7 @@ class Content:
         lost. Appended bytes are always read from primaries: under their key, a replica may still
         have the bytes of another append that never committed.
         """
-        deadline = max(deadline, self.now() + STEP_SECONDS)
+        deadline = max(deadline, self.now() + STEP_S)
         appended = self._manifest.appended
         eventual = appended is None or numbers[-1] < appended.from_part
         found = yield from self._ask(numbers, deadline, eventual=eventual)

@@ -64,18 +64,18 @@ WINDOW_PARTS: Final = 8
 WINDOW_BYTES: Final = WINDOW_PARTS * PART_BYTES
 
 WINDOW_PARTS_MAX: Final = 24
-WINDOW_SECONDS: Final = 0.5
+WINDOW_S: Final = 0.5
 """Target duration of a step, because the nodes are idle between two steps. The number of parts
 follows from the speed of the previous step, up to `WINDOW_PARTS_MAX`."""
 
-STEP_SECONDS: Final = 20.0
+STEP_S: Final = 20.0
 """Minimum timeout of a step, even if the client's timeout is shorter. A timeout that suits small
 calls would end an upload of hours when a disk is busy for a moment."""
 
-ABANDON_SECONDS: Final = 1.0
+ABANDON_S: Final = 1.0
 """Timeout for telling the nodes that an upload was abandoned. Otherwise they notice it later."""
 
-_AGAIN_SECONDS: Final = 0.1
+_AGAIN_S: Final = 0.1
 
 
 class Upload:
@@ -171,7 +171,7 @@ class Upload:
 
     def stored(self, first: int, deadline: float) -> Flow[list[bytes]]:
         """Return up to `WINDOW_PARTS` of the parts stored so far, from number `first` on."""
-        deadline = max(deadline, self.now() + STEP_SECONDS)
+        deadline = max(deadline, self.now() + STEP_S)
         yield from self._renew(deadline)
         keys = [part_key(self._id, n) for n in range(first, self._parts)[:WINDOW_PARTS]]
         slots = [slot_of(key, self._core.table.slot_count) for key in keys]
@@ -194,7 +194,7 @@ class Upload:
             Unavailable: the parts could not be stored in time; the key is unchanged.
         """
         size, begun = sum(map(len, parts)), self.now()
-        deadline = max(deadline, begun + STEP_SECONDS)
+        deadline = max(deadline, begun + STEP_S)
         self._check_size(self.size + size)
         count = self._core.table.slot_count
         ops: list[Operation] = [
@@ -211,14 +211,14 @@ class Upload:
             failed = [outcome for outcome in outcomes if type(outcome) is not Done]
             if not failed:
                 break
-            if not all(map(_is_temporary, failed)) or self.now() + _AGAIN_SECONDS >= deadline:
+            if not all(map(_is_temporary, failed)) or self.now() + _AGAIN_S >= deadline:
                 raise self._failure(failed[0])
             pairs = zip(ops, outcomes, strict=True)
             ops = [op for op, outcome in pairs if type(outcome) is not Done]
-            yield Pause(_AGAIN_SECONDS)
+            yield Pause(_AGAIN_S)
         self._parts += len(parts)
         self.size += size
-        in_time = len(parts) * WINDOW_SECONDS / max(self.now() - begun, 1e-6)
+        in_time = len(parts) * WINDOW_S / max(self.now() - begun, 1e-6)
         if not self._core.uploads_in_parallel:
             self.window_parts = max(WINDOW_PARTS, min(int(in_time), WINDOW_PARTS_MAX))
 
@@ -242,7 +242,7 @@ class Upload:
             VersionConflict: the caller's condition is not met; nothing was written.
             OutcomeUnknown: it may have been published.
         """
-        deadline = max(deadline, self.now() + STEP_SECONDS)
+        deadline = max(deadline, self.now() + STEP_S)
         manifest = msgspec.Raw(encode(Manifest(self._id, self.size, PART_BYTES, sha256)))
         options = self._content_type, self._ttl_ms, self._expect
         batch = Atomic([PutManifest(self._key, manifest, *options), self._record(State.PUBLISHED)])
@@ -379,7 +379,7 @@ def put_bytes(upload: Upload, data: bytes | bytearray | memoryview, timeout_s: f
             yield from upload.store(cut(window), now() + timeout_s)
         return (yield from upload.publish(now() + timeout_s))
     except KVError:
-        yield from upload.abandon(now() + min(timeout_s, ABANDON_SECONDS))
+        yield from upload.abandon(now() + min(timeout_s, ABANDON_S))
         raise
 
 

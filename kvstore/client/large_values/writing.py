@@ -17,7 +17,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.client import flows
-from kvstore.client.large_values.uploads import ABANDON_SECONDS, Upload
+from kvstore.client.large_values.uploads import ABANDON_S, Upload
 from kvstore.client.outcomes import Key, shown
 from kvstore.cluster.large_values import PART_BYTES
 from kvstore.errors import BadRequest, Unavailable
@@ -172,7 +172,7 @@ class Writing:
     def abandon(self, timeout_s: float) -> Flow[None]:
         """Abort the upload, so that the nodes delete the parts stored so far."""
         if self._upload is not None:
-            seconds = min(timeout_s, ABANDON_SECONDS)
+            seconds = min(timeout_s, ABANDON_S)
             yield from self._upload.abandon(self._core.now() + seconds)
 
     def _store(self, timeout_s: float) -> Flow[None]:

@@ -76,7 +76,7 @@ _KEY_MARK: Final = "-tx-"
 _CHECKED_MARK: Final = "checked-"
 """Prefix of that key in the id if the commit only checks the key and does not write it."""
 
-_READ_WAIT_SECONDS: Final = 0.001
+_READ_WAIT_S: Final = 0.001
 
 _CHECKED_SLOTS_MAX: Final = 32
 """A batch of conditions locks contended slots one at a time (R24). Over more slots than this it
@@ -386,7 +386,7 @@ class Attempt:
     def _read(self, keys: Iterable[bytes]) -> Flow[None]:
         """Read keys into the read set; raise `VersionConflict` if earlier reads no longer hold."""
         while not self._reading.acquire(blocking=False):  # tasks or threads read one at a time
-            yield Pause(_READ_WAIT_SECONDS)
+            yield Pause(_READ_WAIT_S)
         try:
             yield from self.request(self._read_alone(keys))
         except BadRequest as error:

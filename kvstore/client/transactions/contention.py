@@ -22,7 +22,7 @@ from kvstore.client.exchange import Pause
 from kvstore.client.outcomes import shown, text_key
 from kvstore.client.transactions.attempts import Attempt
 from kvstore.client.transactions.reading import version_of
-from kvstore.client.transactions.waiting_line import RUN_SECONDS_MAX, Place
+from kvstore.client.transactions.waiting_line import RUN_S_MAX, Place
 from kvstore.cluster.operations import Atomic, Check, Get
 from kvstore.errors import BadRequest, DeadlineExceeded, Unavailable
 
@@ -54,10 +54,10 @@ class Attempts:
         self._shared = core.shared_keys
         self._is_nested = is_nested
         self._place = Place(signal)
-        self._stall_seconds = (deadline - core.now()) / 2
+        self._stall_s = (deadline - core.now()) / 2
         """A request of an earlier transaction that takes this long suggests an outage."""
         self._began_at = 0.0
-        self._run_seconds = 0.0
+        self._run_s = 0.0
         """How long the last run of the function took."""
         self._has_waited = False
         """Whether the last attempt has waited in the line, which explains a conflict."""
@@ -82,7 +82,7 @@ class Attempts:
         if self._place.attempt is not None:
             yield from self._prepare_retry(self._place.attempt)
         self._began_at = self._core.now()
-        self._place.expires_at = self._began_at + RUN_SECONDS_MAX
+        self._place.expires_at = self._began_at + RUN_S_MAX
         self._has_waited = False
         attempt = Attempt(self._core, self._deadline, allows_joining=self._allows_joining)
         attempt.pauses_writers = self._failed_validations >= VALIDATIONS_WITHOUT_PAUSE_MAX
@@ -92,7 +92,7 @@ class Attempts:
 
     def commit(self, attempt: Attempt) -> Flow[bool]:
         """Wait for competing transactions, then commit; return False if a retry is needed."""
-        self._run_seconds = self._core.now() - self._began_at
+        self._run_s = self._core.now() - self._began_at
         self._contended = [key for key in attempt.reads if key in attempt.writes] or self._contended
         if attempt.reads and attempt.writes and not (attempt.has_conflict or self._is_nested):
             if (yield from self._wait_in_line(attempt)):
@@ -171,11 +171,11 @@ class Attempts:
         place, is_outdated = self._place, False
         place.expires_at = self._deadline
         self._line.enter(place, attempt.reads, attempt.writes)
-        stall_seconds = self._stall_seconds
-        check_seconds = min(RUN_SECONDS_MAX, stall_seconds / 4)  # stalls are found by polling
+        stall_s = self._stall_s
+        check_seconds = min(RUN_S_MAX, stall_s / 4)  # stalls are found by polling
         while True:
             now = self._core.now()
-            ahead = self._line.ahead_of(place, now, stall_seconds=stall_seconds)
+            ahead = self._line.ahead_of(place, now, stall_s=stall_s)
             if ahead is None:
                 break
             if now >= self._deadline:
@@ -185,7 +185,7 @@ class Attempts:
             seconds = min(ahead.expires_at - now, self._deadline - now, check_seconds)
             yield Pause(seconds, until=ahead.left)
             is_outdated = is_outdated or not ahead.committed.isdisjoint(attempt.reads)
-        place.expires_at = self._core.now() + RUN_SECONDS_MAX
+        place.expires_at = self._core.now() + RUN_S_MAX
         return is_outdated
 
     def _take_turn(self, attempt: Attempt, until: float) -> Flow[None]:
@@ -193,14 +193,14 @@ class Attempts:
         key = self._shared.needing_turn(self._contended, self._core.now())
         if key is None:
             return
-        needed_ms = max(flows.UPDATE_TURN_MS_MIN, int(2_000 * self._run_seconds))
-        self._turn_ms = min(max(needed_ms, 2 * self._turn_ms), int(1_000 * RUN_SECONDS_MAX))
+        needed_ms = max(flows.UPDATE_TURN_MS_MIN, int(2_000 * self._run_s))
+        self._turn_ms = min(max(needed_ms, 2 * self._turn_ms), int(1_000 * RUN_S_MAX))
         self._place.expires_at, self._asking = until, key
         try:
             read = Get(key, turn_ms=self._turn_ms)
             outcome = yield from attempt.request(self._core.execute_one(read, key, until))
         finally:
-            self._place.expires_at = self._core.now() + RUN_SECONDS_MAX
+            self._place.expires_at = self._core.now() + RUN_S_MAX
         record = flows.record_of(outcome, text_key(key))
         self._turn, self._asking = Check(key, version_of(record)), None
 

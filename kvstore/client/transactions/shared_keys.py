@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-SHARED_SECONDS: Final = 2.0
+SHARED_S: Final = 2.0
 """How long a key counts as shared after another client was faster."""
 
 COMMITS_WITHOUT_TURN_MAX: Final = 8
@@ -51,10 +51,10 @@ class SharedKeys:
             self._commits[key] = self._commits.get(key, 0) + 1
 
     def note_loss(self, key: bytes, now: float) -> None:
-        """Mark a key as contended for `SHARED_SECONDS`, after a conflict with another writer."""
+        """Mark a key as contended for `SHARED_S`, after a conflict with another writer."""
         if len(self._shared_until) >= _KEYS_MAX:
             self._shared_until = {}
-        self._shared_until[key] = now + SHARED_SECONDS
+        self._shared_until[key] = now + SHARED_S
 
     def forget(self, key: bytes) -> None:
         """Stop treating a key as contended.

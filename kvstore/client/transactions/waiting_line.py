@@ -7,7 +7,7 @@ reads a key that it writes. So it can lose only to earlier places. Everybody wai
 places, so there is no deadlock, with any number of keys.
 
 The line is only about fairness: the conditions of a commit decide whether it succeeds. Therefore it
-needs no lock, and a place can expire. A function that hangs delays others by `RUN_SECONDS_MAX`.
+needs no lock, and a place can expire. A function that hangs delays others by `RUN_S_MAX`.
 
 In an outage, each place would delay the next one by that time, and the later ones would time out
 without having sent a request. So nobody waits while an earlier place is *stalled*: its request has
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from kvstore.client.exchange import Waitable
     from kvstore.client.transactions.attempts import Attempt
 
-RUN_SECONDS_MAX: Final = 1.0
+RUN_S_MAX: Final = 1.0
 """How long others wait for one run of a function. A turn at a node has the same limit."""
 
 
@@ -113,16 +113,16 @@ class WaitingLine:
             if not places:
                 self._readers.pop(key, None)
 
-    def ahead_of(self, place: Place, now: float, *, stall_seconds: float) -> Place | None:
+    def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
         """Return the queued transaction that the one at `place` must wait for, or None.
 
         A transaction waits for the earlier ones in the queue that read a key which it writes. This
         returns the last of them that has not expired. It returns None if any of them has waited
-        ``stall_seconds`` for a response, because that suggests an outage.
+        ``stall_s`` for a response, because that suggests an outage.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]
-        stalled_since = now - stall_seconds
+        stalled_since = now - stall_s
         if any(each.attempt and each.attempt.requesting_since <= stalled_since for each in earlier):
             return None
         ahead = [each for each in earlier if each.expires_at > now]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.clock import monotonic
 from kvstore.client.transport.names import resolve
 from kvstore.client.transport.polling import READABLE, WRITABLE
-from kvstore.client.transport.silence import SILENCE_SECONDS
+from kvstore.client.transport.silence import SILENCE_S
 from kvstore.client.transport.tls_socket import secure
 from kvstore.errors import error_text
 from kvstore.setting_values import split_address
@@ -73,7 +73,7 @@ class Connecting:
         self._limit = monotonic() + seconds
         if not isinstance(address, LocalAddress):
             self._host, port = split_address(address)
-            self._places = resolve(self._host, port, min(seconds, SILENCE_SECONDS))
+            self._places = resolve(self._host, port, min(seconds, SILENCE_S))
         self.greeting: Greeting
         self.greeted_at = 0.0
         self.sock: socket.socket

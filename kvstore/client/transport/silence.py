@@ -14,7 +14,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvstore import system
-from kvstore.client.retry import ANSWER_SECONDS_MAX, ATTEMPT_SECONDS
+from kvstore.client.retry import ANSWER_S_MAX, ATTEMPT_S
 from kvstore.wire.protocol import Request, RouteQuery
 
 if TYPE_CHECKING:
@@ -22,29 +22,29 @@ if TYPE_CHECKING:
 
     from kvstore.client.exchange import Question
 
-SILENCE_SECONDS: Final = ATTEMPT_SECONDS + ANSWER_SECONDS_MAX
+SILENCE_S: Final = ATTEMPT_S + ANSWER_S_MAX
 """Seconds without progress after which a connection attempt counts as unresponsive."""
 
-STILL_SECONDS: Final = 0.5
+STILL_S: Final = 0.5
 """Stall timeout of a transfer, in seconds: at least one byte must arrive within this time."""
 
-WAY_SECONDS_MAX: Final = 2.0
+WAY_S_MAX: Final = 2.0
 
 FLIGHT_BYTES: Final = 16_384
 """Number of bytes that any connection sends without waiting for an acknowledgement. They arrive
 after one network delay, or are lost."""
 
 
-def way_seconds(handshake_seconds: float) -> float:
+def way_s(handshake_s: float) -> float:
     """Return the seconds to allow for a network round trip, given the duration of the handshake."""
-    return min(max(ANSWER_SECONDS_MAX, 2 * handshake_seconds), WAY_SECONDS_MAX)
+    return min(max(ANSWER_S_MAX, 2 * handshake_s), WAY_S_MAX)
 
 
-def answer_seconds(question: Question, way: float) -> float:
+def answer_s(question: Question, way: float) -> float:
     """Return the idle timeout for a request's reply, in seconds. `way` is the round trip time."""
     if isinstance(question, Request):
         return question.timeout_ms / 1_000 + way
-    return ATTEMPT_SECONDS + way if isinstance(question, RouteQuery) else inf
+    return ATTEMPT_S + way if isinstance(question, RouteQuery) else inf
 
 
 def unsent_bytes(sock: socket.socket) -> int:

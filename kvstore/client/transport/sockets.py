@@ -46,11 +46,11 @@ from kvstore.client.transport.forks import in_child
 from kvstore.client.transport.greeting import NO_PAUSED_READS, Greeting
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
 from kvstore.client.transport.silence import (
-    SILENCE_SECONDS,
-    STILL_SECONDS,
-    answer_seconds,
+    SILENCE_S,
+    STILL_S,
+    answer_s,
     unsent_bytes,
-    way_seconds,
+    way_s,
 )
 from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_PER_NODE_MAX: Final = 16
 """Maximum number of connections to one node that are in use at the same time."""
-IDLE_UNASKED_SECONDS: Final = 0.01
+IDLE_UNASKED_S: Final = 0.01
 """Idle time, in seconds, below which a connection is reused without a liveness check. If the node
 has just closed it, the request fails and is retried with the same operation id."""
 
@@ -82,7 +82,7 @@ class _Connection:
         self.sock = sock
         self.greeting = greeting
         self.decoder = greeting.decoder
-        self.way_seconds = way
+        self.way_s = way
         self.secured = sock if isinstance(sock, TlsSocket) else None
         self.readable = make_poller()
         """Poller for this socket alone. It is created once, to save that work in every call."""
@@ -94,7 +94,7 @@ class _Connection:
         """When the connection was last returned to the pool, on the client's clock."""
         self.asked_at = 0.0
         """When the newest requests were sent."""
-        self.answer_seconds = 0.0
+        self.answer_s = 0.0
         """Seconds to wait for the replies to the newest requests while no bytes move."""
         self.silent_at = 0.0
         """Time at which the connection counts as unresponsive, unless bytes move before then."""
@@ -118,8 +118,8 @@ class _Connection:
         `question` is the first request of the batch. It determines the length of the timeout.
         """
         self.asked_at = monotonic()
-        self.answer_seconds = answer_seconds(question, self.way_seconds)
-        self.silent_at = self.asked_at + self.answer_seconds
+        self.answer_s = answer_s(question, self.way_s)
+        self.silent_at = self.asked_at + self.answer_s
         self.sent_bytes = self._unsent_bytes = 0
 
     def look(self, now: float) -> None:
@@ -133,7 +133,7 @@ class _Connection:
         unsent = len(self.out) + unsent_bytes(self.sock)
         self.is_silent = unsent == self._unsent_bytes
         self._unsent_bytes = unsent
-        self.silent_at = now + (STILL_SECONDS if unsent else self.answer_seconds)
+        self.silent_at = now + (STILL_S if unsent else self.answer_s)
 
     def push(self) -> None:
         """Send as much of the output buffer as is possible without blocking."""
@@ -362,8 +362,8 @@ class SocketTransport:
                 connection = pool.idle.pop()
             except IndexError:  # another thread was faster
                 return None
-            idle_seconds = monotonic() - connection.used_at
-            is_open = idle_seconds < IDLE_UNASKED_SECONDS or connection.is_usable()
+            idle_s = monotonic() - connection.used_at
+            is_open = idle_s < IDLE_UNASKED_S or connection.is_usable()
             if is_open and not (self._given_up and connection.greeting.is_given_up):
                 return connection
             connection.sock.close()
@@ -385,7 +385,7 @@ class SocketTransport:
                     yield address, _failure(address, error)
             while coming:
                 silent_at = {
-                    address: max(begun, connecting.moved_at) + SILENCE_SECONDS
+                    address: max(begun, connecting.moved_at) + SILENCE_S
                     for address, connecting in coming.items()
                 }
                 until = min([deadline, *silent_at.values(), *[c.due for c in coming.values()]])
@@ -433,7 +433,7 @@ class SocketTransport:
             return NotSent(detail, greeting.is_final, of_credentials=greeting.is_denied)
         greeting = connecting.greeting
         self._cluster_id = greeting.cluster_id
-        way = way_seconds(monotonic() - connecting.greeted_at)
+        way = way_s(monotonic() - connecting.greeted_at)
         connection = _Connection(address, connecting.sock, greeting, way)
         self._connections.add(ref(connection, self._connections.discard))
         return connection
@@ -532,7 +532,7 @@ def _converse(connections: list[_Connection], replies: list[Reply | None], deadl
         until = min(deadline, *map(_silent_at, by_descriptor.values()))
         for descriptor, events in poller.poll(max(0.0, until - monotonic()) * 1_000):
             connection = by_descriptor[descriptor]
-            connection.silent_at = monotonic() + connection.answer_seconds  # bytes move
+            connection.silent_at = monotonic() + connection.answer_s  # bytes move
             try:
                 if connection.out:
                     connection.push()

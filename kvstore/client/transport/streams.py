@@ -27,11 +27,11 @@ from kvstore.client.exchange import Answer, Broken, LinkLost, NotSent, Reply, Se
 from kvstore.client.transport.dialling import dial_async
 from kvstore.client.transport.greeting import GIVEN_UP, NO_PAUSED_READS, Greeting
 from kvstore.client.transport.silence import (
-    SILENCE_SECONDS,
-    STILL_SECONDS,
-    answer_seconds,
+    SILENCE_S,
+    STILL_S,
+    answer_s,
     unsent_bytes,
-    way_seconds,
+    way_s,
 )
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.errors import is_of_credentials, system_reason
@@ -110,7 +110,7 @@ class _Connection(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._waiting: dict[int, _Waiting] = {}
         """The requests that await a reply, by frame id."""
-        self._way_seconds = 0.0
+        self._way_s = 0.0
         self._heard_at = self._greeted_at = now()
         self._unheard_since = inf
         """Send time of the oldest request that timed out; infinity if data has arrived since."""
@@ -136,7 +136,7 @@ class _Connection(asyncio.Protocol):
         try:
             if not self._greeting.welcomed:
                 refusal = self._greeting.feed(data)
-                self._way_seconds = way_seconds(self._heard_at - self._greeted_at)
+                self._way_s = way_s(self._heard_at - self._greeted_at)
                 if (refusal or self._greeting.welcomed) and not self.welcome.done():
                     self.welcome.set_result(refusal)
                 return
@@ -202,7 +202,7 @@ class _Connection(asyncio.Protocol):
         data, now = encode_frame(frame), self._now()
         limit = deadline
         if is_attempt:
-            limit = min(deadline, now + answer_seconds(frame, self._way_seconds))
+            limit = min(deadline, now + answer_s(frame, self._way_s))
         self._waiting[frame.id] = _Waiting(future, now, limit, deadline)
         if limit < self._timer_at:
             self._look_at(limit)
@@ -225,7 +225,7 @@ class _Connection(asyncio.Protocol):
         moves = bool(late) and self._moves(now)
         for number, each in late.items():
             if moves and now < each.deadline:
-                limit = min(each.deadline, now + STILL_SECONDS)
+                limit = min(each.deadline, now + STILL_S)
                 self._waiting[number] = each._replace(limit=limit)
                 continue
             del self._waiting[number]
@@ -235,7 +235,7 @@ class _Connection(asyncio.Protocol):
         if self._heard_at >= self._unheard_since:
             self._unheard_since = inf
         self._timer, self._timer_at = None, inf
-        if now - self._unheard_since >= SILENCE_SECONDS and not moves:
+        if now - self._unheard_since >= SILENCE_S and not moves:
             self.close("no answer")
             if self._on_silence is not None:
                 self._on_silence(self._unheard_since)
@@ -248,7 +248,7 @@ class _Connection(asyncio.Protocol):
         if transport is not None and (peer := transport.get_extra_info("socket")) is not None:
             unsent = transport.get_write_buffer_size() + unsent_bytes(peer)
         is_sending, self._unsent_bytes = unsent != self._unsent_bytes, unsent
-        return is_sending or (bool(self._decoder.buffer) and now - self._heard_at < STILL_SECONDS)
+        return is_sending or (bool(self._decoder.buffer) and now - self._heard_at < STILL_S)
 
     def drop_if_unheard(self, since: float) -> None:
         """Close the connection if it is idle and has received nothing after the time `since`."""
@@ -486,7 +486,7 @@ class StreamTransport:
         address = send.address
         connection = self._connections.get(address)
         if connection is None or connection.lost:
-            limit = min(deadline, self._now() + SILENCE_SECONDS) if send.is_attempt else deadline
+            limit = min(deadline, self._now() + SILENCE_S) if send.is_attempt else deadline
             dialled = await self._dial(address, limit)
             if isinstance(dialled, NotSent):
                 return dialled

@@ -51,17 +51,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 WatchFlow = Generator[Step | Listen, Any, T]
 
-SILENCE_SECONDS: Final = 3.0
+SILENCE_S: Final = 3.0
 """Seconds without data after which a watch's connection counts as failed. A node sends a heartbeat
 every second (`kvstore.node.watching.HEARTBEAT_MS`)."""
 
-PAUSE_SECONDS: Final = (0.004, 3.0)
+PAUSE_S: Final = (0.004, 3.0)
 """Initial and maximum backoff, in seconds, before subscribing to a slot again."""
 
-ROUTES_SECONDS: Final = 1.0
+ROUTES_S: Final = 1.0
 """Seconds between requests for the routing table while some slots are not being watched."""
 
-FETCH_SECONDS_MIN: Final = 0.5
+FETCH_S_MIN: Final = 0.5
 """Minimum timeout, in seconds, for fetching a page of a slot's state, even if the caller's timeout
 is shorter. A fetch that times out has to start over."""
 
@@ -131,12 +131,12 @@ class WatchSession:
             self._open()
         while self._unstarted and self._error is None:
             if self._full:
-                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", PAUSE_SECONDS[1])
+                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", PAUSE_S[1])
             until = deadline
             if self._skips and self.core.now() >= deadline:
                 if self._begin_without_the_rest():
                     return
-                until += SILENCE_SECONDS
+                until += SILENCE_S
             if self.core.now() >= until:
                 raise self._not_begun()
             yield from self._listen(until)
@@ -229,16 +229,16 @@ class WatchSession:
         now = self.core.now()
         away = now - self._left_at  # the caller's own time does not count as silence
         self._arrived_at = {address: at + away for address, at in self._arrived_at.items()}
-        silent = [a for a, at in self._arrived_at.items() if now - at >= SILENCE_SECONDS]
+        silent = [a for a, at in self._arrived_at.items() if now - at >= SILENCE_S]
         for address in silent:
             self._lose(address, LinkLost("", f"{address} is silent", silent=True))
         sends: list[tuple[str, Watch | RouteQuery]] = list(self._requests(now))
-        if self._waits and now - self._routes_at > ROUTES_SECONDS and self._arrived_at:
+        if self._waits and now - self._routes_at > ROUTES_S and self._arrived_at:
             self._routes_at = now
             sends.append((next(iter(self._arrived_at)), RouteQuery(next(self._frame_ids))))
-        wake_at = min(deadline, *self._waits.values(), now + SILENCE_SECONDS)
+        wake_at = min(deadline, *self._waits.values(), now + SILENCE_S)
         if self._arrived_at:
-            wake_at = min(wake_at, min(self._arrived_at.values()) + SILENCE_SECONDS)
+            wake_at = min(wake_at, min(self._arrived_at.values()) + SILENCE_S)
         return Listen(silent, sends, wake_at)
 
     def _requests(self, now: float) -> Iterable[tuple[str, Watch]]:
@@ -321,7 +321,7 @@ class WatchSession:
 
     def _wait(self, slot: int, now: float, attempts: int, *, at_once: bool) -> None:
         """Schedule resubscribing to a slot, with backoff. `at_once` skips the first delay."""
-        pause = min(PAUSE_SECONDS[1], PAUSE_SECONDS[0] * 2.0 ** min(attempts, 16))
+        pause = min(PAUSE_S[1], PAUSE_S[0] * 2.0 ** min(attempts, 16))
         pause *= 0.5 + self.core.chance.random() / 2
         self._attempts[slot] = attempts + 1
         self._waits[slot] = now if at_once and not attempts else now + pause
@@ -364,12 +364,12 @@ class WatchSession:
             Scan(slot, self._prefix, self._window[slot], limit, True) for slot in slots
         ]
         now = self.core.now()
-        seconds = min(max(deadline - now, FETCH_SECONDS_MIN), SILENCE_SECONDS)
+        seconds = min(max(deadline - now, FETCH_S_MIN), SILENCE_S)
         outcomes = yield from self.core.execute(ops, slots, now + seconds)
         now = self.core.now()
         for slot, page in zip(slots, outcomes, strict=True):
             if not isinstance(page, Page):
-                self._fetch_at = now + PAUSE_SECONDS[1] * self.core.chance.random()
+                self._fetch_at = now + PAUSE_S[1] * self.core.chance.random()
                 continue
             for key, record in zip(page.keys, page.records, strict=True):
                 self.queue.put(State(key, record))

@@ -37,14 +37,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 EventType = Literal["put", "delete", "superseded", "reset"]
 
-_FOREVER_SECONDS = 3_600.0
+_FOREVER_S = 3_600.0
 """Timeout of each poll, in seconds, while iterating over an idle watch. The value is arbitrary."""
 
 BEGINNING_MAX = 8
 """Maximum number of watches over all slots that an asyncio client starts concurrently. Each takes
 about 10 ms of the event loop's time, so hundreds at once would all time out."""
 
-_PERMIT_SECONDS = 0.25
+_PERMIT_S = 0.25
 """Maximum time, in seconds, that a starting watch counts against `BEGINNING_MAX`. A watch that
 takes longer is waiting for a node, so the next watch may start."""
 
@@ -161,7 +161,7 @@ class Watch(Generic[V]):
 
     def __next__(self) -> WatchEvent[V]:
         while not self._closed:
-            event = self.poll(_FOREVER_SECONDS)
+            event = self.poll(_FOREVER_S)
             if event is not None:
                 return event
         raise StopIteration
@@ -295,7 +295,7 @@ class AsyncWatch(Generic[V]):
     async def __anext__(self) -> WatchEvent[V]:
         await self.begin()
         while not self._closed:
-            event = await self.poll(_FOREVER_SECONDS)
+            event = await self.poll(_FOREVER_S)
             if event is not None:
                 return event
         raise StopAsyncIteration
@@ -388,11 +388,11 @@ class AsyncWatch(Generic[V]):
 
 @asynccontextmanager
 async def _permit(permits: Semaphore) -> AsyncIterator[None]:
-    """Hold the semaphore until the block ends, but for at most `_PERMIT_SECONDS`."""
+    """Hold the semaphore until the block ends, but for at most `_PERMIT_S`."""
     await permits.acquire()
     over = get_running_loop().create_future()
     over.add_done_callback(lambda _: permits.release())
-    timer = get_running_loop().call_later(_PERMIT_SECONDS, over.cancel)
+    timer = get_running_loop().call_later(_PERMIT_S, over.cancel)
     try:
         yield
     finally:

@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore.node.routing.route_table import ABSENT
 from kvstore.node.views.events import EVENTS_MAX, Event
-from kvstore.traffic import LATENCY_BOUNDS_SECONDS
+from kvstore.traffic import LATENCY_BOUNDS_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -100,7 +100,7 @@ class History:
         """The ports whose requests are counted."""
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._last = _Counters(clock.now_ms(), 0, 0, 0, (0,) * (len(LATENCY_BOUNDS_SECONDS) + 1))
+        self._last = _Counters(clock.now_ms(), 0, 0, 0, (0,) * (len(LATENCY_BOUNDS_S) + 1))
         self._known: dict[str, str] = {}
         """The state of each member by its name."""
         self._known_states: dict[NodeId, str] = {}
@@ -203,7 +203,7 @@ def quantile_ms(counts: list[int], part: float) -> float:
     0.75
     """
     rank = part * sum(counts)
-    bounds = (0.0, *LATENCY_BOUNDS_SECONDS, 2 * LATENCY_BOUNDS_SECONDS[-1])
+    bounds = (0.0, *LATENCY_BOUNDS_S, 2 * LATENCY_BOUNDS_S[-1])
     passed = 0.0
     for (low, high), count in zip(pairwise(bounds), counts, strict=True):
         if count and passed + count >= rank:

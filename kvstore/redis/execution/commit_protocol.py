@@ -24,11 +24,11 @@ from __future__ import annotations
 from enum import IntEnum, auto
 from typing import Final
 
-SLOW_ATTEMPT_SECONDS: Final = 0.25
+SLOW_ATTEMPT_S: Final = 0.25
 """If an attempt longer than this conflicts, the group takes the lock: a turn is too short."""
 
 LOCKED_CONFLICTS_MAX: Final = 3
-LOCKED_SECONDS_MAX: Final = 30.0
+LOCKED_S_MAX: Final = 30.0
 """A group fails once it has exceeded both limits since it first asked for the lock."""
 
 
@@ -164,7 +164,7 @@ class CommitProtocol:
         self.state = State.TAKE_LOCK if needs_lock else State.RUN
         self.mode = Mode.CONTENDED if is_contended else Mode.OPTIMISTIC
         self.has_ended = False
-        self.lost_attempt_seconds = 0.0
+        self.lost_attempt_s = 0.0
         """The duration of the last attempt that ended in a conflict."""
         self._attempt_began = now
         self._first_locked = now
@@ -194,12 +194,12 @@ class CommitProtocol:
             self._attempt_began = now
 
     def _after_conflict(self, now: float) -> State:
-        self.lost_attempt_seconds = now - self._attempt_began
+        self.lost_attempt_s = now - self._attempt_began
         if self.mode is Mode.LOCKED:
             self._locked_conflicts += 1
-            is_overdue = now - self._first_locked > LOCKED_SECONDS_MAX
+            is_overdue = now - self._first_locked > LOCKED_S_MAX
             if is_overdue and self._locked_conflicts > LOCKED_CONFLICTS_MAX:
                 return State.FAILED
-        if self.lost_attempt_seconds > SLOW_ATTEMPT_SECONDS:
+        if self.lost_attempt_s > SLOW_ATTEMPT_S:
             return State.TAKE_LOCK
         return AFTER_CONFLICT[self.mode]

@@ -45,7 +45,7 @@ class Committer:
         self._gateway = gateway
         self._page_cache = page_cache
         self.turns: Final = Turns(store, tag)
-        self.batch_seconds = 0.0
+        self.batch_s = 0.0
         """The duration of the last batch."""
         self.salt = secrets.token_bytes(16)
         """Salt for new collection ids. Changed after each draft, whose ids may become garbage."""
@@ -114,7 +114,7 @@ class Committer:
                 await _read_after_wait(group, missing, attempts)
                 group.reopen()  # the commands that arrived meanwhile share the turn
             case State.TAKE_LOCK:
-                await self.turns.take_lock(protocol.lost_attempt_seconds)
+                await self.turns.take_lock(protocol.lost_attempt_s)
                 await _read_after_wait(group, missing, attempts)
             case State.AWAIT_SCRIPT:
                 await _await_script(group)
@@ -130,7 +130,7 @@ class Committer:
         writes += absences.writes_of(tx, versions, self._tag)
         begin = time.monotonic()
         version = await self._send(tx, writes)
-        self.batch_seconds = time.monotonic() - begin
+        self.batch_s = time.monotonic() - begin
         if version is None:
             return False
         self.garbage.extend(self._page_cache.learn(tx, version))

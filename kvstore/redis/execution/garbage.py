@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-SWEEP_SECONDS: Final = 3_600.0
+SWEEP_S: Final = 3_600.0
 
 
 class Sweeper:
@@ -71,7 +71,7 @@ class Sweeper:
         """
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(SWEEP_SECONDS * (0.5 + random.random())):
+                async with asyncio.timeout(SWEEP_S * (0.5 + random.random())):
                     await soon.wait()
             soon.clear()
             try:

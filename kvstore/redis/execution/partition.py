@@ -50,18 +50,18 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-GATHER_SECONDS: Final = 0.003
+GATHER_S: Final = 0.003
 """After a batch that took longer than this, the next group waits this long for more commands.
 
 Most clients that were just answered send their next command at once. Without the wait they would
 miss the next batch, and have to wait for two slow batches.
 """
 
-PAUSE_SECONDS: Final = 1.0
+PAUSE_S: Final = 1.0
 """The delay before blocked commands run again after a failed group, or a watch is retried."""
 
 STARVING_CONFLICTS: Final = 5
-STARVING_SECONDS: Final = 1.0
+STARVING_S: Final = 1.0
 """Work outside of a group (a read-only command, or a slow script) takes the partition's lock after
 this many conflicts, or once it has had a conflict and has lasted this long."""
 
@@ -215,7 +215,7 @@ class Partition:
             unit = Unit(run, unit.names, needs_lock=_is_starving(conflicts, began))
         return answer
 
-    async def write_unit(self, unit: Unit, wait_seconds: float = 0.0) -> Any:
+    async def write_unit(self, unit: Unit, wait_s: float = 0.0) -> Any:
         """Queue a command, or several that commit together, and wait for the reply.
 
         A blocking command, such as BRPOP, returns `Wait` if it has nothing to reply yet. It is then
@@ -223,7 +223,7 @@ class Partition:
 
         Args:
             unit: The command or commands to run, with their keys.
-            wait_seconds: The timeout of a blocking command; 0 for none.
+            wait_s: The timeout of a blocking command; 0 for none.
 
         Returns:
             The reply, or `TIMED_OUT` if a blocking command timed out.
@@ -231,8 +231,8 @@ class Partition:
         self._queue.append(unit)
         self._begin_group()
         timer = None
-        if wait_seconds:
-            timer = asyncio.get_running_loop().call_later(wait_seconds, unit.end_wait, TIMED_OUT)
+        if wait_s:
+            timer = asyncio.get_running_loop().call_later(wait_s, unit.end_wait, TIMED_OUT)
         try:
             return await unit.answer
         finally:
@@ -266,7 +266,7 @@ class Partition:
                 return
             except KVError as error:
                 log.warning("cannot watch the other gateways, will retry", error=str(error))
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(PAUSE_S)
 
     async def _on_notification(self, event: WatchEvent) -> None:
         if event.type != "put":  # the watch was reset, so notifications were missed
@@ -323,10 +323,10 @@ class Partition:
 
         The clients that were just answered usually send their next command at once.
         """
-        if self._committer.batch_seconds > GATHER_SECONDS and len(self._queue) < self._expected:
+        if self._committer.batch_s > GATHER_S and len(self._queue) < self._expected:
             self._gathered.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_SECONDS):
+                async with asyncio.timeout(GATHER_S):
                     await self._gathered.wait()
 
     async def _carry_out_group(self) -> None:
@@ -343,7 +343,7 @@ class Partition:
             for name in group.tx.read_set | group.tx.heads.keys():
                 cache.heads.pop(name, None)
             group.fail(answer_to(error), is_unknown=isinstance(error, OutcomeUnknown))
-            asyncio.get_running_loop().call_later(PAUSE_SECONDS, self.refill_all)
+            asyncio.get_running_loop().call_later(PAUSE_S, self.refill_all)
             if not isinstance(error, KVError | RedisError):
                 log.exception("a command has failed in an unexpected way")
         finally:
@@ -368,7 +368,7 @@ class Partition:
 
 
 def _is_starving(conflicts: int, began: float) -> bool:
-    is_overdue = conflicts > 0 and time.monotonic() - began > STARVING_SECONDS
+    is_overdue = conflicts > 0 and time.monotonic() - began > STARVING_S
     return is_overdue or conflicts >= STARVING_CONFLICTS
 
 

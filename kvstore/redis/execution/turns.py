@@ -39,14 +39,14 @@ LOCK_TURN_MS: Final = 1_000
 """Length of the turn taken with the lock, the longest that nodes grant. Other gateways wait in the
 primary's queue, which is cheaper and fairer than polling the lock."""
 
-LEASE_SECONDS_MIN: Final = 2.0
-LEASE_SECONDS_MAX: Final = 60.0
+LEASE_S_MIN: Final = 2.0
+LEASE_S_MAX: Final = 60.0
 """Bounds of the lock's lease, which is how long a crashed lock holder delays other writers."""
 
-POLL_SECONDS: Final = 0.02
+POLL_S: Final = 0.02
 """The mean interval at which a waiting gateway reads the lock."""
 
-CONTENDED_SECONDS: Final = 1.0
+CONTENDED_S: Final = 1.0
 """How long a gateway takes turns after a conflict."""
 
 
@@ -79,7 +79,7 @@ class Turns:
 
     @property
     def is_contended(self) -> bool:
-        """Whether this gateway had a write conflict in the last `CONTENDED_SECONDS`.
+        """Whether this gateway had a write conflict in the last `CONTENDED_S`.
 
         If so, it queues with the other Redis gateways for its turn to write (`take_turn`).
         """
@@ -88,9 +88,9 @@ class Turns:
     def note_conflict(self) -> None:
         """Record a write conflict with another Redis gateway.
 
-        For the next `CONTENDED_SECONDS`, this gateway queues for its turn to write (`take_turn`).
+        For the next `CONTENDED_S`, this gateway queues for its turn to write (`take_turn`).
         """
-        self._contended_until = time.monotonic() + CONTENDED_SECONDS
+        self._contended_until = time.monotonic() + CONTENDED_S
 
     async def may_lock(self) -> bool:
         """Return whether the access token has permission to take the partition's lock."""
@@ -111,28 +111,28 @@ class Turns:
         await self._store.take_turn(self._turn_key, turn_ms)
         self._turn_until = time.monotonic() + turn_ms / 1_000
 
-    async def take_lock(self, attempt_seconds: float) -> None:
+    async def take_lock(self, attempt_s: float) -> None:
         """Acquire the partition's lock, and a long advisory write lease (a turn).
 
         If the store refuses to write the lock, take only the turn.
 
         Args:
-            attempt_seconds: How long the last attempt to run the caller's Redis commands took. The
+            attempt_s: How long the last attempt to run the caller's Redis commands took. The
                 lock's lease is twice that, within limits, because a slow command blocks the event
                 loop, and the lease cannot be renewed meanwhile.
         """
-        lease_seconds = min(max(2 * attempt_seconds, LEASE_SECONDS_MIN), LEASE_SECONDS_MAX)
+        lease_s = min(max(2 * attempt_s, LEASE_S_MIN), LEASE_S_MAX)
         await self.release()
         while True:
             await self._keep_turn()
             try:
-                version = await self._store_lock(lease_seconds, ABSENT)
+                version = await self._store_lock(lease_s, ABSENT)
             except KVError:
                 # The token may not write the lock, or the disk is full and accepts only deletes.
                 await self._wait_until_unlocked()
                 return
             if version is not None:
-                self._renewal = asyncio.create_task(self._renew(lease_seconds, version))
+                self._renewal = asyncio.create_task(self._renew(lease_s, version))
                 return
             await self._wait_until_unlocked()
 
@@ -212,26 +212,26 @@ class Turns:
         """
         with suppress(AuthError):
             while await self._store.read([self._lock_key]) != [None]:
-                await asyncio.sleep(random.uniform(0, 2 * POLL_SECONDS))
+                await asyncio.sleep(random.uniform(0, 2 * POLL_S))
                 await self._keep_turn()
 
-    async def _store_lock(self, lease_seconds: float, expect: bytes) -> bytes | None:
+    async def _store_lock(self, lease_s: float, expect: bytes) -> bytes | None:
         """Write the lock record if its version is `expect`; return the new version, else None.
 
         Gateways of release 0.5 ignore the lock. So the same batch also writes the *demand* record,
         which makes them queue for an advisory lease (a turn) before they write.
         """
         sent_at = time.monotonic()
-        ttl_ms = int(1_000 * lease_seconds)
+        ttl_ms = int(1_000 * lease_s)
         lock = Put(self._lock_key, NOTHING, ttl_ms=ttl_ms, expect=expect)
         demand = Put(self._demand_key, NOTHING, ttl_ms=ttl_ms)
         version = await self._store.commit([lock, demand])
         if version is not None:
-            self._lease_until = sent_at + lease_seconds
+            self._lease_until = sent_at + lease_s
         return version
 
-    async def _renew(self, lease_seconds: float, version: bytes | None) -> None:
+    async def _renew(self, lease_s: float, version: bytes | None) -> None:
         with suppress(KVError):  # the lease expires, and a conflict leads to a new one
             while version is not None:
-                await asyncio.sleep(lease_seconds / 4)
-                version = await self._store_lock(lease_seconds, version)
+                await asyncio.sleep(lease_s / 4)
+                version = await self._store_lock(lease_s, version)

@@ -9,7 +9,7 @@ from kvstore.redis.storage.transaction import Changes
 MEMORY_BYTES_MAX: Final = 64 * 1_048_576
 """Limit on a script's memory in Lua, on its reply, and on the arguments of one call."""
 
-GUESSING_SECONDS_MAX: Final = 0.5
+GUESSING_S_MAX: Final = 0.5
 """Time limit of a speculative run: with wrong inputs, a correct script may never end."""
 
 

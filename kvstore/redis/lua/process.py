@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-HOLD_SECONDS: Final = 0.05
+HOLD_S: Final = 0.05
 """How long scripts may block one iteration of the gateway's event loop."""
 
-IDLE_SECONDS_MAX: Final = 60.0
+IDLE_S_MAX: Final = 60.0
 """A process exits by itself after this time without a script."""
 
 
@@ -50,7 +50,7 @@ class Process:
             ours, theirs = map(sockets.enter_context, socket.socketpair())
             receipts, their_receipts = map(sockets.enter_context, socket.socketpair())
             descriptors = theirs.fileno(), their_receipts.fileno()
-            arguments = map(str, (*descriptors, IDLE_SECONDS_MAX))
+            arguments = map(str, (*descriptors, IDLE_S_MAX))
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "kvstore.redis.lua.worker", *arguments],
                 pass_fds=descriptors,
@@ -148,7 +148,7 @@ class Processes:
     def seconds_left(self) -> float:
         """How much longer scripts may block this iteration of the event loop."""
         if not self._iteration_ends:
-            self._iteration_ends = time.monotonic() + HOLD_SECONDS
+            self._iteration_ends = time.monotonic() + HOLD_S
             asyncio.get_running_loop().call_soon(self._end_iteration)
         return self._iteration_ends - time.monotonic()
 

@@ -29,7 +29,7 @@ from kvstore.redis.lua.channel import Channel
 from kvstore.redis.lua.compiler import flags_of
 from kvstore.redis.lua.interpreter import NESTING_MAX, Interpreter
 from kvstore.redis.lua.jobs import (
-    GUESSING_SECONDS_MAX,
+    GUESSING_S_MAX,
     MEMORY_BYTES_MAX,
     CursorQuestion,
     Guess,
@@ -191,8 +191,8 @@ class Worker:
             state.listings.update({prefix: [] for prefix in lacks.prefixes})
             self._learn(state)
             self._lacking |= lacks.pages
-            if any(lacks) and signal.getitimer(signal.ITIMER_REAL)[0] > GUESSING_SECONDS_MAX:
-                signal.setitimer(signal.ITIMER_REAL, GUESSING_SECONDS_MAX)
+            if any(lacks) and signal.getitimer(signal.ITIMER_REAL)[0] > GUESSING_S_MAX:
+                signal.setitimer(signal.ITIMER_REAL, GUESSING_S_MAX)
         return self._lacking.isdisjoint(missing.pages.items())
 
     def _learn(self, state: State) -> None:
@@ -229,11 +229,11 @@ def main(arguments: Sequence[str]) -> None:
     sys.setrecursionlimit(10 * NESTING_MAX)
     channel = Channel(int(arguments[0]))
     receipts = int(arguments[1])
-    idle_seconds_max = float(arguments[2])
+    idle_s_max = float(arguments[2])
     worker = Worker(channel)
     with suppress(EOFError, ConnectionError):
         channel.send(None)  # ready
-        while channel.has_message(idle_seconds_max):
+        while channel.has_message(idle_s_max):
             os.write(receipts, b".")
             job = channel.receive()
             signal.setitimer(signal.ITIMER_REAL, job.seconds_max)

@@ -14,7 +14,7 @@ from kvstore.redis.session_table import session_command, unknown
 if TYPE_CHECKING:
     from kvstore.redis.session import Session
 
-LEFT_ALL_SECONDS: Final = 0.02
+LEFT_ALL_S: Final = 0.02
 """Delay of the reply that confirms a client's last unsubscription, unless the client sends more.
 
 If the listener thread of redis-py (`run_in_thread`) gets this reply before it is told to stop, it
@@ -68,7 +68,7 @@ def _unsubscriber(name: str, *, patterns: bool) -> None:
             count = len(session.channels) + len(session.patterns)
             answers.append(Push([name.encode(), one, count]))
         if not (session.channels or session.patterns):
-            await session.pause(LEFT_ALL_SECONDS)
+            await session.pause(LEFT_ALL_S)
         return answers
 
     session_command(name, -1, in_multi="never", many=True)(run)

@@ -18,7 +18,7 @@ from kvstore.redis.storage.records import CLOCK
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
 
-FOLLOW_SECONDS: Final = 60.0
+FOLLOW_S: Final = 60.0
 """The interval between two measurements of the nodes' clock."""
 
 LOOKS: Final = 3
@@ -72,17 +72,17 @@ class Clock:
         try:
             for _ in range(LOOKS):
                 begin_us = _monotonic_us()
-                await self._client.put(key, None, ttl=FOLLOW_SECONDS)
+                await self._client.put(key, None, ttl=FOLLOW_S)
                 entry = await self._client.get_entry(key)
                 if entry is not None and entry.expires_at is not None:
                     written = entry.expires_at - _EPOCH
-                    then_us = written.total_seconds() * 1e6 - FOLLOW_SECONDS * 1e6
+                    then_us = written.total_seconds() * 1e6 - FOLLOW_S * 1e6
                     offsets_us.append(int(then_us) - begin_us)
         except KVError:  # a token that may not write here needs no times to live
             pass
         if offsets_us:
             self._offset_us = min(offsets_us)
-        self._until = time.monotonic() + FOLLOW_SECONDS
+        self._until = time.monotonic() + FOLLOW_S
 
     async def close(self) -> None:
         """Cancel a running measurement."""

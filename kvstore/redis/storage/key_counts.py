@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-INTERVAL_SECONDS_MIN: Final = 1.0
+INTERVAL_S_MIN: Final = 1.0
 
 RECORDS_PER_SECOND: Final = 1_000
 """Limit on the listed records, averaged over a count and the interval that follows it."""
 
-WAIT_SECONDS: Final = 0.25
+WAIT_S: Final = 0.25
 """How long the ``INFO`` that starts a count waits for it. That is enough for small databases."""
 
 PAGE_KEYS: Final = 1_000
@@ -55,7 +55,7 @@ class KeyCounts:
         is_idle = self._counting is None or self._counting.done()
         if is_idle and time.monotonic() >= self._next_count_at:
             self._counting = asyncio.create_task(self._count_all())
-            await asyncio.wait([self._counting], timeout=WAIT_SECONDS)
+            await asyncio.wait([self._counting], timeout=WAIT_S)
         return {number: count for number, count in self._counts.items() if count}
 
     async def close(self) -> None:
@@ -66,7 +66,7 @@ class KeyCounts:
 
     async def _count_all(self) -> None:
         records = sum(await asyncio.gather(*map(self._count, list(self._counts))))
-        interval = max(INTERVAL_SECONDS_MIN, records / RECORDS_PER_SECOND)
+        interval = max(INTERVAL_S_MIN, records / RECORDS_PER_SECOND)
         self._next_count_at = time.monotonic() + interval
 
     async def _count(self, number: int) -> int:
