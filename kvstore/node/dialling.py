@@ -83,7 +83,8 @@ class Dialler:
     ) -> tuple[asyncio.BaseTransport, P]:
         if address not in self.narrow:
             return await dial_async(address, make, context)
-        loop, (host, port) = asyncio.get_running_loop(), split_address(address)
+        loop = asyncio.get_running_loop()
+        (host, port) = split_address(address)
         ip = self.narrow[address]
         sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
         try:

@@ -171,7 +171,8 @@ class GarbageCollection:
             for first in range(0, count, step):
                 await asyncio.sleep(ROUND_S * step / count)
                 if self._removed != self._store.hidden_removed_total:
-                    self._removed, self._doubted_at = self._store.hidden_removed_total, self._now()
+                    self._removed = self._store.hidden_removed_total
+                    self._doubted_at = self._now()
                 for number in range(first, min(first + step, count)):
                     with going_on(f"garbage collection in slot {number}"):
                         await self._look_at(number)
@@ -188,7 +189,8 @@ class GarbageCollection:
         if slot is None or self._table.leader_of(number) != self._me:
             self._parts_settled.pop(number, None)
             return
-        position, checked = slot.position, self._parts_settled.get(number)
+        position = slot.position
+        checked = self._parts_settled.get(number)
         if self._is_needed():
             return
         with suppress(KVError, Damage):  # the next round retries
@@ -202,7 +204,9 @@ class GarbageCollection:
                 await self._look_at_parts(slot)
 
     async def _look_at_uploads(self, slot: Slot) -> None:
-        position, begin, is_settled = slot.position, UPLOADS, True
+        position = slot.position
+        begin = UPLOADS
+        is_settled = True
         while rows := self._store.scan(
             slot.prefix, begin, UPLOADS_PER_STEP, within=UPLOADS, hidden=True
         ):
@@ -213,9 +217,13 @@ class GarbageCollection:
             self._uploads_settled[slot.number] = position
 
     async def _look_at_parts(self, slot: Slot) -> None:
-        position, after, count, is_settled = slot.position, b"", 0, True
+        position = slot.position
+        after = b""
+        count = 0
+        is_settled = True
         while keys := self._store.part_keys(slot.prefix, after, PARTS_PER_STEP):
-            after, count = keys[-1], count + len(keys)
+            after = keys[-1]
+            count = count + len(keys)
             is_settled &= await self._delete_orphans(keys)
         at = self._doubted_at if is_settled else -math.inf
         self._parts_settled[slot.number] = _Checked(position, at, count)
@@ -228,7 +236,8 @@ class GarbageCollection:
         """
         garbage = self._find_garbage(slot, rows)
         for key, upload, version in garbage:
-            deadline, upload_id = self._now() + TIMEOUT_S, key[len(UPLOADS) :]
+            deadline = self._now() + TIMEOUT_S
+            upload_id = key[len(UPLOADS) :]
             try:
                 await self._driver.run(
                     delete_upload(self._core, deadline, upload_id, upload, version)
@@ -245,9 +254,11 @@ class GarbageCollection:
         An upload record tracks the parts of one large value. Return the key, the decoded `Upload`
         and the version of each such record.
         """
-        found, now = [], self._now()
+        found = []
+        now = self._now()
         for key, record in rows:
-            upload_id, version = key[len(UPLOADS) :], record_version(record)
+            upload_id = key[len(UPLOADS) :]
+            version = record_version(record)
             try:
                 upload = decode_upload(decode_record(record).value)
                 if is_hidden(upload.key) or not 0 < len(upload.key) <= KEY_BYTES_MAX:
@@ -281,7 +292,8 @@ class GarbageCollection:
         be in use.
         """
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        now, uploads = self._now(), set()
+        now = self._now()
+        uploads = set()
         for key in keys:
             assert key.startswith(PARTS)
             try:
@@ -302,7 +314,8 @@ class GarbageCollection:
     async def _left_over_files(self) -> set[bytes]:
         """Return the content files of earlier runs of the node that no database row refers to."""
         files: set[bytes] = await self._offload(self._engine.files.earlier)
-        begin, end = PART_ROW, prefix_end(PART_ROW)
+        begin = PART_ROW
+        end = prefix_end(PART_ROW)
         try:
             while files and (rows := self._engine.scan(Table.META, begin, end, limit=ROWS)):
                 files.difference_update([number for _, number in rows])

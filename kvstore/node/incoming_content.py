@@ -177,7 +177,8 @@ class IncomingContent:
     async def _write(self) -> None:
         assert self._files is not None
         while self._arrived:
-            arrived, self._arrived = self._arrived, []
+            arrived = self._arrived
+            self._arrived = []
             try:
                 contents = [one for arrival in arrived for one in arrival.contents.values()]
                 slots = [arrival.copy_in for arrival in arrived for _ in arrival.contents]

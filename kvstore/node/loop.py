@@ -107,7 +107,7 @@ class CoreLoop:
         self.answer_gets: Callable[[list[tuple[Any, Records | None]]], None]
         """Callback that answers finished gets; set to `ports.gets.Gets.answer`."""
         self._loop = asyncio.get_running_loop()
-        self._has_begun = False
+        self._is_tick_open = False
         """Whether the core has been given the time of this tick."""
         self._began_ms = self._clock.now_ms()
         """When the newest tick began."""
@@ -126,18 +126,18 @@ class CoreLoop:
         Input is processed in batches (ticks). This begins a tick if none is open, and schedules its
         end for the next event loop iteration.
         """
-        if not self._has_begun:
-            self._begin()
+        if not self._is_tick_open:
+            self._begin_tick()
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._end_tick)
 
     def receive(self, sender: NodeId, messages: list[SlotMessage]) -> None:
         """Pass messages of a peer to the replication core."""
-        if not self._has_begun:
-            self._begin()
+        if not self._is_tick_open:
+            self._begin_tick()
         if not self._table.receive(sender, messages):
-            self._has_begun = self._is_scheduled
+            self._is_tick_open = self._is_scheduled
         elif len(self._router.pending) > 1:
             self.wake()
         elif not self._is_scheduled:
@@ -145,17 +145,18 @@ class CoreLoop:
 
     def submit(self, requests: Sequence[PendingRequest]) -> None:
         """Pass requests to the router (`Router.submit`); they have been checked and admitted."""
-        if not self._has_begun:
-            self._begin()
+        if not self._is_tick_open:
+            self._begin_tick()
         self._router.submit(requests)
         if len(self._router.pending) > len(requests):
             self.wake()
         elif not self._is_scheduled:
             self._end_tick()
 
-    def _begin(self) -> None:
-        self._has_begun = True
-        before_ms, now_ms = self._began_ms, self._clock.now_ms()
+    def _begin_tick(self) -> None:
+        self._is_tick_open = True
+        before_ms = self._began_ms
+        now_ms = self._clock.now_ms()
         if now_ms - self._sampled_ms >= SAMPLE_MS:
             self._sample_clocks(now_ms, now_ms - before_ms)
         self._began_ms = self._router.now_ms = now_ms
@@ -166,7 +167,8 @@ class CoreLoop:
         self._sampled_ms = now_ms
         self._unix_offset_ms = self._clock.unix_ms() - now_ms
         cpu_ms = self._clock.cpu_ms()
-        used_ms, self._cpu_ms = cpu_ms - self._cpu_ms, cpu_ms
+        used_ms = cpu_ms - self._cpu_ms
+        self._cpu_ms = cpu_ms
         if self._ticker.is_resting:
             pause_ms -= REST_MS  # the planned part of the pause
         if pause_ms > FREEZE_MS and used_ms < BUSY_SHARE * pause_ms:
@@ -182,7 +184,8 @@ class CoreLoop:
 
         A tick is measured from its first input to its end.
         """
-        longest, self._longest_ms = self._longest_ms, 0
+        longest = self._longest_ms
+        self._longest_ms = 0
         return longest
 
     def close(self) -> None:
@@ -190,17 +193,18 @@ class CoreLoop:
         self._is_closed = True
 
     def _end_tick(self) -> None:
-        self._has_begun = self._is_scheduled = False
+        self._is_tick_open = self._is_scheduled = False
         if self._is_closed:
             return
-        router, watching = self._router, self._watching
+        router = self._router
+        watching = self._watching
         if watching.leaving or watching.starting:
             watching.before_tick()
         out = self._table.take()
         if out.send:
             self._links.send_tick(out.send)
         if out.after_fsync or self._store.is_written:
-            self._commit.write(self._store.take(), partial(self._synced, out.after_fsync))
+            self._commit.write(self._store.take(), partial(self._on_synced, out.after_fsync))
         if out.waited:
             router.on_waited(out.waited)  # before the answers, which may be to the same calls
         if out.answers:
@@ -214,7 +218,7 @@ class CoreLoop:
             or out.alarms
             or out.finished_keys
         ):
-            self._carry_out_rest(out)
+            self._handle_rare_outputs(out)
         if router.outgoing or router.bulk_waiting:
             router.end_tick()
         if self._ticker.is_resting and self.is_busy:
@@ -223,7 +227,7 @@ class CoreLoop:
         if took_ms > self._longest_ms:
             self._longest_ms = took_ms
 
-    def _carry_out_rest(self, out: Outputs) -> None:
+    def _handle_rare_outputs(self, out: Outputs) -> None:
         for moved in out.redirects:
             self._router.on_moved(moved)
         if out.finished_keys:
@@ -235,12 +239,12 @@ class CoreLoop:
         if out.alarms:
             self._on_alarms(out.alarms)
 
-    def _synced(self, after: dict[NodeId, list[SlotMessage]]) -> None:
+    def _on_synced(self, after: dict[NodeId, list[SlotMessage]]) -> None:
         """Send the messages that had to wait until this tick's writes were durable (R2, R9)."""
         if self._is_closed:
             return
-        mine = after.pop(self._me, None)
+        to_myself = after.pop(self._me, None)
         if after:
             self._links.acknowledge(after)
-        if mine:
-            self.receive(self._me, mine)
+        if to_myself:
+            self.receive(self._me, to_myself)

@@ -186,7 +186,8 @@ class Neighbours:
         self._expected.discard(other)
 
     def _end_start_grace(self) -> None:
-        late, self._expected = self._expected, set()
+        late = self._expected
+        self._expected = set()
         for other in late:
             self._update_reachable(other)
 

@@ -127,7 +127,8 @@ class PausedReads:
             self._turn.release()
 
     async def _read(self, keys: list[bytes], deadline: float) -> list[Result]:
-        driver, begun = self._client(), self._now()
+        driver = self._client()
+        begun = self._now()
         self._transport.bytes_left = 2 * ANSWER_BYTES_MAX  # the keys are read twice
         self._wake()
         number = self._transactions.pause(keys)

@@ -319,13 +319,16 @@ class Snapshots:
         if len(self._kept) >= KEPT_MAX:
             return NoSnapshot(f"{KEPT_MAX} other backups are under way")
         self._store.flush()
-        slots, positions, leads = bytearray(), bytearray(), bytearray()
+        slots = bytearray()
+        positions = bytearray()
+        leads = bytearray()
         prefixes: dict[int, bytes] = {}
         me = self._table.reads.ctx.me
         for slot in self._table.slots[:-1]:  # the last slot is the system slot
             if slot is None or not slot.holds_state or slot.damaged:
                 continue
-            number, role = slot.number, slot.role
+            number = slot.number
+            role = slot.role
             is_primary = type(role) is Primary and role.serving and role is hold.roles[number]
             if is_primary or me in slot.config.members:  # a learner must not confirm a primary
                 prefixes[number] = slot.prefix
@@ -335,7 +338,8 @@ class Snapshots:
         self._kept[snapshot] = _State(self._engine.cursor(Table.RECORDS), prefixes)
         self._renew(snapshot)
         self._go_on()
-        held_ms, self._held_ms = self._held_ms, 0
+        held_ms = self._held_ms
+        self._held_ms = 0
         unfinished = pack(f">{len(hold.unfinished)}H", *sorted(hold.unfinished))
         return Kept(
             bytes(slots), bytes(positions), bytes(leads), held_ms, unfinished, self._support.is_used
@@ -380,7 +384,8 @@ class Snapshots:
 
     @staticmethod
     def _page(cursor: Cursor, prefix: bytes, after: bytes) -> Rows:
-        end, cut = prefix_end(prefix), len(prefix)
+        end = prefix_end(prefix)
+        cut = len(prefix)
         cursor.seek(prefix + after + b"\0" if after else prefix)
         rows: list[tuple[bytes, bytes]] = []
         size = 0
@@ -395,7 +400,8 @@ class Snapshots:
 
     async def _take(self, take: TakeSnapshot) -> Snapshot | NoSnapshot:
         """Coordinate a consistent snapshot on all nodes, retrying for up to `TAKE_S` seconds."""
-        until, why = self._loop.time() + TAKE_S, "there is no cluster yet"
+        until = self._loop.time() + TAKE_S
+        why = "there is no cluster yet"
         drains = False
         while self._loop.time() < until:
             topology = self._topology()
@@ -408,7 +414,8 @@ class Snapshots:
             held = await self._ask([*alive], hold, HOLD_MS / 2_000)
             kept = await self._ask([*held], KeepSnapshot(snapshot), CONNECT_S)
             found = _common(held | kept, topology.slot_count)
-            has_drained, drains = drains, False
+            has_drained = drains
+            drains = False
             if isinstance(found, str):
                 why = found
             elif (missing := len(found.missing)) and not take.partial:

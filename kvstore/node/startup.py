@@ -98,7 +98,8 @@ class Startup:
         security: NodeSecurity | None = None,
         directory: DataDir | None = None,
     ) -> None:
-        clock, rng = clock or SystemClock(), rng or random.Random()
+        clock = clock or SystemClock()
+        rng = rng or random.Random()
         self.me = me
         self.entry = entry
         self.security = security or NodeSecurity()
@@ -123,7 +124,9 @@ class Startup:
         Raises:
             SetupError: the cluster refuses this node, or the disk belongs to another cluster.
         """
-        me, entry, dialler = self.me, self.entry, self.deps.dialler
+        me = self.me
+        entry = self.entry
+        dialler = self.deps.dialler
         who = entry.cluster_name, me.id, me.name
         hello = Hello(
             PROTOCOL_VERSION,
@@ -136,7 +139,8 @@ class Startup:
         )
         topology, founding = await self.arrival.arrive(hello)
         self.transaction_support.on_topology(topology)
-        former_address, listed = self.arrival.former_address, topology.node(me.id)
+        former_address = self.arrival.former_address
+        listed = topology.node(me.id)
         if former_address and listed is not None:
             await check_moved(former_address, listed, hello, dialler)
         await self.old_copies.check_start(topology, me.id, hello, dialler, restored=entry.restored)

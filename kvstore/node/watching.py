@@ -198,7 +198,8 @@ class Watching:
         """Apply queued requests to start or stop watching slots, up to the limits for one tick."""
         for _ in range(min(STOPS_PER_TICK, len(self.leaving))):
             self._table.watches.stop(*self.leaving.popleft())
-        starts, replay_bytes = STARTS_PER_TICK, 0
+        starts = STARTS_PER_TICK
+        replay_bytes = 0
         for watcher in list(self.starting):
             if watcher.frames or watcher.listener.unsent_bytes > SENT_BYTES_MAX:
                 continue  # a later tick tries again; the timer makes sure that there is one
@@ -242,7 +243,8 @@ class Watching:
 
     def _fault(self, watcher: Watcher | None, watch: Watch) -> str | None:
         """Return why a watch request is invalid, or None if it is valid."""
-        slots, count = watch.slots, self._slot_count
+        slots = watch.slots
+        count = self._slot_count
         if len(watch.after) != len(slots):
             return f"{len(watch.after)} sequences for {len(slots)} slots"
         if not slots or min(slots) < 0 or max(slots) >= count:
@@ -296,7 +298,8 @@ class Watching:
         if watcher.items and watcher.listener in self._watchers:
             watcher.frames.append((Watched(watcher.items), watcher.items_bytes))
             watcher.frames_bytes += watcher.items_bytes
-            watcher.items, watcher.items_bytes = [], 0
+            watcher.items = []
+            watcher.items_bytes = 0
             self._pump(watcher)
             if watcher.frames_bytes > UNREAD_BYTES_MAX:
                 self._disconnect(watcher.listener, watcher.frames_bytes)

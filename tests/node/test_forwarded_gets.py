@@ -48,10 +48,10 @@ async def test_an_eventual_get_needs_neither_the_router_nor_another_node(tmp_pat
         for site, kinds in ((other, {Found}), (one, {Found, Absent})):
             call = LocalCall(asyncio.get_running_loop())
             request = Request(1, 7, 1, False, 5_000, 0, [Get(key, eventual=True)], [])
-            assert site.node.gets.take(call, [request])
+            assert site.node.gets.try_serve(call, [request])
             assert type(call.response.result().results[0]) in kinds, "it was answered at once"
         mixed = Request(1, 7, 1, False, 5_000, 0, [Get(key, eventual=True), Get(key)], [])
-        assert not other.node.gets.take(LocalCall(asyncio.get_running_loop()), [mixed])
+        assert not other.node.gets.try_serve(LocalCall(asyncio.get_running_loop()), [mixed])
 
 
 async def test_a_node_that_has_stopped_serving_answers_no_forwarded_get(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ async def test_a_node_that_has_stopped_serving_answers_no_forwarded_get(tmp_path
         request = Request(1, 7, 1, False, 5_000, 1, [Get(key)], [], confirmed=votes)
         link: Any = SimpleNamespace(access=EVERYTHING, node=one.node.id)
         other.node.gets.close()
-        assert not other.node.gets.take(link, [request])
+        assert not other.node.gets.try_serve(link, [request])
 
 
 async def test_a_client_cannot_confirm() -> None:

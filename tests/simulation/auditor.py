@@ -100,7 +100,7 @@ class Auditor:
     @contextmanager
     def listening(self) -> Iterator[None]:
         """Within the block, check what the nodes say after a sync."""
-        synced = CoreLoop._synced
+        synced = CoreLoop._on_synced
 
         def overheard(loop: CoreLoop, after: Mapping[NodeId, list[SlotMessage]]) -> None:
             if not loop._is_closed:
@@ -108,7 +108,7 @@ class Auditor:
                 self._witness.hear(self._life(machine), after)
             synced(loop, after)
 
-        with patch.object(CoreLoop, "_synced", overheard):
+        with patch.object(CoreLoop, "_on_synced", overheard):
             yield
 
     @staticmethod

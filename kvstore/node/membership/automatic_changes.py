@@ -122,7 +122,8 @@ class AutomaticChanges:
 
     async def _removal_confirmed_twice(self) -> Remove | None:
         removal = await self._removal()
-        before, self._confirmed_once = self._confirmed_once, removal
+        before = self._confirmed_once
+        self._confirmed_once = removal
         return removal if removal == before else None
 
     async def _removal(self) -> Remove | None:

@@ -172,7 +172,8 @@ class Membership:
 
     def on_hello(self, hello: Hello) -> None:
         """Record another node's handshake, which says what its release supports."""
-        before, self.hellos[hello.node] = self.hellos.get(hello.node), hello
+        before = self.hellos.get(hello.node)
+        self.hellos[hello.node] = hello
         if before is None or before.knows_long_logs != hello.knows_long_logs:
             self._note_releases()
 

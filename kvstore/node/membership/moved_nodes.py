@@ -138,7 +138,8 @@ async def _meet(address: str, me: Member, links: PeerLinks) -> tuple[NodeId, set
     Return its id, and the addresses that it has for the nodes which this node cannot reach. The id
     is 0 if no node answers.
     """
-    hello, dialler = links.hello("node"), links.dialler
+    hello = links.hello("node")
+    dialler = links.dialler
     try:
         welcome = await greet(address, hello, dialler)
         if links.names().get(welcome.node) is False:

@@ -213,7 +213,8 @@ class OldCopies:
         writes = self._commit.batches - self._own_batches
         has_written = writes != self._marked_batches
         if now_ms - self._marked_ms >= (WRITING_INTERVAL_MS if has_written else IDLE_INTERVAL_MS):
-            self._marked_ms, self._marked_batches = now_ms, writes
+            self._marked_ms = now_ms
+            self._marked_batches = writes
             *before, newest = self._starts
             newest = msgspec.structs.replace(newest, marks=newest.marks + 1)
             self._starts = (*before, newest)

@@ -116,7 +116,8 @@ class TopologySync:
             except TimeoutError:
                 await self._check_local_record()
             self._wake.clear()
-            document, self._document = self._document, None
+            document = self._document
+            self._document = None
             if document is not None:
                 await self._take(document)
 

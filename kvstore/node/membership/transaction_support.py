@@ -165,7 +165,8 @@ class Enabling:
         try:
             await self._membership.change(EnableTransactions(frozenset(able)), CHANGE_TIMEOUT_MS)
         except (TopologyError, KVError) as error:
-            self._failure, self._failed_ms = self._failure_of(error), self._now_ms()
+            self._failure = self._failure_of(error)
+            self._failed_ms = self._now_ms()
         finally:
             self._is_changing = False
 

@@ -91,7 +91,7 @@ class Dispatcher:
                 first.ops
                 and type(first.ops[0]) is Get
                 and (first.confirmed or not (first.seen or first.offsets))
-                and self.gets.take(caller, requests)
+                and self.gets.try_serve(caller, requests)
             ):
                 self.carry_out([(caller, requests)])
             return []
@@ -99,7 +99,7 @@ class Dispatcher:
         if len(gets) < len(requests):
             others = [request for request in requests if type(request.ops[0]) is not Get]
             self.carry_out([(caller, others)])
-        return gets if gets and not self.gets.take(caller, gets) else []
+        return gets if gets and not self.gets.try_serve(caller, gets) else []
 
     def take_soon(self, caller: LocalCall, request: Request) -> None:
         """Queue an in-process request briefly, to start it in a batch with other requests."""
@@ -112,13 +112,14 @@ class Dispatcher:
         if iterations:
             self._loop.call_soon(self._gather, iterations - 1)
             return
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         gets = [asked for asked in gathered if type(asked[1].ops[0]) is Get]
         if len(gets) < len(gathered):
             others = [asked for asked in gathered if type(asked[1].ops[0]) is not Get]
             self.carry_out([(caller, [request]) for caller, request in others])
         if gets:
-            self.gets.take_all(gets)
+            self.gets.serve_local(gets)
 
     def carry_out(self, asked: Asked) -> None:
         """Validate and admit requests, then submit the accepted ones together for routing.
@@ -172,7 +173,8 @@ class Dispatcher:
                 results: list[Result | None] = [self._membership.not_serving()] * len(request.ops)
                 complete.append(PendingRequest(request, caller, begun, results, 0))
                 continue
-            gate, faults = None, faults_of(request, self._slot_count)
+            gate = None
+            faults = faults_of(request, self._slot_count)
             if faults or is_limited:
                 gate = Gate(caller.access, request, faults)
                 for why in gate.refusals:
@@ -196,11 +198,14 @@ class Dispatcher:
         answers: dict[Caller, list[Response]] = {}
         counts: dict[tuple[str, str, str, float], int] = {}
         for pending in done:
-            request, caller, gate = pending.request, pending.caller, pending.gate
+            request = pending.request
+            caller = pending.caller
+            gate = pending.gate
             response = Response(request.id, pending.results, pending.leads)  # type: ignore[arg-type]
             ops = request.ops
             if gate is not None:
-                response, ops = gate.answer(response), gate.asked
+                response = gate.answer(response)
+                ops = gate.asked
             if caller in answers:
                 answers[caller].append(response)
             else:

@@ -174,7 +174,8 @@ class PeerLink:
             self._peers.send_slots(self.node, half)
 
     async def _run(self) -> None:
-        pause_s, now = PAUSE_S_MIN, asyncio.get_running_loop().time
+        pause_s = PAUSE_S_MIN
+        now = asyncio.get_running_loop().time
         while True:
             try:
                 await self._connect()
@@ -182,11 +183,13 @@ class PeerLink:
                 self._peers.failed(self, error)
                 self._note_end(is_stall=False)
             else:
-                pause_s, opened_at = PAUSE_S_MIN, now()
+                pause_s = PAUSE_S_MIN
+                opened_at = now()
                 await self._lost.wait()
                 self._note_end(is_stall=self._has_timed_out and now() - opened_at < STALL_S)
                 self._sent_before = self.sent_bytes
-                self._connection, self.takes_more = None, False
+                self._connection = None
+                self.takes_more = False
                 self._peers.lost(self)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._peers.rng.uniform(0.3, 1.0) * pause_s):
@@ -222,7 +225,8 @@ class PeerLink:
                 welcomed.exception()  # mark it as seen: the close has logged the reason
         if self.role == "node":
             connection.watch_unsent(PEER_UNSENT_BYTES_MAX, CAUGHT_UP_BYTES, self._set_behind)
-        self._connection, self.takes_more = connection, True
+        self._connection = connection
+        self.takes_more = True
         self.send_bytes = connection.send_bytes
         self._peers.opened(self)
 
@@ -491,10 +495,11 @@ class Peers:
             if link is not None and link.takes_more:
                 if messages != before:  # quick: equal lists hold the same objects
                     try:
-                        before, frame = messages, encode_slots(messages)
+                        frame = encode_slots(messages)
                     except FrameError:
                         link.send_halves(messages)
                         continue
+                    before = messages
                 link.send_bytes(frame)
 
     def send_slots(self, node: NodeId, messages: list[SlotMessage]) -> None:

@@ -138,7 +138,8 @@ class Port:
         Raises:
             SetupError: the port cannot be taken; the message names `flag`, which changes it.
         """
-        credentials, self._port = self._security.credentials, port
+        credentials = self._security.credentials
+        self._port = port
         try:
             if credentials is None:
                 everywhere = address == "::"  # asyncio would listen on IPv6 only

@@ -200,7 +200,8 @@ class Admission:
         The limit is cut if even the shortest wait exceeded `TARGET_MS` in several intervals. It
         grows if waits are short, and requests were refused or the limit is below its default.
         """
-        shortest_ms, self._shortest_ms = self._shortest_ms, None
+        shortest_ms = self._shortest_ms
+        self._shortest_ms = None
         if shortest_ms is not None:
             shortest_ms = max(shortest_ms - 2 * self.distance_ms, 0)
         self.wait_ms = self.wait_ms // 2 if shortest_ms is None else shortest_ms

@@ -157,7 +157,8 @@ class WriteWindow:
         self._bytes -= size
         now_ms = self._now_ms()
         if now_ms - self._since_ms > FASTEST_MS:
-            self._since_ms, self._fastest_before_ms = now_ms, self._fastest_ms
+            self._since_ms = now_ms
+            self._fastest_before_ms = self._fastest_ms
             self._fastest_ms = 1 << 30
         self._fastest_ms = min(self._fastest_ms, now_ms - began_ms)
         fastest_ms = min(self._fastest_ms, self._fastest_before_ms)

@@ -63,7 +63,8 @@ class DiskRoom:
                 counts derived from it are cached.
         """
         if owners is not self._owners:
-            self._owners, self._counts = owners, Counter(chain.from_iterable(owners))
+            self._owners = owners
+            self._counts = Counter(chain.from_iterable(owners))
         own = self.own()
         known = self._others if own is None else {**self._others, self._me: own}
         copies: Counter[int] = Counter()

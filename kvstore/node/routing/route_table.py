@@ -149,7 +149,8 @@ class RouteTable:
             changed_slots = set(range(topology.slot_count))
         elif usable != self._usable:
             changed_slots |= self._slots_of(self._usable ^ usable)
-        self._topology, self._usable = topology, usable
+        self._topology = topology
+        self._usable = usable
         changed = self._update(sorted(changed_slots))
         if changed or nodes != self._nodes or is_newer:
             self._version += 1
@@ -187,15 +188,19 @@ class RouteTable:
 
     def _update(self, slots: Sequence[int]) -> list[int]:
         """Update the leader and log position of each of ``slots``; return the changed slots."""
-        others, usable, me = self._others, self._usable, self._me
-        leaders, positions = self._leaders, self._positions
+        others = self._others
+        usable = self._usable
+        me = self._me
+        leaders = self._leaders
+        positions = self._positions
         count = len(leaders)
         led = dict(self._led_of(slots))
         changed = []
         for number in slots:
             if number >= count:
                 continue  # clients do not use the system slot
-            begin, end = number * VERSION_BYTES, (number + 1) * VERSION_BYTES
+            begin = number * VERSION_BYTES
+            end = (number + 1) * VERSION_BYTES
             packed = led.get(number, b"")
             leader: NodeId | None = me
             if not packed:
@@ -204,7 +209,8 @@ class RouteTable:
             if leader not in usable:
                 leader = None
             if leader != leaders[number] or _is_change(packed, positions[begin:end]):
-                leaders[number], positions[begin:end] = leader, packed
+                leaders[number] = leader
+                positions[begin:end] = packed
                 changed.append(number)
         return changed
 

@@ -74,7 +74,8 @@ TIMEOUTS_DIFFER_MS_MAX = 100
 
 Requests for the same node can then be forwarded together.
 """
-BACK_MS_MIN, BACK_MS_MAX = 50, 250
+BACK_MS_MIN = 50
+BACK_MS_MAX = 250
 """Bounds of the time reserved for the response when several operations are forwarded together."""
 
 _NO_DISK_SPACE = Failed(
@@ -190,10 +191,13 @@ class Router:
         operations = total_bytes = 0
         for pending in requests:
             request = pending.request
-            ops, count, timeout_ms = request.ops, pending.missing, request.timeout_ms
+            ops = request.ops
+            count = pending.missing
+            timeout_ms = request.timeout_ms
             if timeout_ms - shortest_ms <= TIMEOUTS_DIFFER_MS_MAX:
                 timeout_ms = shortest_ms
-            pending.begun_ms, pending.deadline_ms = now_ms, now_ms + timeout_ms
+            pending.begun_ms = now_ms
+            pending.deadline_ms = now_ms + timeout_ms
             self.pending[pending] = None
             operations += count
             if count == 1 and type(op := ops[0]) is Put and not request.system:
@@ -226,10 +230,12 @@ class Router:
         Large requests, requests with several operations, and reads beyond this call's budget of
         `SLICE_BYTES` are carried out in batches, so that they do not block the event loop.
         """
-        reads, writes = self._table.reads, []
+        reads = self._table.reads
+        writes = []
         read_bytes_max = reads.work_bytes + SLICE_BYTES
         for pending in requests:
-            request, count = pending.request, pending.missing
+            request = pending.request
+            count = pending.missing
             if not request.system:
                 self.last_request_ms = self.now_ms
             is_read = type(request.ops[0]) in READS
@@ -256,7 +262,8 @@ class Router:
         A get that starts a read-modify-write (`Get.turn_ms`) waits at the key's primary while
         another client has its turn to update that key.
         """
-        op, ticket = pending.request.ops[0], (pending, 0)
+        op = pending.request.ops[0]
+        ticket = (pending, 0)
         if not (
             type(op) is Get
             and op.turn_ms
@@ -267,8 +274,11 @@ class Router:
 
     def _carry_out(self, pending: PendingRequest) -> bool:
         """Carry out the next batch of a request's operations; return whether it was the last."""
-        ops, reads, left = pending.request.ops, self._table.reads, pending.left
-        begin_bytes, written_bytes = reads.taken_bytes, 0
+        ops = pending.request.ops
+        reads = self._table.reads
+        left = pending.left
+        begin_bytes = reads.taken_bytes
+        written_bytes = 0
         work_bytes_max = reads.work_bytes + SLICE_BYTES
         if not left:
             end = min(pending.next + SLICE_OPERATIONS, len(ops))
@@ -279,7 +289,8 @@ class Router:
             self._route([(pending, index) for index in left])
             left.clear()
         while left:
-            index, op = left[0], ops[left[0]]
+            index = left[0]
+            op = ops[left[0]]
             ticket = pending, index
             read_bytes = reads.taken_bytes - begin_bytes
             if isinstance(op, Get | Scan):
@@ -343,14 +354,22 @@ class Router:
         """Give operations to the replication core, or to the nodes that lead their slots."""
         calls: list[Call] = []
         last = tickets[0][0]
-        request, slots, started = last.request, last.slots, last.started
-        ops, seen, offsets = request.ops, request.seen, request.offsets
+        request = last.request
+        slots = last.slots
+        started = last.started
+        ops = request.ops
+        seen = request.seen
+        offsets = request.offsets
         for ticket in tickets:
             pending, index = ticket
             if pending is not last:
-                last, request = pending, pending.request
-                slots, started = pending.slots, pending.started
-                ops, seen, offsets = request.ops, request.seen, request.offsets
+                last = pending
+                request = pending.request
+                slots = pending.slots
+                started = pending.started
+                ops = request.ops
+                seen = request.seen
+                offsets = request.offsets
             op = ops[index]
             if type(op) is Atomic and op.across_slots and (failed := self.transaction_refusal()):
                 self.answer(ticket, failed)  # R31
@@ -374,7 +393,9 @@ class Router:
         """Forward operations that this node cannot carry out, or let them wait for a leader."""
         leaders = self._table.leaders_of([call.slot for call in calls])
         for call, known in zip(calls, leaders, strict=True):
-            leader, number, ticket = known, call.slot, call.ticket
+            leader = known
+            number = call.slot
+            ticket = call.ticket
             pending = ticket[0]
             if leader is None or leader == self._me:
                 leader = self._table.route(number)
@@ -400,7 +421,8 @@ class Router:
             self._late_slices -= self._bulk.advance()
 
     def _forward_outgoing(self) -> None:
-        outgoing, self.outgoing = self.outgoing, defaultdict(list)
+        outgoing = self.outgoing
+        self.outgoing = defaultdict(list)
         now_ms = self.now_ms
         batches: defaultdict[tuple[NodeId, bool, int, int, bool], list[Ticket]] = defaultdict(list)
         for (leader, retry, deadline_ms), tickets in outgoing.items():
@@ -646,7 +668,8 @@ class Router:
                 small = pending.request
                 if pending.begun_ms > begun_ms:
                     begun_ms = pending.begun_ms
-            request, pending.request = pending.request, ANSWERED
+            request = pending.request
+            pending.request = ANSWERED
             if has_turns:
                 results: list[Result] = pending.results  # type: ignore[assignment]
                 self._begin_turns(self._turns.after(request.ops, results))
@@ -719,7 +742,8 @@ class Router:
         for pending in over:
             for index, result in enumerate(pending.results):
                 if result is None:
-                    op, number = pending.request.ops[index], pending.slots[index]
+                    op = pending.request.ops[index]
+                    number = pending.slots[index]
                     ticket = pending, index
                     self._end_large_write(ticket)
                     is_waiting = index >= pending.next or index in pending.left or ticket in waiting

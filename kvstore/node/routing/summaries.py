@@ -24,7 +24,8 @@ def pack_leads(led: Iterable[tuple[int, bytes]], lost: Iterable[int], *, complet
         lost: The slots that this node has stopped leading.
         complete: True if `led` has all slots that this node leads, False if only new ones.
     """
-    numbers, positions = [], bytearray()
+    numbers = []
+    positions = bytearray()
     for number, position in led:
         numbers.append(number)
         positions += position
@@ -37,7 +38,9 @@ def unpack_leads(leads: Leads, slot_count: int) -> tuple[list[tuple[int, bytes]]
     Raises:
         ValueError: the summary is malformed, or names a slot that this cluster does not have.
     """
-    numbers, lost, packed = unpack_slots(leads.slots), unpack_slots(leads.lost), leads.positions
+    numbers = unpack_slots(leads.slots)
+    lost = unpack_slots(leads.lost)
+    packed = leads.positions
     if len(packed) != len(numbers) * VERSION_BYTES:
         raise ValueError("a summary has one position for each slot")
     if max(numbers, default=0) >= slot_count or max(lost, default=0) >= slot_count:

@@ -65,7 +65,8 @@ class UpdateTurns:
 
         Otherwise the read's caller becomes the key's current updater.
         """
-        turn, caller = self.open.get(read.key), _caller(ticket)
+        turn = self.open.get(read.key)
+        caller = _caller(ticket)
         if turn is None or (not turn.waiting and turn.until_ms <= self._now_ms()):
             self.open[read.key] = _Turn(caller, self._end_of(read))
             return False
@@ -137,5 +138,6 @@ class UpdateTurns:
 
 
 def _caller(ticket: Ticket) -> Caller:
-    request, index = ticket[0].request, ticket[1]
+    request = ticket[0].request
+    index = ticket[1]
     return request.client, request.number + (request.offsets[index] if request.offsets else index)

@@ -77,9 +77,11 @@ _ADVICE_OF_0_5: Final = re.compile(
 def diagnosed(report: ClusterReport) -> ClusterReport:
     """Return the report with its problems, its advice and its headline."""
     diagnosis = find_problems(report)
-    level, headline = "good", _healthy(report)
+    level = "good"
+    headline = _healthy(report)
     if diagnosis:
-        level, headline = diagnosis[0].level, diagnosis[0].cause
+        level = diagnosis[0].level
+        headline = diagnosis[0].cause
     return msgspec.structs.replace(
         report,
         nodes=[
@@ -548,10 +550,12 @@ def _links(report: ClusterReport) -> list[Diagnosis]:
                 parts.append(f"{name} does not reach {join_names(others)}")
             for other in others:
                 cut[other].discard(name)
-        cause, between = ", and ".join(parts), "them"
+        cause = ", and ".join(parts)
+        between = "them"
     remedy = f"check the network and the firewalls between {between}; stop no node before that"
     if is_refused:
-        cause, remedy = f"{cause} because of certificates", SEE_CERTIFICATES
+        cause = f"{cause} because of certificates"
+        remedy = SEE_CERTIFICATES
     elif all(one.name in outdated or other.name in outdated for one, other in pairs):
         cause = f"{cause} because of an earlier release"
         remedy = f"upgrade {join_names(sorted(outdated, key=name_order))}"
@@ -610,12 +614,11 @@ def _short(report: ClusterReport) -> list[Diagnosis]:
         return []
     share = _part(report.slots.short, report.slot_count)
     cause = f"{share} have fewer than {report.replicas} copies"
-    effect, remedy = "", "`kvstore rebalance` shows what they wait for"
+    effect = ""
+    remedy = "`kvstore rebalance` shows what they wait for"
     if report.moves.slots and not report.moves.paused:
-        effect, remedy = (
-            "The missing copies are being made",
-            "`kvstore rebalance` shows the progress",
-        )
+        effect = "The missing copies are being made"
+        remedy = "`kvstore rebalance` shows the progress"
     elif len(report.nodes) < report.replicas:
         effect = "The cluster has too few nodes"
         remedy = f"add one with `kvstore join {report.nodes[0].address} --name NAME`"
@@ -640,7 +643,8 @@ def _full_disks(report: ClusterReport) -> Iterator[Diagnosis]:
         effect = "It takes no writes but deletes; nodes with room take its place where they can"
         if disk.disk_state == SPENT:
             effect = "It does not catch up on writes that it missed, and slots that need it wait"
-        free, total = human_bytes(disk.disk_free_bytes), human_bytes(disk.disk_total_bytes)
+        free = human_bytes(disk.disk_free_bytes)
+        total = human_bytes(disk.disk_total_bytes)
         yield Diagnosis(
             "full-disk",
             "warning",
@@ -685,7 +689,8 @@ def _clocks(report: ClusterReport) -> list[Diagnosis]:
         ]
         cause = f"The clock of {', and that of '.join(each)}"
     else:  # no majority of clocks agrees, so the correct time is unknown
-        slow, fast = min(clocks, key=clocks.__getitem__), max(clocks, key=clocks.__getitem__)
+        slow = min(clocks, key=clocks.__getitem__)
+        fast = max(clocks, key=clocks.__getitem__)
         apart = human_time(clocks[fast] - clocks[slow])
         cause = f"The clocks of {join_names(sorted([slow, fast]))} are {apart} apart"
     return [
@@ -761,7 +766,8 @@ def _merged(
 
 
 def _healthy(report: ClusterReport) -> str:
-    nodes, copies = len(report.nodes), min(report.replicas, len(report.nodes))
+    nodes = len(report.nodes)
+    copies = min(report.replicas, len(report.nodes))
     keys = f"{'' if report.keys_exact else 'about '}{report.keys:,}"
     return f"Healthy: {nodes} node{'s' * (nodes != 1)}, {keys} key{'s' * (report.keys != 1)}, " + (
         f"{copies} copies of each" if copies != 1 else "one copy of each"

@@ -108,14 +108,16 @@ class Health:
                 the free space, because the replication core accounts for these files itself.
         """
         self._check_repairs()
-        now_ms, space = self._clock.now_ms(), self._space
+        now_ms = self._clock.now_ms()
+        space = self._space
         if space is None:
             return
         is_small = space.reserve_bytes < DISK_RESERVE_BYTES_MAX
         if now_ms - self._checked_ms < LOOK_INTERVAL_MS and not (space.full or is_small):
             return
         self._checked_ms = now_ms
-        before, was_gone = (space.full, space.spent), space.gone
+        before = (space.full, space.spent)
+        was_gone = space.gone
         space.look()
         if space.gone and not was_gone:
             log.error(_gone(space))
@@ -138,7 +140,8 @@ class Health:
     def _check_repairs(self) -> None:
         repaired = self._table.scrub.repaired_total
         if repaired != self._repaired:
-            self._repaired, self._repaired_ms = repaired, self._clock.now_ms()
+            self._repaired = repaired
+            self._repaired_ms = self._clock.now_ms()
             log.info("damaged copies replaced", total=self._repaired)
 
     def on_alarms(self, alarms: Iterable[Finding]) -> None:
@@ -149,7 +152,8 @@ class Health:
     def problems(self) -> list[str]:
         """Return one line of text for each problem of this node's disk or its copies of slots."""
         self._check_repairs()
-        scrub, space = self._table.scrub, self._space
+        scrub = self._table.scrub
+        space = self._space
         found = [self._describe(finding) for finding in scrub.findings.values()]
         if len(found) > FINDINGS_LISTED_MAX:
             more = len(found) - FINDINGS_LISTED_MAX

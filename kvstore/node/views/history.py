@@ -117,7 +117,8 @@ class History:
         is_up = now_ms - self._began_ms >= START_MS
         if is_up and now_ms - self._looked_ms >= EVENTS_MS:
             self._looked_ms = now_ms
-            states, before = self._states(), self._known_states
+            states = self._states()
+            before = self._known_states
             self._known_states = states
             if states != before:
                 self._look()

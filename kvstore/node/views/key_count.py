@@ -114,7 +114,8 @@ class KeyCount:
             is_idle: Whether no client uses the node. It may still store copies for other nodes.
         """
         now_ms = self._now_ms()
-        elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
+        elapsed_ms = now_ms - self._ticked_ms
+        self._ticked_ms = now_ms
         is_idle = is_idle and self._written_total == self._store.written_total
         self._written_total = self._store.written_total
         self._reserve_us = min(self._reserve_us + BUSY_US_PER_MS * elapsed_ms, RESERVE_US)
@@ -129,7 +130,8 @@ class KeyCount:
         This makes the count exact right after a bulk import. Counting stops as soon as the store is
         written to, because an exact count is impossible during writes.
         """
-        written_total, until_ms = self._store.written_total, self._now_ms() + REPORT_MS_MAX
+        written_total = self._store.written_total
+        until_ms = self._now_ms() + REPORT_MS_MAX
         while self.is_behind and self._reserve_us > 0 and self._now_ms() < until_ms:
             await asyncio.sleep(0)
             if self._store.written_total != written_total:
@@ -183,9 +185,11 @@ class KeyCount:
 
     def _count_page(self) -> int:
         """Count the next page of keys in a queued slot; return the estimated microseconds used."""
-        number, used_us = self._queue[-1], PAGE_US
+        number = self._queue[-1]
+        used_us = PAGE_US
         slot = self._slots[number]
-        begin, self._begin = self._begin, b""
+        begin = self._begin
+        self._begin = b""
         if slot is not None and slot.holds_state:
             if not begin:
                 self._so_far = Count(slot.prefix, slot.sequence, 0)
@@ -197,7 +201,8 @@ class KeyCount:
                 if len(page) == PAGE_ROWS or size >= PAGE_BYTES:
                     self._begin = page[-1][0] + b"\0"
                     return used_us
-                before, after = self._counts[number], self._so_far
+                before = self._counts[number]
+                after = self._so_far
                 operations = max(after.sequence - before.sequence, 1)
                 self._growths.append((after.keys - before.keys) / operations)
                 self._counts[number] = after

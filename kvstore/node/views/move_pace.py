@@ -65,7 +65,9 @@ class MovePace:
         first = self._samples[0]
         elapsed_s = (now.at_ms - first.at_ms) / 1_000
         sent_bytes = now.sent_bytes - first.sent_bytes
-        left, done = slots_left, now.slots - first.slots
+        left = slots_left
+        done = now.slots - first.slots
         if done < SLOTS_MIN and bytes_left:
-            left, done = bytes_left, sent_bytes
+            left = bytes_left
+            done = sent_bytes
         return sent_bytes / elapsed_s, left * elapsed_s / done if done > 0 else None

@@ -156,7 +156,8 @@ class OperatorBoard:
         For the slots whose primary is this node, the report lists the node and zone failures that
         would leave them without a quorum.
         """
-        topology, table = self._own_topology(), self._table
+        topology = self._own_topology()
+        table = self._table
         led: Counter[SlotGroup] = Counter()
         unled: Counter[SlotGroup] = Counter()
         leaders = table.leaders_of(range(topology.system_slot + 1))

@@ -64,7 +64,9 @@ async def mean_slot_bytes(slots: Iterable[Slot | None], store: TickStore, engine
 
 
 async def _read_sample(prefixes: list[bytes], store: TickStore) -> Sample:
-    sample, pages, total = Sample(), 0, 0
+    sample = Sample()
+    pages = 0
+    total = 0
     for prefix in prefixes:
         sample.slot_bytes.append(0)
         begin = b""

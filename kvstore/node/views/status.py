@@ -126,7 +126,8 @@ class StatusBoard:
 
     def totals(self) -> Totals:
         """Return this node's total reads, writes and repairs, which `History` samples."""
-        router, scrub = self._router, self._table.scrub
+        router = self._router
+        scrub = self._table.scrub
         return Totals(router.reads_total, router.writes_total, scrub.repaired_total)
 
     def states(self) -> dict[NodeId, str]:
@@ -152,7 +153,8 @@ class StatusBoard:
         as its own until another node leads them.
         """
         topology = self._membership.topology
-        now_ms, announced = self._clock.now_ms(), self._table.leaders.announced
+        now_ms = self._clock.now_ms()
+        announced = self._table.leaders.announced
         led = Counter(announced.values())
         if topology.system_slot in announced:
             led[announced[topology.system_slot]] -= 1
@@ -189,9 +191,11 @@ class StatusBoard:
         mine = self._table.slots[slot]
         if mine is None:
             return SlotStatus(slot, [], [], primary, "none", "", 0, None)
-        role, committed = "replica", None
+        role = "replica"
+        committed = None
         if isinstance(mine.role, Primary):
-            role, committed = "primary", mine.role.committed
+            role = "primary"
+            committed = mine.role.committed
         elif isinstance(mine.role, Candidate):
             role = "candidate"
         ballot = f"{mine.established.round}.{name_of(mine.established.node)}"
@@ -238,13 +242,16 @@ class StatusBoard:
         The result is exact when there are none. Otherwise it may be `COUNT_MS` old: counting takes
         milliseconds, and a caller that waits for the node to be ready asks often.
         """
-        table, last, now_ms = self._table, self._unled, self._clock.now_ms()
+        table = self._table
+        last = self._unled
+        now_ms = self._clock.now_ms()
         is_recent = last is not ALL_LED and now_ms - last.counted_ms < COUNT_MS
         if is_recent and table.leader_of(last.slot) is None:
             return last
         leaders = table.leaders_of(range(topology.slot_count))
         unled = [n for n, leader in enumerate(leaders) if leader is None]
-        since, reachable = self._unled_since, table.reachable
+        since = self._unled_since
+        reachable = table.reachable
 
         def has_quorum(slot: Slot | None) -> bool:
             return slot is not None and slot.holds_state and is_quorum(reachable, slot.config)
@@ -263,8 +270,11 @@ class StatusBoard:
 
     def status(self) -> NodeStatus:
         """Return this node's status: readiness, problems, resource usage and counters."""
-        table, router, membership = self._table, self._router, self._membership
-        stalls, name_of = self._stalls, self._neighbours.name_of
+        table = self._table
+        router = self._router
+        membership = self._membership
+        stalls = self._stalls
+        name_of = self._neighbours.name_of
         figures = process_status(
             self._me,
             membership.name,
@@ -316,8 +326,10 @@ class StatusBoard:
 
     def slots(self) -> HeldSlots:
         """Return the slots that this node serves, and those that it holds but no node serves."""
-        table, topology = self._table, self._membership.topology
-        reachable, me = table.reachable, self._me
+        table = self._table
+        topology = self._membership.topology
+        reachable = table.reachable
+        me = self._me
         usable: dict[int, bool] = {}
         served: list[int] = []
         configs: list[SlotConfig] = []
@@ -376,7 +388,8 @@ class StatusBoard:
         A node that has joined or changed its gossip state within `ARRIVAL_MS` is left out, because
         it may still be connecting.
         """
-        links, known = self._links.names(), self._neighbours.gossip_members()
+        links = self._links.names()
+        known = self._neighbours.gossip_members()
         before_ms = self._clock.now_ms() - ARRIVAL_MS
         return [
             self._neighbours.name_of(node)
@@ -397,7 +410,8 @@ def process_status(
 
     It includes uptime, memory, disk and certificates. The slot and request counts are zero.
     """
-    stats, commit = deps.engine.stats(), deps.commit
+    stats = deps.engine.stats()
+    commit = deps.commit
     return NodeStatus(
         id=me,
         name=name,
