@@ -36,9 +36,14 @@ FEW_EXPIRED_KEYS = 32
 """Number of expired keys that a page may always delete, so that every scan makes progress."""
 
 ROW_WORK_BYTES = 64
-DELETE_WORK_BYTES = 2_048
-"""The costs of reading a row and of deleting a key from all copies, converted to bytes of
-results."""
+"""The cost of reading a row, converted to bytes of results."""
+
+DELETE_WORK_BYTES = 16_384
+"""The cost of deleting a key from all copies, converted to bytes of results.
+
+It is so high that a node serves other requests after each page of `FEW_EXPIRED_KEYS` deletes. With
+several such pages in a row, the replicas fall behind, and gets wait for them.
+"""
 
 
 def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:

@@ -4,9 +4,11 @@ import pytest
 
 from kvstore.cluster.operations import Scan, scan_within
 from kvstore.cluster.replication import scan
+from kvstore.node.routing.bulk_traffic import SLICE_BYTES
 from tests.support.core_harness import SLOT, Cluster
 
 KEYS = [b"%02d" % number for number in range(40)]
+FEW_EXPIRED_KEYS = scan.FEW_EXPIRED_KEYS
 
 
 @pytest.fixture(autouse=True)
@@ -61,6 +63,11 @@ def test_deleting_expired_keys_counts_as_work_but_not_as_results():
     c = with_expired_keys()
     assert work_of(c, Scan(SLOT, b"", b"", 100, values=False)) >= 8 * scan.DELETE_WORK_BYTES
     assert c.nodes[1].table.reads.taken_bytes == 0
+
+
+def test_other_requests_are_served_after_each_page_of_expired_keys(monkeypatch):
+    monkeypatch.setattr(scan, "EXPIRY_TICK_KEYS_MAX", FEW_EXPIRED_KEYS)
+    assert work_of(with_expired_keys(), Scan(SLOT, b"", b"", 100, values=False)) >= SLICE_BYTES
 
 
 @pytest.mark.parametrize(("values", "heads"), [(False, False), (True, True), (True, False)])
