@@ -23,7 +23,7 @@ html_use_index = False
 
 
 def add_navigation(_app: Any, page: str, source: list[str]) -> None:
-    """Give the README a section for each row of its table, and the benchmarks their pages."""
+    """Give the README a section for each row of its table, and two index pages their subpages."""
     sections = []
     if page == root_doc:
         table = source[0].partition("\n## Documentation\n")[2]
@@ -32,6 +32,8 @@ def add_navigation(_app: Any, page: str, source: list[str]) -> None:
             sections.append([f":caption: {title}", *(f"{text} <{path}>" for text, path in pages)])
     elif page == "docs/benchmarks":
         sections.append([":glob:", "benchmarks/*"])
+    elif page == "docs/reference/api":
+        sections.append(re.findall(r"\]\((api/[\w-]+)\.md\)", source[0]))
     for lines in sections:
         source[0] += "\n".join(["", "```{toctree}", ":hidden:", *lines, "```", ""])
 

@@ -36,7 +36,8 @@ def test_a_search_finds_the_usual_terms():
 def test_the_readme_lists_every_page():
     listed = set(re.findall(r"\]\(docs/(\S+?\.md)\)", (ROOT / "README.md").read_text()))
     pages = {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
-    assert {page for page in pages - listed if not page.startswith("benchmarks/")} == set()
+    with_own_index = ("benchmarks/", "reference/api/")
+    assert {page for page in pages - listed if not page.startswith(with_own_index)} == set()
 
 
 def texts_in(file):
@@ -75,14 +76,27 @@ def test_the_code_names_only_pages_that_exist():
 
 
 def test_the_reference_has_every_name_that_releases_must_keep():
-    pages = "".join((DOCS / "reference" / name).read_text() for name in ("api.md", "errors.md"))
-    listed = set(re.findall(r"^#+ (?:Module )?`([\w.]+)`", pages, re.MULTILINE))
-    missing = {p for p in public_paths(ROOT) if not listed & {p, p.rpartition(".")[2]}}
-    assert missing == {  # other programs find these by their entry points
+    files = [*DOCS.glob("reference/api/*.md"), DOCS / "reference/errors.md"]
+    pages = "".join(file.read_text() for file in files)
+    headings = re.findall(r"^#+ `(kvstore[\w.]+|\w+)`", pages, re.MULTILINE)
+    listed = {word for heading in headings for word in heading.split(".")}
+    missing = {path for path in public_paths(ROOT) if path.rpartition(".")[2] not in listed}
+    assert missing == {
+        # The index only names the parts of a client.
+        "kvstore.client.AsyncTransport",
+        "kvstore.client.ClientCore",
+        "kvstore.client.InProcessTransport",
+        "kvstore.client.Transport",
+        # Other programs find these by their entry points.
         "kvstore.__main__.main",
         "kvstore.mlflow_artifacts.KVArtifactRepository",
         "kvstore.torch.rendezvous.handler",
     }
+
+
+def test_the_reference_shows_overloads_instead_of_the_implementation():
+    page = (DOCS / "reference/api/transactions.md").read_text()
+    assert re.findall(r"^def transact\(.*?^\) -> (.*?)$", page, re.M | re.S) == ["T", "T | None"]
 
 
 def test_the_reference_has_every_command():

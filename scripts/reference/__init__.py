@@ -1,1 +1,1 @@
-"""Generate the pages of `docs/reference/` from the code, one module for each page."""
+"""Generate the pages of `docs/reference/` from the code."""

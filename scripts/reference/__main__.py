@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import gc
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from scripts.common.earlier_release import CHECKOUT
 from scripts.reference import commands, errors, interface, metrics, settings
+from scripts.reference.subjects import SUBJECTS
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 
-PAGES: Final = {
-    "api.md": interface.page,
+PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
+    "api.md": interface.index_page,
+    **{f"api/{name}.md": partial(interface.subject_page, each) for name, each in SUBJECTS.items()},
     "commands.md": commands.page,
     "settings.md": settings.page,
     "metrics.md": metrics.page,
@@ -38,10 +42,12 @@ def update(folder: Path, *, check: bool) -> None:
     """Write the pages that differ from the code, or with ``check`` raise an error for them."""
     outdated = []
     for name, blocks in PAGES.items():
-        file, text = folder / name, "\n\n".join(filter(None, [NOTICE, *blocks()])) + "\n"
+        file = folder / name
+        text = "\n\n".join(filter(None, [NOTICE, *blocks()])) + "\n"
         if not file.exists() or file.read_text("utf-8") != text:
             outdated.append(name)
             if not check:
+                file.parent.mkdir(exist_ok=True)
                 file.write_text(text, "utf-8", newline="\n")
     if check and outdated:
         raise click.ClickException(

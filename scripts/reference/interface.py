@@ -1,16 +1,19 @@
-"""The page of the Python interface: signatures and docstrings of all public names."""
+"""The pages of the Python interface: signatures and docstrings of all public names."""
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-import griffe
-
 from scripts.reference.markdown import code, escape, prose, table
+from scripts.reference.signatures import constructor_signature, function_signatures
 from scripts.reference.source import find
+from scripts.reference.subjects import SUBJECTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from scripts.reference.subjects import Subject
 
 MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "kvstore": None,
@@ -25,18 +28,36 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
 """The public modules with their public names; None stands for `__all__`."""
 
 _LOW_LEVEL: Final = ("AsyncTransport", "ClientCore", "InProcessTransport", "Transport")
-"""What `connect` and `open` make a client of. Programs do not call their methods."""
+"""The parts from which `connect` and `open` build a client. Only the index names them."""
+
+_MADE_BY_FUNCTIONS: Final = ("AsyncClient", "Client", "KeyMapping")
+"""Classes whose docstring describes a constructor that only the library calls."""
 
 _INTERNAL: Final = (
     "Job.take",
+    "KVFileSystem.protocol",
+    "KVFileSystem.root_marker",
+    "Queue.append",
     "Queue.begin_in_front",
+    "Queue.convert",
     "Queue.forget",
+    "ValueWriter.discard",
+    "ValueWriter.seekable",
+    "ValueWriter.writable",
     "Watch.begin",
     "Watch.begin_soon",
 )
-"""Methods without an underscore that only the library calls, in both twins."""
+"""Members without an underscore that only libraries use, in both twins."""
 
-_WIDTH: Final = 100
+_TYPE_ALIASES: Final = (
+    "kvstore.client.Key",
+    "kvstore.names.Name",
+    "kvstore.client.flows.Seconds",
+    "kvstore.client.flows.Ttl",
+)
+"""The aliases that many signatures use."""
+
+_PAGE_OF: Final = {name: page for page, each in SUBJECTS.items() for name in each.names.split()}
 
 
 def public_objects() -> Iterator[tuple[str, str, Any]]:
@@ -60,52 +81,114 @@ def is_error(item: Any) -> bool:
     return item.is_class and "KVError" in [each.name for each in (item, *item.mro())]
 
 
-def page() -> Iterator[str]:
-    """Yield the blocks of the page."""
+@cache
+def _described_objects() -> dict[str, tuple[str, Any]]:
+    """Return the module and the object of each name that belongs on a subject's page."""
+    return {
+        name: (module, item)
+        for module, name, item in public_objects()
+        if not is_error(item) and name not in _LOW_LEVEL
+    }
+
+
+def index_page() -> Iterator[str]:
+    """Yield the blocks of the page that lists the subjects.
+
+    Raises:
+        ValueError: a public name belongs to no subject.
+    """
+    for name in _described_objects():
+        if name.removeprefix("Async") not in _PAGE_OF:
+            raise ValueError(f"add {name} to a subject in scripts/reference/subjects.py")
     yield "# Python API"
     yield (
-        "The names on this page and the [errors](errors.md) are public: later releases keep them "
+        "The names on these pages and the [errors](errors.md) are public: later releases keep them "
         "working. Other modules and names may change. [Python client](../use/python.md) is the "
         "guide. `kvstore.__version__` is the [release's number](../operate/upgrading.md)."
     )
-    objects = [each for each in public_objects() if not is_error(each[2])]
-    by_name = {name: item for _, name, item in objects}
-    for module in MODULES:
-        yield f"## Module `{module}`"
-        for name, item in (each[1:] for each in objects if each[0] == module):
-            yield f"### `{name}`"
-            if name in _LOW_LEVEL:
-                yield f"{_summary(item)} `connect` and `open` build clients from such parts."
-            elif module == "kvstore.pytest_plugin":
-                yield f"A pytest fixture. {escape(_text(item))}"
-            elif item.is_class:
-                twin = by_name.get(name.removeprefix("Async")) if name.startswith("Async") else None
-                yield from _class(item, twin)
-            else:
-                yield code(
-                    _signature(item) if item.is_function else f"{name} = {item.value}", "python"
-                )
-                yield from documentation(item)
+    yield table(
+        ("subject", "names"),
+        (
+            (
+                f"[{subject.title}](api/{page}.md)",
+                ", ".join(f"`{name}`" for name in subject.names.split()),
+            )
+            for page, subject in SUBJECTS.items()
+        ),
+    )
+    yield (
+        "The asyncio version of a class, such as `AsyncClient`, follows it on the same page. A "
+        "function whose result depends on its arguments is shown with its overloads, as type "
+        "checkers see it. Signatures use these aliases:"
+    )
+    aliases = map(find, _TYPE_ALIASES)
+    yield code("\n".join(f"{alias.name} = {alias.value}" for alias in aliases), "python")
+    yield (
+        "`connect` and `open` build a client from parts that `kvstore.client` exports too, and "
+        f"that programs do not need: {', '.join(f'`{name}`' for name in _LOW_LEVEL)}."
+    )
+
+
+def subject_page(subject: Subject) -> Iterator[str]:
+    """Yield the blocks of one subject's page."""
+    yield f"# {subject.title}"
+    yield (
+        f"This page is part of the [Python API](../api.md). The [guide](../../use/{subject.guide}) "
+        "has examples."
+    )
+    objects = _described_objects()
+    for name in subject.names.split():
+        class_name, _, method = name.partition(".")
+        if method:
+            yield f"## `{name}`"
+            yield from _function(objects[class_name][1].all_members[method])
+            continue
+        yield from _object(name)
+        if f"Async{name}" in objects:
+            yield from _object(f"Async{name}", twin=objects[name][1])
+
+
+def _object(name: str, twin: Any = None) -> Iterator[str]:
+    """Describe a public name, under a heading with its import path."""
+    module, item = _described_objects()[name]
+    yield f"## `{module}.{name}`"
+    if module == "kvstore.pytest_plugin":
+        yield f"A pytest fixture. {escape(_text(item))}"
+    elif item.is_class:
+        yield from _class(item, twin)
+    elif item.is_function:
+        yield from _function(item)
+    else:
+        yield code(f"{name} = {item.value}", "python")
+        yield from documentation(item)
+
+
+def _function(function: Any) -> Iterator[str]:
+    yield code(function_signatures(function), "python")
+    yield from documentation(function)
 
 
 def _class(item: Any, twin: Any) -> Iterator[str]:
     """Describe a class. Of an asyncio class, leave out what its blocking twin has too."""
-    members, shared = _members(item), _members(twin) if twin else {}
-    constructor = item.all_members.get("__init__")
-    if constructor and item.docstring and "\nArgs:" in item.docstring.value:
-        yield code(_signature(constructor, item.name), "python")
+    members = _members(item)
+    shared = _members(twin) if twin else {}
+    shows_constructor = "\nArgs:" in _text(item) and item.name not in _MADE_BY_FUNCTIONS
+    if shows_constructor and (constructor := item.all_members.get("__init__")):
+        yield code(constructor_signature(item.name, constructor), "python")
     if twin:
         awaited = [
             f"`{name}`" for name in shared if name in members and "async" in members[name].labels
         ]
-        yield f"The asyncio version of [`{twin.name}`](#{twin.name.lower()})." + (
+        yield f"The asyncio version of `{twin.name}`." + (
             f" These methods are coroutines: {', '.join(awaited)}." if awaited else ""
         )
         if missing := [f"`{name}`" for name in shared if name not in members]:
             yield f"It does not have {', '.join(missing)}."
     if not twin or _text(item) != _text(twin):
-        yield from documentation(item)
+        yield from documentation(item, with_parameters=shows_constructor)
     own = {name: member for name, member in members.items() if name not in shared}
+    if links := [_link(item.name, name) for name in own if f"{item.name}.{name}" in _PAGE_OF]:
+        yield f"Other pages describe {', '.join(links)}."
     yield table(
         ("attribute", "type", "meaning"),
         (
@@ -121,10 +204,15 @@ def _class(item: Any, twin: Any) -> Iterator[str]:
         ),
     )
     for name, member in own.items():
-        if member.is_function:
-            yield f"#### `{item.name}.{name}`"
-            yield code(_signature(member), "python")
-            yield from documentation(member)
+        if member.is_function and f"{item.name}.{name}" not in _PAGE_OF:
+            yield f"### `{item.name}.{name}`"
+            yield from _function(member)
+
+
+def _link(class_name: str, method: str) -> str:
+    """Link to a method that is described on the page of its subject."""
+    page = _PAGE_OF[f"{class_name}.{method}"]
+    return f"[`{method}`]({page}.md#{class_name.lower()}{method})"
 
 
 def _members(item: Any) -> dict[str, Any]:
@@ -143,36 +231,7 @@ def _summary(item: Any) -> str:
     return escape(_text(item).partition("\n\n")[0])
 
 
-def _signature(function: Any, name: str = "") -> str:
-    """Write a function's head, with one parameter on each line if it is long."""
-    kinds, words = griffe.ParameterKind, list[str]()
-    stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}
-    for each in function.parameters:
-        if each.name in ("self", "cls"):
-            continue
-        if each.kind is kinds.keyword_only and not any(word[0] == "*" for word in words):
-            words.append("*")
-        word = (
-            stars.get(each.kind, "")
-            + each.name
-            + (f": {each.annotation}" if each.annotation else "")
-        )
-        words.append(
-            word if each.default is None or each.kind in stars else f"{word} = {each.default}"
-        )
-    head = (
-        f"class {name}" if name else f"{'async ' * ('async' in function.labels)}def {function.name}"
-    )
-    tail = "" if name or function.returns is None else f" -> {function.returns}"
-    line = f"{head}({', '.join(words)}){tail}"
-    return (
-        line
-        if len(line) <= _WIDTH
-        else "\n    ".join([f"{head}(", *(f"{w}," for w in words)]) + f"\n){tail}"
-    )
-
-
-def documentation(item: Any) -> Iterator[str]:
+def documentation(item: Any, *, with_parameters: bool = True) -> Iterator[str]:
     """Convert a docstring in Google's style."""
     sections = (
         item.docstring.parse(
@@ -185,6 +244,8 @@ def documentation(item: Any) -> Iterator[str]:
         match kind := section.kind.value:
             case "text":
                 yield from prose(section.value)
+            case "parameters" if not with_parameters:
+                pass
             case "parameters" | "attributes":
                 rows = ((f"`{each.name}`", escape(each.description)) for each in section.value)
                 yield table((kind.removesuffix("s"), "meaning"), rows)

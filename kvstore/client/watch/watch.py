@@ -259,8 +259,6 @@ class AsyncWatch(Generic[V]):
     waits until it has started, so the watch sees that call's writes. If no loop is running, it
     begins when it is first used. Waiting for an event may be cancelled and loses nothing. One task
     may read at a time.
-
-    With ``permits``, the watch first acquires that semaphore, and its timeout counts from then.
     """
 
     def __init__(
@@ -278,6 +276,7 @@ class AsyncWatch(Generic[V]):
         self._deadline = deadline
         self._timeout = timeout
         self._permits = permits
+        """If given, the watch first acquires this semaphore, and its timeout counts from then."""
         self._beginning: Task[None] | None = None
         self._closed = False
         self._links: AsyncLinks | None = None
