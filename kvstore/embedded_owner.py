@@ -20,6 +20,7 @@ import os
 import select
 import signal
 import socket
+import stat
 import sys
 import time
 from contextlib import suppress
@@ -44,14 +45,14 @@ if TYPE_CHECKING:
 
 LINGER_S: Final = 1.0
 """Seconds that a shared store's owner process stays alive after its last client has left."""
-FIRST_CLIENT_S: Final = 5.0
+FIRST_CLIENT_TIMEOUT_S: Final = 5.0
 """Seconds that a shared store's owner process waits for its first client, which pauses between its
 attempts to connect."""
 CHECK_INTERVAL_S: Final = 0.1
 LOG_BYTES_MAX: Final = 1_048_576
 """Size in bytes above which a starting owner process rotates its log. One old log is kept."""
 
-assert LINGER_S < shared_directory.OWNER_END_S
+assert LINGER_S < shared_directory.OWNER_EXIT_TIMEOUT_S
 
 
 def main(mode: str, path: str, durability: str, reserve: str) -> None:
@@ -67,7 +68,7 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
             return
         if os.path.exists(socket_path(path, "disk")):
             durability = "disk"  # the last owner was killed, and its clients may rely on this
-    if os.fork():  # so the program has no child to wait for
+    if os.fork():  # only the child goes on, so the program has no child process to wait for
         os._exit(0)
 
     from kvstore.embedded import EmbeddedTransport
@@ -83,7 +84,7 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
         store = EmbeddedTransport(Path(path), durability, int(reserve) if reserve else None)
     except KVError as error:
         if mode == "shared":
-            sys.exit(f"{error}{_other_machine(path, error)}")
+            sys.exit(f"{error}{_other_machine_hint(path, error)}")
         os.write(0, REFUSED)
         sys.exit(str(error))
     if mode == "shared":
@@ -94,7 +95,7 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
         _serve_private(store, path)
 
 
-def _other_machine(path: str, error: Exception) -> str:
+def _other_machine_hint(path: str, error: Exception) -> str:
     """Return a hint for a "directory is in use" error if another machine may be using the store.
 
     The sign is a socket file in the directory although no other local process serves the store.
@@ -126,10 +127,11 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda received, _: signals.append(received))
 
-    end_at = time.monotonic() + FIRST_CLIENT_S
+    end_at = time.monotonic() + FIRST_CLIENT_TIMEOUT_S
     while time.monotonic() < end_at and not signals and not store.failure:
         has_client = store.connections > 0
-        if select.select([listener], [], [], CHECK_INTERVAL_S)[0]:
+        readable, _, _ = select.select([listener], [], [], CHECK_INTERVAL_S)
+        if readable:
             try:
                 has_client |= _accept(listener, store)
             except OSError as error:
@@ -145,7 +147,8 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
         os.unlink(name)
     listener.close()
     store.close()
-    log.info("owner ended", reason=store.failure or ("a signal" if signals else "no clients"))
+    usual_reason = "a signal" if signals else "no clients"
+    log.info("owner ended", reason=store.failure or usual_reason)
 
 
 def _listen(path: str, name: str) -> socket.socket:
@@ -153,7 +156,7 @@ def _listen(path: str, name: str) -> socket.socket:
 
     This process has the store open, so those owners are dead.
     """
-    if os.stat(path).st_mode & 0o022:
+    if os.stat(path).st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise PermissionError("other users may write to the directory, and its mode cannot be set")
     for durability in DURABILITIES:
         Path(socket_path(path, durability)).unlink(missing_ok=True)
@@ -168,7 +171,8 @@ def _listen(path: str, name: str) -> socket.socket:
 
 def _accept(listener: socket.socket, store: EmbeddedTransport) -> bool:
     """Hand a new connection to the store; returns False if it is from another user."""
-    with listener.accept()[0] as sock:
+    sock, _ = listener.accept()
+    with sock:
         if peer_user(sock) != os.geteuid():
             return False
         store.serve(sock.dup())

@@ -68,7 +68,7 @@ class PrivateOwner(LocalAddress):
         self._process = os.getpid()
         self._control, theirs = socket.socketpair()
         self._control.settimeout(None)
-        in_child(self._leave_to_parent)
+        in_child(self._close_in_forked_child)
         try:
             with theirs:
                 theirs.settimeout(None)
@@ -80,7 +80,9 @@ class PrivateOwner(LocalAddress):
                 answer = self._control.recv(1)
                 if answer != READY:
                     reason = last_line(owner.stdout.read())
-                    raise SetupError(reason) if answer == REFUSED else CannotShare(reason)
+                    if answer == REFUSED:
+                        raise SetupError(reason)
+                    raise CannotShare(reason)
         except BaseException:
             self._control.close()
             raise
@@ -102,7 +104,7 @@ class PrivateOwner(LocalAddress):
         mine.setblocking(False)
         return mine
 
-    def _leave_to_parent(self) -> None:
+    def _close_in_forked_child(self) -> None:
         self._control.close()
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -14,7 +14,7 @@ from typing import Final
 from kvstore.errors import SetupError
 from kvstore.shared_directory import (
     LOG,
-    OWNER_END_S,
+    OWNER_EXIT_TIMEOUT_S,
     CannotShare,
     NoOwner,
     SharedAddress,
@@ -89,7 +89,8 @@ def _wait_for_owner(address: SharedAddress) -> None:
             raise
         except WeakerOwner:
             # The socket may be that of an owner which is about to end, or which was killed.
-            if time.monotonic() - began > OWNER_END_S and _listens(address.path, "os"):
+            had_time_to_exit = time.monotonic() - began > OWNER_EXIT_TIMEOUT_S
+            if had_time_to_exit and _is_owner_listening(address.path, "os"):
                 raise
         except (NoOwner, BlockingIOError):  # the latter: many processes connect at once
             pass
@@ -102,7 +103,7 @@ def _wait_for_owner(address: SharedAddress) -> None:
     )
 
 
-def _listens(path: str, durability: str) -> bool:
+def _is_owner_listening(path: str, durability: str) -> bool:
     sock = connect_to_owner(path, durability)
     if sock is not None:
         sock.close()
@@ -116,7 +117,7 @@ def wait_for_owner_to_end(path: Path) -> None:
     """
     if why_no_owners():
         return
-    until = time.monotonic() + OWNER_END_S
+    until = time.monotonic() + OWNER_EXIT_TIMEOUT_S
     try:
         while has_owner(os.fspath(path)) and time.monotonic() < until:
             time.sleep(POLL_S)

@@ -32,7 +32,7 @@ class Stopped(Exception):
     """The event loop stopped, or the call was cancelled there, before the call had a result."""
 
 
-class Late(Exception):
+class CallTimedOut(Exception):
     """The call timed out. It is not a `TimeoutError`, because signal handlers may raise those."""
 
 
@@ -116,7 +116,7 @@ class LoopThread:
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
         self.loop.add_reader(self._wake_reader, self._call_functions)
-        self._thread = threading.Thread(target=_serve, args=(self.loop,), name=name, daemon=True)
+        self._thread = threading.Thread(target=_run_loop, args=(self.loop,), name=name, daemon=True)
         self._thread.start()
 
     @property
@@ -135,18 +135,18 @@ class LoopThread:
             needs_task: False is faster, for a coroutine that awaits nothing but futures.
 
         Raises:
-            Late: the timeout has expired, and the call was cancelled.
+            CallTimedOut: the timeout has expired, and the call was cancelled.
             Stopped: the event loop has stopped.
         """
         done = threading.Lock()
         done.acquire()
         call = _Call(work, done.release, needs_task=needs_task)
         try:
-            self._begin(call)
+            self._submit(call)
             if not done.acquire(timeout=min(timeout_s, threading.TIMEOUT_MAX)):
-                raise Late
+                raise CallTimedOut
         finally:
-            self._leave(call)
+            self._forget(call)
         return call.outcome()
 
     async def call_async(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -160,10 +160,10 @@ class LoopThread:
             work, partial(_call_soon, asyncio.get_running_loop(), done.set), needs_task=True
         )
         try:
-            self._begin(call)
+            self._submit(call)
             await done.wait()
         finally:
-            self._leave(call)
+            self._forget(call)
         return call.outcome()
 
     def call_soon(self, function: Callable[[], None]) -> None:
@@ -192,14 +192,14 @@ class LoopThread:
         for call in self._calls.copy():
             call.end(Stopped())
 
-    def _begin(self, call: _Call[Any]) -> None:
+    def _submit(self, call: _Call[Any]) -> None:
         # In this order no lock is needed: either `stop` finds the call, or the call sees the flag.
         self._calls.add(call)
         if self._is_stopping:
             raise Stopped
         self.call_soon(call.start)
 
-    def _leave(self, call: _Call[Any]) -> None:
+    def _forget(self, call: _Call[Any]) -> None:
         self._calls.discard(call)
         if not call.is_done:
             self.call_soon(call.cancel)
@@ -213,7 +213,7 @@ def _call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], None]) ->
             raise
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Run an event loop until it is stopped, then cancel its remaining tasks and wait for them."""
     loop.run_forever()
     loop.run_until_complete(_cancel_all())

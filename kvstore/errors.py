@@ -218,7 +218,7 @@ _UNTRUSTED = "CERTIFICATE_VERIFY_FAILED"
 """Values of `ssl.SSLError.reason`. They are compared as text, because `ssl` is slow to import."""
 
 
-def is_of_credentials(error: Exception) -> bool:
+def is_certificate_error(error: Exception) -> bool:
     """Whether a connection failed because a certificate is refused, or one side has none."""
     return getattr(error, "reason", None) in (*_NO_TLS, _UNTRUSTED)
 
@@ -228,21 +228,22 @@ def system_reason(error: OSError) -> str:
 
     For an unknown host name and for errors of TLS, `errno` is missing or has another meaning.
     """
-    of_tls = getattr(error, "reason", None)
-    if of_tls in _NO_TLS:
+    tls_reason = getattr(error, "reason", None)
+    if tls_reason in _NO_TLS:
         return (
             "this cluster does not use TLS: connect without certificates (KVSTORE_CERTS, ?certs=, "
             "?tls=)"
         )
-    if of_tls == _UNTRUSTED:
+    if tls_reason == _UNTRUSTED:
         return _refused_certificate(getattr(error, "verify_message", ""))
-    if of_tls is not None:
+    if tls_reason is not None:
         return error.strerror or str(error)
     if isinstance(error, TimeoutError) and not error.args:  # of `asyncio.timeout`
         return "no answer in time"
     number = error.errno or 0
-    is_hidden = number in errorcode and not getattr(error, "winerror", None)
-    return error_text(number) if is_hidden else error.strerror or str(error)
+    if number in errorcode and not getattr(error, "winerror", None):
+        return error_text(number)
+    return error.strerror or str(error)
 
 
 def error_text(number: int) -> str:

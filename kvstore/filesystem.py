@@ -45,7 +45,7 @@ Listing = dict[str, dict[str, Any]]
 COPY_BYTES: Final = 1_048_576
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_TIMES: Final = 1 << 37
+_MODIFIED_MODULUS_S: Final = 1 << 37
 """Modulus, in seconds since 1970, that keeps a modification time within `datetime`'s range."""
 
 
@@ -75,15 +75,13 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         super().__init__(**storage_options)
         self.client = connect(cluster or url, timeout=timeout)
 
-    # -- what is there -----------------------------------------------------------------------
-
     def info(self, path: str, **_: Any) -> dict[str, Any]:
         """Return a path's name, size, type and version (also as ``ETag``, for caches)."""
         path = self._strip_protocol(path)
-        if (file := self._file(path)) is not None:
+        if (file := self._find_file(path)) is not None:
             return file
         if not path or self.client._run(is_used, None, f"{path}/"):
-            return _folder(path)
+            return _folder_info(path)
         raise FileNotFoundError(path)
 
     def exists(self, path: str, **_: Any) -> bool:
@@ -96,14 +94,14 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
 
     def isfile(self, path: str) -> bool:
         """Return whether there is a file with this name."""
-        return self._file(self._strip_protocol(path)) is not None
+        return self._find_file(self._strip_protocol(path)) is not None
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         """List a folder, or the file with this name."""
         path = self._strip_protocol(path)
-        files, folders = self._below(path, depth=1)
+        files, folders = self._list_below(path, depth=1)
         if not files and not folders and path:
-            if (file := self._file(path)) is None:
+            if (file := self._find_file(path)) is None:
                 raise FileNotFoundError(path)
             files = {path: file}
         if not detail:
@@ -122,12 +120,12 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         path = self._strip_protocol(path)
-        files, folders = self._below(path, maxdepth, hints.get("_glob", ""))
+        files, folders = self._list_below(path, maxdepth, hints.get("_glob", ""))
         found = {**folders, **files} if withdirs else files
         if files or folders:
             if withdirs and path:
-                found[path] = _folder(path)
-        elif path and (file := self._file(path)) is not None:
+                found[path] = _folder_info(path)
+        elif path and (file := self._find_file(path)) is not None:
             found[path] = file
         names = sorted(found)
         return {name: found[name] for name in names} if detail else names
@@ -157,14 +155,14 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         if info["type"] == "directory":
             raise IsADirectoryError(errno.EISDIR, "Folders have no time", path)
         _, _, sequence = version_numbers(version_from_text(info["version"]))
-        return _EPOCH + timedelta(seconds=sequence % _TIMES)
+        return _EPOCH + timedelta(seconds=sequence % _MODIFIED_MODULUS_S)
 
-    def _file(self, path: str) -> dict[str, Any] | None:
+    def _find_file(self, path: str) -> dict[str, Any] | None:
         """Return the info dict of the file with exactly this name, or None."""
         found = self.client._run(list_one, None, path) if path else None
-        return None if found is None or found.size is None else _described(found)
+        return None if found is None or found.size is None else _file_info(found)
 
-    def _below(self, path: str, depth: int | None, glob: str = "") -> tuple[Listing, Listing]:
+    def _list_below(self, path: str, depth: int | None, glob: str = "") -> tuple[Listing, Listing]:
         """Return the info dicts of the files and of the folders below `path`, down to `depth`.
 
         Entries that do not match ``glob``, a pattern that begins with the folder, may be left out.
@@ -179,10 +177,8 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
             if prefix == folder:
                 raise
             self.client._run(list_tree, None, folder, tree)
-        files = {name: _described(file) for name, file in tree.files.items()}
-        return files, {name: _folder(name) for name in tree.folders}
-
-    # -- reading -----------------------------------------------------------------------------
+        files = {name: _file_info(file) for name, file in tree.files.items()}
+        return files, {name: _folder_info(name) for name in tree.folders}
 
     def cat_file(
         self, path: str, start: int | None = None, end: int | None = None, **_: Any
@@ -218,23 +214,21 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         ends = ends if isinstance(ends, list) else [ends] * len(paths)
         if len(starts) != len(paths) or len(ends) != len(paths):
             raise ValueError("paths, starts and ends have different lengths")
-        places = defaultdict(list)
-        for place, path in enumerate(paths):
-            places[self._strip_protocol(path)].append(place)
+        indexes_by_path = defaultdict(list)
+        for index, path in enumerate(paths):
+            indexes_by_path[self._strip_protocol(path)].append(index)
         found: list[Any] = [None] * len(paths)
-        for path, of_file in places.items():
+        for path, indexes in indexes_by_path.items():
             try:
                 with self.client.open(path) as file:
-                    for place in of_file:
-                        found[place] = _slice(file, starts[place], ends[place])
+                    for index in indexes:
+                        found[index] = _slice(file, starts[index], ends[index])
             except (OSError, KVError) as error:
                 if on_error != "return":
                     raise
-                for place in of_file:
-                    found[place] = error
+                for index in indexes:
+                    found[index] = error
         return found
-
-    # -- writing -----------------------------------------------------------------------------
 
     def open(
         self,
@@ -246,11 +240,14 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         **kwargs: Any,
     ) -> Any:
         """Open a file; see `fsspec.spec.AbstractFileSystem.open`."""
-        if compression is None or "r" in mode or "b" not in mode:  # text comes back here as bytes
+        # For a text mode, the base class calls this method again with the binary mode.
+        if compression is None or "r" in mode or "b" not in mode:
             return super().open(path, mode, block_size, cache_options, compression, **kwargs)
         file = super().open(path, mode, block_size, cache_options, **kwargs)
         codec = get_compression(stringify_path(path), compression)
-        return file if codec is None else _Compressed(compr[codec](file, mode=mode[0]), file)
+        if codec is None:
+            return file
+        return _Compressed(compr[codec](file, mode=mode[0]), file)
 
     def _open(
         self,
@@ -308,8 +305,6 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         except FileExistsError:
             raise UnsupportedOperation(f"{path}: keys have versions, not times") from None
 
-    # -- removing ----------------------------------------------------------------------------
-
     def rm_file(self, path: str) -> None:
         """Delete a file."""
         if not self.client.delete(self._strip_protocol(path)):
@@ -322,7 +317,8 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
             FileNotFoundError: one of the paths matches no file. In that case, nothing is deleted.
         """
         found: set[str] = set()
-        for each in [path] if isinstance(path, str | os.PathLike) else path:
+        paths = [path] if isinstance(path, str | os.PathLike) else path
+        for each in paths:
             name = self._strip_protocol(each)
             names = self.glob(name) if has_magic(name) else [name]
             files = {one for one in names if self.isfile(one)}
@@ -408,11 +404,11 @@ def _slice(file: ValueReader, start: int | None, end: int | None) -> bytes:
     return file.read(max(0, last - first))
 
 
-def _folder(name: str) -> dict[str, Any]:
+def _folder_info(name: str) -> dict[str, Any]:
     return {"name": name, "size": 0, "type": "directory"}
 
 
-def _described(file: Listed) -> dict[str, Any]:
+def _file_info(file: Listed) -> dict[str, Any]:
     return {
         "name": file.name,
         "size": file.size,

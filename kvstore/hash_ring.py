@@ -69,15 +69,16 @@ class HashRing:
         if loads is None:
             return max(self.nodes, key=lambda node: _score(node, key))
         total = sum(loads.get(node, 0) for node in self.nodes)
-        most = max(free, math.ceil(LOAD_FACTOR * (total + 1) / len(self.nodes)))
-        return next(node for node in self.order(key) if loads.get(node, 0) < most)
+        load_limit = max(free, math.ceil(LOAD_FACTOR * (total + 1) / len(self.nodes)))
+        return next(node for node in self.order(key) if loads.get(node, 0) < load_limit)
 
 
 def _is_one_name(nodes: object) -> TypeGuard[str]:
     if type(nodes) is not str:
         return isinstance(plain_name(nodes), str)
-    is_list = (nodes.isalpha() or nodes.isdigit()) and len(set(nodes)) == len(nodes)
-    return bool(nodes) and not is_list
+    is_distinct = len(set(nodes)) == len(nodes)
+    is_one_node_per_character = is_distinct and (nodes.isalpha() or nodes.isdigit())
+    return bool(nodes) and not is_one_node_per_character
 
 
 def _score(node: str, key: Name) -> tuple[bytes, str]:

@@ -24,9 +24,9 @@ def open_sockets(host: str, port: int) -> list[socket.socket]:
             opened.append(sock)
             reuse_address(sock)
             if family == socket.AF_INET6:
-                both = host == "::"
+                includes_ipv4 = host == "::"
                 with suppress(OSError):
-                    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not both)
+                    sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not includes_ipv4)
             sock.setblocking(False)
             sock.bind(address)
     except OSError:

@@ -42,7 +42,7 @@ class KVArtifactRepository(ArtifactRepository):  # type: ignore[misc] # its type
             found = self._files.ls(key)
         except FileNotFoundError:
             return []
-        return [self._described(each) for each in found if each["name"] != key]
+        return [self._artifact_info(each) for each in found if each["name"] != key]
 
     def delete_artifacts(self, artifact_path: str | None = None) -> None:
         self._files.client.delete_many(self._files.find(self._key(artifact_path)))
@@ -55,7 +55,7 @@ class KVArtifactRepository(ArtifactRepository):  # type: ignore[misc] # its type
         verify_artifact_path(folder)
         return "/".join((self._root / folder / name).parts)
 
-    def _described(self, file: dict[str, Any]) -> FileInfo:
+    def _artifact_info(self, file: dict[str, Any]) -> FileInfo:
         path = str(PurePosixPath(file["name"]).relative_to(self._root))
         is_folder = file["type"] == "directory"
         return FileInfo(path, is_folder, None if is_folder else file["size"])

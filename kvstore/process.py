@@ -41,7 +41,7 @@ from kvstore.storage.engine import EngineError, EngineSyncError, TableDamage
 from kvstore.storage.opening import open_store
 from kvstore.supervisor.link import report_membership
 from kvstore.system import (
-    CONNECTIONS_WATCHED_MAX,
+    CONNECTIONS_PER_PORT_MAX,
     call_when_stopped,
     fast_event_loop,
     raise_open_files,
@@ -68,7 +68,7 @@ GC_THRESHOLD: Final = 200_000
 reference counting. With the default (700), all living objects are visited dozens of times while one
 frame with thousands of messages is decoded."""
 
-OPEN_FILES_KEPT: Final = 1_024
+OPEN_FILES_RESERVED: Final = 1_024
 """Number of file descriptors reserved for the store, for links between nodes, and for connections
 that are being refused."""
 
@@ -98,7 +98,7 @@ def run_node(settings: NodeSettings) -> int:
         )
     os.umask(0o077)  # for the files of libraries: the data belongs to this user alone
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(GC_THRESHOLD, 20, 50)
+    gc.set_threshold(GC_THRESHOLD, 20, 50)  # the older generations are collected less often too
     directory = DataDir.open(Path(settings.data_dir))
     with directory:
         if not os.environ.pop(REBUILD_VARIABLE, ""):
@@ -152,10 +152,10 @@ async def _delete_damaged_stores(directory: DataDir, node: Node) -> None:
             log.info("deleted the damaged store: all its slots have good copies", path=str(store))
 
 
-def connections_within(files: int) -> int:
+def connection_limit_for(files: int) -> int:
     """Return the connection limit for each of a node's two ports, given its limit on open files."""
-    room = max(files - OPEN_FILES_KEPT, files // 4) // 2
-    return min(room, CONNECTIONS_WATCHED_MAX)
+    connection_limit = max(files - OPEN_FILES_RESERVED, files // 4) // 2
+    return min(connection_limit, CONNECTIONS_PER_PORT_MAX)
 
 
 def connections_max() -> int:
@@ -164,16 +164,16 @@ def connections_max() -> int:
     Many systems start a process with a limit of 1,024 open files, macOS with 256, and let the
     process raise it.
     """
-    most = raise_open_files()
-    room = connections_within(most)
-    if most < OPEN_FILES_KEPT:
+    files_limit = raise_open_files()
+    connection_limit = connection_limit_for(files_limit)
+    if files_limit < OPEN_FILES_RESERVED:
         log.warning(
             "few clients can connect, because this process may open few files",
-            files=most,
-            clients=room,
+            files=files_limit,
+            clients=connection_limit,
             fix="ulimit -n 65536 before the start, or LimitNOFILE= in systemd",
         )
-    return room
+    return connection_limit
 
 
 async def _serve(settings: NodeSettings, directory: DataDir) -> int:
@@ -181,7 +181,7 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     loop = asyncio.get_running_loop()
     call_when_stopped(loop, stop.set)
     loop.set_exception_handler(partial(_uncaught, directory, stop))
-    room = connections_max()
+    connection_limit = connections_max()
     store = open_store(
         directory,
         loop,
@@ -195,10 +195,10 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     metrics = Metrics()
     startup = _startup(settings, directory, store, metrics)
     port = startup.port
-    port.connections_max = min(port.connections_max, room)
+    port.connections_max = min(port.connections_max, connection_limit)
     http_settings = HttpSettings(
         control_url=os.environ.get(CONTROL_VARIABLE, ""),
-        connections_max=min(HttpSettings().connections_max, room),
+        connections_max=min(HttpSettings().connections_max, connection_limit),
         cors_origins=frozenset(settings.cors_origin),
     )
     http = None
@@ -222,15 +222,16 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
             await port.serve()  # the other founders ask this node whether it is founded
         starting = Node.start(
             startup,
-            space=_space(settings, directory, store),
+            space=_disk_space(settings, directory, store),
             scrub_bytes_per_s=settings.scrub_bytes_per_s,
             key_log_bytes=settings.key_log_bytes,
             key_log_minutes=settings.key_log_minutes,
         )
-        node = await _unless(stop, starting)
+        node = await _unless_stopped(stop, starting)
         if node is None:
             return 0
-        _warn_of_unused(settings, node.topology, is_founder=not (is_founded or settings.join))
+        is_founder = not (is_founded or settings.join)
+        _warn_of_ignored_settings(settings, node.topology, is_founder=is_founder)
         app.hand_over(node)
         if is_founded:
             await port.serve()  # after the slots were read, so that no client has to wait for that
@@ -238,7 +239,7 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
         reports = report_membership(startup.me.id, lambda: node.topology, settings.replace)
         reporting = background(reports, "report to the supervisor")
         deleting = background(_delete_damaged_stores(directory, node), "delete damaged stores")
-        reason = await _unless(stop, node.wait_shut_out())
+        reason = await _unless_stopped(stop, node.wait_shut_out())
         deleting.cancel()
         reporting.cancel()
         if reason:
@@ -253,13 +254,16 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
     return 0
 
 
-async def _unless(stop: asyncio.Event, work: Awaitable[T]) -> T | None:
+async def _unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T | None:
     """Await `work`. If `stop` is set first, cancel the work and return None."""
     working = asyncio.ensure_future(work)
     stopped = asyncio.ensure_future(stop.wait())
     await asyncio.wait([working, stopped], return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
-    return None if working.cancel() else working.result()
+    if not working.done():
+        working.cancel()
+        return None
+    return working.result()
 
 
 def _check_founding(settings: NodeSettings) -> None:
@@ -287,9 +291,12 @@ def _check_founding(settings: NodeSettings) -> None:
     log.warning("an empty disk, and no --founders or --join: this node founds a cluster of its own")
 
 
-def _warn_of_unused(settings: NodeSettings, topology: Topology, *, is_founder: bool) -> None:
+def _warn_of_ignored_settings(
+    settings: NodeSettings, topology: Topology, *, is_founder: bool
+) -> None:
     """Warn if the cluster has fewer replicas or another slot count than the settings ask for."""
-    wanted, copies = settings.replicas, topology.replicas
+    wanted = settings.replicas
+    copies = topology.replicas
     lacks_copies = not isinstance(wanted, NotGiven) and copies < wanted
     command = f"kvstore rebalance --copies {wanted}"
     if lacks_copies and is_founder and copies == len(topology.nodes):
@@ -308,7 +315,7 @@ def _warn_of_unused(settings: NodeSettings, topology: Topology, *, is_founder: b
         )
 
 
-def _space(settings: NodeSettings, directory: DataDir, store: Store) -> DiskSpace | None:
+def _disk_space(settings: NodeSettings, directory: DataDir, store: Store) -> DiskSpace | None:
     if settings.engine == "memory":
         return None
     merge_bytes = store.engine.merge_bytes

@@ -65,7 +65,8 @@ def kvstore_url(
     extra = ["--durability", "os", "--slot-count", "64"]
     if why_no_engine():  # as on a Python that is newer than the engine's wheels
         extra += ["--engine", "memory"]
-    cluster = LocalCluster(tmp_path_factory.mktemp("kvstore"), 1, port, http_port, extra)
+    directory = tmp_path_factory.mktemp("kvstore")
+    cluster = LocalCluster(directory, count=1, port=port, http_port=http_port, extra=extra)
     with pytest.MonkeyPatch.context() as patch:
         for name in list(os.environ):
             if name.startswith("KVSTORE_") and name.removeprefix("KVSTORE_") not in _SETTINGS_KEPT:
@@ -101,9 +102,11 @@ def _kvstore_isolation(kvstore_url: str, request: pytest.FixtureRequest) -> Exit
     """Redirect existing clients, new clients and subprocesses to the test store."""
     from kvstore.client.redirection import redirected
 
-    undo = _UNDO[request.node] = ExitStack()
+    undo = ExitStack()
+    _UNDO[request.node] = undo
     if os.environ.get("KVSTORE_URL") != kvstore_url:
-        # Another spelling tells our value from that of a fixture which sets it for later tests too.
+        # The empty query distinguishes this value from the same URL set by a fixture of wider
+        # scope, which must stay set for later tests.
         ending = "&" if "?" in kvstore_url else "?"
         _set_variable(request.config, "KVSTORE_URL", kvstore_url + ending)
     is_own = kvstore_url == _OWN_URL.get(request.config)
@@ -137,7 +140,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     definitions = item._fixtureinfo.name2fixturedefs  # type: ignore[attr-defined]
     scopes = {name: found[-1].scope for name, found in definitions.items()}
     names = [name for name in order if name not in ("_kvstore_isolation", "_kvstore_emptied")]
-    first = 0 if len(definitions["kvstore_url"]) == 1 else names.index("kvstore_url") + 1
+    is_url_overridden = len(definitions["kvstore_url"]) != 1
+    first = names.index("kvstore_url") + 1 if is_url_overridden else 0
     shared = [name for name in names[first:] if scopes.get(name, "function") != "function"]
     others = [name for name in names[first:] if name not in shared]
     names[first:] = ["_kvstore_isolation", *shared, "_kvstore_emptied", *others]

@@ -60,13 +60,13 @@ node that it reaches (docs/benchmarks/cluster-sizes.md)."""
 _SIZE: Final = re.compile(r"([0-9]{1,15}) ?(B|KiB|MiB|GiB|)", re.IGNORECASE | re.ASCII)
 _SIZE_BYTES: Final = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30}
 
-_TRUTHS: Final = {
+_BOOLEANS: Final = {
     **dict.fromkeys(("1", "true", "yes", "on"), True),
     **dict.fromkeys(("0", "false", "no", "off"), False),
 }
 
 
-def is_everywhere(host: str) -> bool:
+def is_wildcard(host: str) -> bool:
     """Whether a host is a wildcard address (``0.0.0.0`` or ``::``), meaning all interfaces."""
     ip = ip_address(host)
     return ip is not None and ip.is_unspecified
@@ -138,7 +138,7 @@ def user_path(path: str | os.PathLike[str]) -> Path:
 
 def parse_path(value: object, what: str = "a directory") -> Path:
     """Parse a path. ``what`` describes the expected file or directory in the error message."""
-    if not (isinstance(value, str | Path) and str(value)) or "\0" in str(value):
+    if not isinstance(value, str | Path) or not str(value) or "\0" in str(value):
         raise ValueError(f"it must be the path of {what}")
     return user_path(value)
 
@@ -178,7 +178,7 @@ def parse_address(value: object) -> str:
     if not colon or (":" in host) != bracketed:
         raise ValueError("an address is host:port; IPv6 needs brackets: [::1]:7401")
     parsed = parse_host(host[1:-1] if bracketed else host)
-    if is_everywhere(parsed):
+    if is_wildcard(parsed):
         raise ValueError(
             f"{parsed} stands for all interfaces: others need an address that they can connect to"
         )
@@ -253,12 +253,12 @@ def parse_weight(value: object) -> float:
     return weight
 
 
-def parse_truth(value: object) -> bool:
+def parse_bool(value: object) -> bool:
     """Parse true or false, in the usual spellings."""
     if isinstance(value, bool):
         return value
-    if isinstance(value, str) and value.lower() in _TRUTHS:
-        return _TRUTHS[value.lower()]
+    if isinstance(value, str) and value.lower() in _BOOLEANS:
+        return _BOOLEANS[value.lower()]
     raise ValueError("it must be true or false")
 
 
@@ -291,6 +291,6 @@ parse_cache: Final = partial(
     parse_size, low=CACHE_BYTES_MIN, high=CACHE_BYTES_MAX, allowed="from 8MiB to 1024GiB"
 )
 parse_reserve: Final = partial(parse_size, low=0, high=CACHE_BYTES_MAX, allowed="from 0 to 1024GiB")
-parse_pace: Final = partial(
+parse_scrub_rate: Final = partial(
     parse_size, low=0, high=SCRUB_BYTES_PER_S_MAX, allowed="from 0 to 1GiB a second"
 )

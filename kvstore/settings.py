@@ -45,26 +45,26 @@ from kvstore.errors import SetupError
 from kvstore.setting_values import (
     CACHE_BYTES_DEFAULT,
     PORT_DEFAULT,
-    is_everywhere,
     is_loopback,
+    is_wildcard,
     join_address,
     one_of,
     parse_address,
     parse_addresses,
+    parse_bool,
     parse_cache,
     parse_file,
     parse_host,
     parse_minutes,
     parse_name,
     parse_origins,
-    parse_pace,
     parse_path,
     parse_port,
     parse_processes,
     parse_replicas,
     parse_reserve,
+    parse_scrub_rate,
     parse_slot_count,
-    parse_truth,
     parse_weight,
     parse_zone,
     split_address,
@@ -87,10 +87,10 @@ _OTHER_VARIABLES: Final = tuple(
 """Variables with our prefix that are not settings of a node."""
 
 
-_LINK_NAME: Final = re.compile(
+_SERVICE_LINK_NAME: Final = re.compile(
     r"\w+_SERVICE_(HOST|PORT(_\w+)?)|\w+_PORT_\d+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?|KVSTORE_ENV_\w+"
 )
-_LINK_TEXT: Final = re.compile(r"(tcp|udp|sctp)://.*")
+_SERVICE_LINK_VALUE: Final = re.compile(r"(tcp|udp|sctp)://.*")
 """Patterns of service link variables. Container platforms set these for each service, such as
 ``KVSTORE_PORT=tcp://10.96.3.7:7401`` and ``KVSTORE_NAME=/web/kvstore``. They are not settings."""
 
@@ -176,11 +176,11 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
         "with --join: take the place of this node, which leaves [none]",
     ] = ""
     rejoin: Annotated[
-        bool, parse_truth, "", "with --join: come back to a cluster that this node has left"
+        bool, parse_bool, "", "with --join: come back to a cluster that this node has left"
     ] = False
     restored: Annotated[
         bool,
-        parse_truth,
+        parse_bool,
         "",
         "accept data that was restored from a copy; only if all nodes of the cluster were restored",
     ] = False
@@ -224,7 +224,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     scrub_bytes_per_s: Annotated[
         int,
-        parse_pace,
+        parse_scrub_rate,
         "SIZE",
         "compare the copies of all keys in the background at this rate per second; 0: never [1MiB]",
     ] = BYTES_PER_S_DEFAULT
@@ -247,7 +247,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     insecure: Annotated[
         bool,
-        parse_truth,
+        parse_bool,
         "",
         "let in callers without TLS and without a token, also from other machines",
     ] = False
@@ -315,19 +315,19 @@ def load_settings(
     """
     given: dict[str, _GivenValue] = {}
     for name, value in (configured or {}).items():
-        given[_known(name, "[serve] of the configuration file")] = _GivenValue(
+        given[_known_name(name, "[serve] of the configuration file")] = _GivenValue(
             value, f"{name} in [serve] of the configuration file"
         )
     if file is not None:
         for name, value in _read_file(file).items():
-            given[_known(name, f"file {file}")] = _GivenValue(value, f"{name} in file {file}")
+            given[_known_name(name, f"file {file}")] = _GivenValue(value, f"{name} in file {file}")
     for variable, text in environ.items():
         is_ours = variable.startswith(_VARIABLE_PREFIX) and variable not in _OTHER_VARIABLES
         if is_ours and text and not _is_service_link(variable, text):
             given[_known_variable(variable)] = _GivenValue(text, f"environment {variable}")
     for name, value in flags.items():
         if value is not None:
-            given[_known(name, "flags")] = _GivenValue(value, f"flag {_flag(name)}")
+            given[_known_name(name, "flags")] = _GivenValue(value, f"flag {_flag(name)}")
     values = {name: _parse(name, entry) for name, entry in given.items()}
     return _complete(values, {name: entry.source for name, entry in given.items()})
 
@@ -346,7 +346,7 @@ def as_flags(settings: NodeSettings) -> list[str]:
 
 def without_settings(environ: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the variables from which a node takes settings."""
-    settings = {f"{_VARIABLE_PREFIX}{name.upper()}" for name in (*OPTIONS, "settings_file")}
+    settings = {_variable(name) for name in (*OPTIONS, "settings_file")}
     return {name: text for name, text in environ.items() if name not in settings}
 
 
@@ -365,7 +365,11 @@ def _flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _known(name: str, where: str) -> str:
+def _variable(name: str) -> str:
+    return f"{_VARIABLE_PREFIX}{name.upper()}"
+
+
+def _known_name(name: str, where: str) -> str:
     if name in OPTIONS:
         return name
     raise SetupError(f"{where}: there is no setting {name!r}{nearest(name, list(OPTIONS))}")
@@ -377,14 +381,18 @@ def _is_service_link(variable: str, text: str) -> bool:
     These platforms set ``KVSTORE_...`` variables for a service that is named "kvstore".
     """
     is_docker_name = variable == "KVSTORE_NAME" and text.startswith("/")
-    return bool(is_docker_name or _LINK_NAME.fullmatch(variable) or _LINK_TEXT.fullmatch(text))
+    return bool(
+        is_docker_name
+        or _SERVICE_LINK_NAME.fullmatch(variable)
+        or _SERVICE_LINK_VALUE.fullmatch(text)
+    )
 
 
 def _known_variable(variable: str) -> str:
     name = variable.removeprefix(_VARIABLE_PREFIX).lower()
     if name in OPTIONS and variable.isupper():
         return name
-    known = [*(f"{_VARIABLE_PREFIX}{name.upper()}" for name in OPTIONS), *_OTHER_VARIABLES]
+    known = [*map(_variable, OPTIONS), *_OTHER_VARIABLES]
     near = nearest(variable, known, cutoff=0.85)  # all names share the prefix, so ask for more
     raise SetupError(f"environment {variable}: there is no such setting{near}")
 
@@ -415,11 +423,11 @@ def _complete(values: dict[str, Any], sources: Mapping[str, str]) -> NodeSetting
     if (host, port) == (http_host, http_port):
         raise SetupError(f"--port and --http-port are both {port}: each needs its own port")
     if "advertised_address" not in values:
-        values["advertised_address"] = _advertise("advertised_address", host, port)
+        values["advertised_address"] = _default_advertised_address("advertised_address", host, port)
     if "advertised_http_address" not in values:
         if http_host == host:  # one name leads to both ports
             http_host = split_address(values["advertised_address"])[0]
-        values["advertised_http_address"] = _advertise(
+        values["advertised_http_address"] = _default_advertised_address(
             "advertised_http_address", http_host, http_port
         )
     settings = NodeSettings(**values)
@@ -449,8 +457,8 @@ def _check_loopback(name: str, host: str, sources: Mapping[str, str]) -> None:
         )
 
 
-def _advertise(name: str, host: str, port: int) -> str:
-    if is_everywhere(host):
+def _default_advertised_address(name: str, host: str, port: int) -> str:
+    if is_wildcard(host):
         raise SetupError(
             f"the node listens on {host}, which stands for all interfaces: "
             f"say at which address others reach it with {_flag(name)} HOST:PORT"

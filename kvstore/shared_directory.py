@@ -40,7 +40,7 @@ DURABILITIES: Final = ("disk", "os")
 SOCKET_PATH_BYTES_MAX: Final = 103
 """Maximum length of a Unix socket's path, in bytes, on macOS. Linux allows 107."""
 
-OWNER_END_S: Final = 3.0
+OWNER_EXIT_TIMEOUT_S: Final = 3.0
 """Seconds that opening a store waits for its owner process to exit. That process may have just lost
 its last client."""
 
@@ -108,7 +108,9 @@ class SharedAddress(LocalAddress):
     ) -> Self:
         """Create the address. Its string value is the store's ``kv+file://`` URL."""
         self = super().__new__(cls, SCHEME + quote(os.fsencode(path)))
-        self.path, self.durability, self.disk_reserve_bytes = path, durability, disk_reserve_bytes
+        self.path = path
+        self.durability = durability
+        self.disk_reserve_bytes = disk_reserve_bytes
         return self
 
     def __reduce__(self) -> tuple[type[Self], tuple[str, str | None, int | None]]:
@@ -121,12 +123,13 @@ class SharedAddress(LocalAddress):
             creates: Let a new owner make a store in an empty directory.
         """
         self._check_directory(creates=creates)
-        for durability in ("disk",) if self.durability == "disk" else DURABILITIES:
+        accepted = ("disk",) if self.durability == "disk" else DURABILITIES
+        for durability in accepted:
             if (sock := connect_to_owner(self.path, durability)) is not None:
-                _take_failure(self.path)  # discard any stale error message
+                _pop_owner_error(self.path)  # discard any stale error message
                 return sock
         if not has_owner(self.path):
-            if failure := _take_failure(self.path):
+            if failure := _pop_owner_error(self.path):
                 raise CannotShare(failure)
             self._start_owner()
         elif self.durability == "disk" and os.path.exists(socket_path(self.path, "os")):
@@ -150,7 +153,7 @@ class SharedAddress(LocalAddress):
         except PermissionError as error:
             raise CannotShare(f"{self.path} cannot be read: {error.strerror}") from None
         if user != os.geteuid():
-            raise CannotShare(_of_another_user(self.path, user))
+            raise CannotShare(_other_user_message(self.path, user))
 
     def _start_owner(self) -> None:
         """Spawn an owner process, and wait until it has locked the directory or found it locked."""
@@ -159,21 +162,22 @@ class SharedAddress(LocalAddress):
         with owner:
             output = os.dup(owner.stdout.fileno())
             os.set_blocking(output, False)
-            _take_failure(self.path)
-            _outputs[self.path] = output
+            _pop_owner_error(self.path)
+            _owner_pipes[self.path] = output
             owner.wait()
 
 
-_outputs: Final[dict[str, int]] = {}
+_owner_pipes: Final[dict[str, int]] = {}
 """For each directory, the pipe with the error output of the owner that this process started."""
 
 
-def _take_failure(path: str) -> str:
+def _pop_owner_error(path: str) -> str:
     """Return the error message of the owner process that we started for `path`, if any.
 
     The message is the last line of the process's output. The pipe from the process is closed.
     """
-    output, text = _outputs.pop(path, None), b""
+    output = _owner_pipes.pop(path, None)
+    text = b""
     if output is not None:
         with suppress(BlockingIOError):
             text = os.read(output, 65_536)
@@ -245,8 +249,9 @@ def has_owner(path: str) -> bool:
 def _try_lock(folder: int, *, exclusive: bool) -> bool:
     import fcntl
 
+    kind = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
     try:
-        fcntl.flock(folder, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        fcntl.flock(folder, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError as error:
@@ -284,7 +289,7 @@ def connect_to_owner(path: str, durability: str) -> socket.socket | None:
         with short_path(socket_path(path, durability)) as name:
             sock.connect(name)
         if (user := peer_user(sock)) != os.geteuid():
-            raise CannotShare(_of_another_user(path, user))
+            raise CannotShare(_other_user_message(path, user))
     except (FileNotFoundError, ConnectionRefusedError):
         sock.close()
         return None
@@ -300,11 +305,11 @@ def peer_user(sock: socket.socket) -> int:
         found = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII"))
     else:  # struct xucred: version, user, groups
         found = sock.getsockopt(_MAC_SOL_LOCAL, _MAC_LOCAL_PEERCRED, _MAC_XUCRED_BYTES)
-    user: int = struct.unpack_from("II", found)[1]
-    return user
+    _, user = struct.unpack_from("II", found)
+    return int(user)
 
 
-def _of_another_user(path: str, user: int) -> str:
+def _other_user_message(path: str, user: int) -> str:
     return (
         f"the store in {path} belongs to user {user}, and this is user {os.geteuid()}: only "
         f"processes of one user share a store. Run this as that user (sudo -u '#{user}')"

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import re
 import select
@@ -71,27 +72,26 @@ terminal's Ctrl-C. The number is ``CREATE_NEW_PROCESS_GROUP``."""
 MOVES_OPEN_FILES: Final = not _IS_WINDOWS
 """Whether a file can be renamed and deleted while it is open."""
 
-CONNECTIONS_WATCHED_MAX: Final = 200 if _IS_WINDOWS else sys.maxsize
+CONNECTIONS_PER_PORT_MAX: Final = 200 if _IS_WINDOWS else sys.maxsize
 """Maximum number of connections on each of a node's two ports. On Windows, `select` fails with more
 than 512 sockets."""
 
-_NO_NAME_ON_WINDOWS: Final = re.compile(
+_RESERVED_ON_WINDOWS: Final = re.compile(
     r'[\x00-\x1f\\:*?"<>|]|[. ]$|^(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[1-9¹²³]) *(\.|$)',
     re.IGNORECASE,
 )
 """Matches file names that Windows forbids, by the rules of `ntpath.isreserved`, which is new in
 Python 3.13."""
 
-_MAC_RETRY_S: Final = 0x80
-"""The socket option ``TCP_RXT_CONNDROPTIME`` of macOS, for which Python has no constant."""
-
-_MAC_UNSENT_BYTES: Final = 0x1024
-"""The socket option ``SO_NWRITE`` of macOS, for which Python has no constant."""
+_MAC_TCP_RXT_CONNDROPTIME: Final = 0x80
+_MAC_SO_NWRITE: Final = 0x1024
+"""Socket options of macOS for which Python has no constants."""
 
 _SET_PARENT_DEATH_SIGNAL: Final = 1
 """``PR_SET_PDEATHSIG`` of Linux."""
 
-_UNKNOWN_BYTES: Final = 1 << 40
+_UNKNOWN_DISK_BYTES: Final = 1 << 40
+"""The size and the free space that are assumed for a disk that cannot be measured."""
 
 _ESTABLISHED: Final = 1
 """``TCP_ESTABLISHED`` of Linux, the first byte of its ``TCP_INFO``."""
@@ -106,16 +106,16 @@ class Bell:
     descriptor stops all. Both libraries take ``select.epoll`` away.
 
     Args:
-        blocks: Whether `hear` waits for the next ring.
+        blocks: Whether `wait` waits for the next ring.
 
     Attributes:
         ring: Wakes the other side; any thread may call it.
-        hear: Consumes the pending signals.
+        wait: Consumes the pending signals.
         descriptor: The file descriptor for an event loop to watch.
     """
 
     ring: Callable[[], object]
-    hear: Callable[[], object]
+    wait: Callable[[], object]
     close: Callable[[], None]
 
     def __init__(self, *, blocks: bool) -> None:
@@ -123,23 +123,25 @@ class Bell:
             self.descriptor = os.eventfd(0)
             os.set_blocking(self.descriptor, blocks)
             self.ring = partial(os.eventfd_write, self.descriptor, 1)
-            self.hear = partial(os.eventfd_read, self.descriptor)
+            self.wait = partial(os.eventfd_read, self.descriptor)
             self.close = partial(os.close, self.descriptor)
             return
-        inner, outer = socket.socketpair()
-        inner.setblocking(blocks)
-        outer.setblocking(False)
+        reader, writer = socket.socketpair()
+        reader.setblocking(blocks)
+        writer.setblocking(False)
 
         def ring() -> None:
             with suppress(BlockingIOError):  # the buffer is full, so a wake-up is pending
-                outer.send(b"\0")
+                writer.send(b"\0")
 
         def close() -> None:
-            inner.close()
-            outer.close()
+            reader.close()
+            writer.close()
 
-        self.descriptor = inner.fileno()
-        self.ring, self.hear, self.close = ring, partial(inner.recv, 4_096), close
+        self.descriptor = reader.fileno()
+        self.ring = ring
+        self.wait = partial(reader.recv, 4_096)
+        self.close = close
 
 
 def sync_file(descriptor: int) -> None:
@@ -214,8 +216,10 @@ def lock_file(file: IO[bytes], *, shared: bool = False, waits: bool = False) -> 
         import fcntl
 
         kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+        if not waits:
+            kind |= fcntl.LOCK_NB
         try:
-            fcntl.flock(file, kind | (0 if waits else fcntl.LOCK_NB))
+            fcntl.flock(file, kind)
         except BlockingIOError:
             return False
         except OSError:
@@ -274,11 +278,11 @@ def open_files_limits(process: int = 0) -> tuple[int, int]:
         limits = resource.prlimit(process, resource.RLIMIT_NOFILE)
     else:
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    present, highest = (
+    soft, hard = (
         OPEN_FILES_MAX if limit == resource.RLIM_INFINITY else min(limit, OPEN_FILES_MAX)
         for limit in limits
     )
-    return present, highest
+    return soft, hard
 
 
 def raise_open_files() -> int:
@@ -288,7 +292,7 @@ def raise_open_files() -> int:
         while wanted > present:
             import resource
 
-            hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+            _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
             try:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             except (OSError, ValueError):  # macOS says "unlimited", and has a limit
@@ -310,18 +314,20 @@ def set_option(sock: socket.socket, level: int, name: int, value: int) -> None:
             raise
 
 
-def break_when_unacknowledged(sock: socket.socket, after_ms: int) -> None:
+def set_ack_timeout(sock: socket.socket, after_ms: int) -> None:
     """Make a connection fail if sent data stays unacknowledged for `after_ms` milliseconds."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         set_option(sock, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, after_ms)
     elif sys.platform == "darwin":
-        set_option(sock, socket.IPPROTO_TCP, _MAC_RETRY_S, -(-after_ms // 1_000))
+        after_s = math.ceil(after_ms / 1_000)
+        set_option(sock, socket.IPPROTO_TCP, _MAC_TCP_RXT_CONNDROPTIME, after_s)
 
 
-def probe_when_silent(sock: socket.socket, every_s: int, probes_max: int) -> None:
+def enable_keepalive(sock: socket.socket, every_s: int, probes_max: int) -> None:
     """Enable TCP keepalive: probe every `every_s` seconds, and fail after `probes_max` probes."""
+    idle_option = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
     for name, value in (
-        ("TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE", every_s),
+        (idle_option, every_s),
         ("TCP_KEEPINTVL", every_s),
         ("TCP_KEEPCNT", probes_max),
     ):
@@ -334,7 +340,7 @@ def unsent_bytes(sock: socket.socket) -> int:
     """Return the number of bytes in a socket's send queue; 0 if unknown, as on Windows."""
     try:
         if sys.platform == "darwin":
-            return sock.getsockopt(socket.SOL_SOCKET, _MAC_UNSENT_BYTES)
+            return sock.getsockopt(socket.SOL_SOCKET, _MAC_SO_NWRITE)
         if sys.platform == "linux":
             from fcntl import ioctl
             from termios import TIOCOUTQ
@@ -431,7 +437,7 @@ def disk_usage(path: Path) -> tuple[int, int]:
     try:
         found = shutil.disk_usage(path)
     except AttributeError:
-        return _UNKNOWN_BYTES, _UNKNOWN_BYTES
+        return _UNKNOWN_DISK_BYTES, _UNKNOWN_DISK_BYTES
     return found.total, found.free
 
 
@@ -494,9 +500,11 @@ def _cgroup_cpu_limits(root: Path) -> Iterator[int]:
     for line in lines:
         _, controllers, own = line.split(":", 2)
         if not controllers:  # version 2
-            mount, files = "sys/fs/cgroup", ["cpu.max"]
+            mount = "sys/fs/cgroup"
+            files = ["cpu.max"]
         elif "cpu" in controllers.split(","):
-            mount, files = "sys/fs/cgroup/cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            mount = "sys/fs/cgroup/cpu"
+            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
         else:
             continue
         # A container may have its own cgroup at the top, whatever the path says.
@@ -526,7 +534,7 @@ def can_be_path(name: str) -> bool:
     On Windows ``..\x`` and ``C:x`` lead out of their folder, ``a.`` is ``a``, and ``nul`` is a
     device.
     """
-    return not _IS_WINDOWS or not any(map(_NO_NAME_ON_WINDOWS.search, name.split("/")))
+    return not _IS_WINDOWS or not any(map(_RESERVED_ON_WINDOWS.search, name.split("/")))
 
 
 def link_or_copy(file: Path, link: Path) -> None:
@@ -579,7 +587,7 @@ def user_name(number: int | None = None) -> str:
     return f"user {number}"
 
 
-def give_to(path: Path, user: int, group: int) -> None:
+def change_owner(path: Path, user: int, group: int) -> None:
     """Change the owner of a file, if this process may do so."""
     if sys.platform != "win32" and HAS_OWNERS:
         with suppress(PermissionError):

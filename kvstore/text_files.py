@@ -16,7 +16,7 @@ import unicodedata
 from itertools import islice
 from typing import IO, Final
 
-_MARKS: Final = (  # UTF-32 first: its mark begins with that of UTF-16
+_BYTE_ORDER_MARKS: Final = (  # UTF-32 first: its mark begins with that of UTF-16
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -30,7 +30,7 @@ _CODE_PAGES: Final = (
     *("windows-1252", "windows-1250", "windows-1251", "windows-1253", "windows-1254"),
     *("shift_jis", "gb18030", "big5", "euc_kr", "mac_roman", "cp850"),
 )
-_SIGNS: Final = frozenset("°±²³¹¼½¾×÷®©™")
+_PLAUSIBLE_SYMBOLS: Final = frozenset("°±²³¹¼½¾×÷®©™")
 """Symbols that are plausible in ordinary text, as in 21 °C, m² and Acme®. Currency symbols are
 recognised by their Unicode category instead."""
 _READINGS_MAX: Final = 5
@@ -60,12 +60,16 @@ def marked_encoding(head: bytes) -> str | None:
 
     UTF-16 without a mark is recognised by its zero bytes, which no other text has.
     """
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return encoding
-    even, odd = head[0:HEAD_BYTES:2].count(0), head[1:HEAD_BYTES:2].count(0)
-    if 4 * max(even, odd) > len(head[:HEAD_BYTES]) and not min(even, odd):
-        return "utf-16-le" if odd else "utf-16-be"
+    head = head[:HEAD_BYTES]
+    even_zeros = head[0::2].count(0)
+    odd_zeros = head[1::2].count(0)
+    if odd_zeros > len(head) / 4 and not even_zeros:
+        return "utf-16-le"
+    if even_zeros > len(head) / 4 and not odd_zeros:
+        return "utf-16-be"
     return None
 
 
@@ -91,7 +95,7 @@ def find_encoding(file: IO[bytes]) -> str:
                 decoder.decode(chunk, final=not chunk)
             except UnicodeDecodeError as error:
                 more = file.read(_CHUNK_BYTES)
-                raise _unknown(error.object + more, error.start, lines) from None
+                raise _unknown_encoding_error(error.object + more, error.start, lines) from None
             if not chunk:
                 return "utf-8"
             lines += _count_lines(chunk)
@@ -112,11 +116,11 @@ def decode_text(data: bytes) -> str:
     except UnicodeDecodeError as error:
         if encoding is not None:
             raise
-        raise _unknown(data, error.start, 0) from None
+        raise _unknown_encoding_error(data, error.start, 0) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _unknown(data: bytes, at: int, lines_before: int) -> UnknownEncoding:
+def _unknown_encoding_error(data: bytes, at: int, lines_before: int) -> UnknownEncoding:
     line = lines_before + _count_lines(data[:at]) + 1
     sample = data[max(0, at - _SAMPLE_BYTES) : at + _SAMPLE_BYTES]
     return UnknownEncoding(line, data[at], readings(sample))
@@ -137,7 +141,9 @@ def readings(data: bytes) -> dict[str, str]:
     others = (word for word in _WORD.findall(data) if not word.isascii())
     words = list(dict.fromkeys(w for w in others if len(w) <= _WORD_BYTES_MAX))[:_WORDS_MAX]
     valid = data.decode(errors="ignore")
-    if 2 * sum(char > "\x7f" for char in valid) > len(data) - len(valid.encode()):
+    non_ascii_count = sum(not char.isascii() for char in valid)
+    invalid_bytes = len(data) - len(valid.encode())
+    if 2 * non_ascii_count > invalid_bytes:
         return {"utf-8": ", ".join(word.decode(errors="replace") for word in words)}
     found: dict[str, str] = {}
     for encoding in _CODE_PAGES:
@@ -155,13 +161,14 @@ def _is_word(text: str) -> bool:
     """Whether a decoded text looks like a real word.
 
     It may have letters, punctuation and currency signs, but at most one European script and one of
-    `_SIGNS`. Words that are decoded with the wrong code page often come out as a series of symbols.
+    `_PLAUSIBLE_SYMBOLS`. Words that are decoded with the wrong code page often come out as a
+    series of symbols.
     """
-    others = [char for char in text if ord(char) >= 0x80 and char not in _SIGNS]
+    others = [char for char in text if not char.isascii() and char not in _PLAUSIBLE_SYMBOLS]
     kinds = {unicodedata.category(char) for char in others}
     scripts = {unicodedata.name(char, "").partition(" ")[0] for char in text if char.isalpha()}
     return (
-        sum(map(text.count, _SIGNS)) < 2
+        sum(map(text.count, _PLAUSIBLE_SYMBOLS)) < 2
         and all(kind[0] in "LMP" or kind == "Sc" for kind in kinds)
         and len(scripts & {"LATIN", "GREEK", "CYRILLIC"}) < 2
     )

@@ -35,7 +35,8 @@ class Tally:
 
     def histogram(self) -> tuple[list[tuple[str, float]], float]:
         """Return the cumulative latency buckets for Prometheus, and the latency sum in seconds."""
-        total, buckets = 0, []
+        total = 0
+        buckets = []
         for bound, count in zip((*LATENCY_BOUNDS_S, "+Inf"), self.buckets, strict=True):
             total += count
             buckets.append((str(bound), float(total)))

@@ -59,7 +59,9 @@ __all__ = [
     "version_to_text",
 ]
 
-_HOLDS: Final = "a value holds None, bool, int, float, str, bytes, list, dict and aware datetime"
+_SUPPORTED_TYPES_HINT: Final = (
+    "a value holds None, bool, int, float, str, bytes, list, dict and aware datetime"
+)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _VERSION_TEXT: Final = re.compile(r"([0-9a-f]{1,8})\.([0-9a-f]{1,16})\.([0-9a-f]{1,16})")
 
@@ -91,7 +93,7 @@ _CONVERSIONS: Final = {
 """Advice for error messages, by type name: how to convert a type that cannot be stored."""
 
 
-def _scalar(value: Any) -> Any:
+def _convert_scalar(value: Any) -> Any:
     """Convert a datetime, a numpy scalar or a subclass of a built-in scalar for MessagePack.
 
     msgpack calls this hook for types that it does not know.
@@ -100,7 +102,7 @@ def _scalar(value: Any) -> Any:
         TypeError: the value has another type, or is a datetime that cannot be stored.
     """
     if isinstance(value, datetime):
-        when = _datetime(value)
+        when = _to_utc(value)
         if when is None:
             raise TypeError
         since = when - _EPOCH
@@ -120,7 +122,7 @@ def _scalar(value: Any) -> Any:
     raise TypeError
 
 
-def _datetime(value: datetime) -> datetime | None:
+def _to_utc(value: datetime) -> datetime | None:
     """Convert a datetime to UTC; None if it is naive, has nanoseconds, or would overflow."""
     if type(value) is not datetime:  # a subclass, such as pandas.Timestamp
         if getattr(value, "nanosecond", 0) or value.tzinfo is None:
@@ -134,9 +136,9 @@ def _datetime(value: datetime) -> datetime | None:
         return None
 
 
-_READING: Final[dict[str, Any]] = {
+_UNPACK_OPTIONS: Final[dict[str, Any]] = {
     "raw": False,
-    "timestamp": 3,
+    "timestamp": 3,  # as a datetime in UTC
     "strict_map_key": False,
     "max_str_len": VALUE_BYTES_MAX,
     "max_bin_len": VALUE_BYTES_MAX,
@@ -157,7 +159,7 @@ class _Packers(threading.local):
     """
 
     def __init__(self) -> None:
-        self.pack = msgpack.Packer(strict_types=True, default=_scalar).pack
+        self.pack = msgpack.Packer(strict_types=True, default=_convert_scalar).pack
 
 
 _packers = _Packers()
@@ -170,24 +172,25 @@ def check_key(key: str | bytes) -> bytes:
         BadRequest: it is neither str nor bytes, is empty, exceeds 4,096 bytes, or cannot be
             encoded.
     """
-    text = isinstance(key, str)
-    if type(key) is not bytes:
-        if not isinstance(key, str):
-            if not isinstance(key, bytes):
-                raise BadRequest(f"a key is str or bytes, not {type(key).__name__}: {key!r:.80}")
-            key = bytes(key)
-        else:
-            try:
-                key = key.encode()
-            except UnicodeEncodeError as error:
-                raise BadRequest(f"the key {key!r:.80} is not valid text: {error.reason}") from None
+    was_text = False
+    if isinstance(key, str):
+        was_text = True
+        try:
+            key = key.encode()
+        except UnicodeEncodeError as error:
+            raise BadRequest(f"the key {key!r:.80} is not valid text: {error.reason}") from None
+    elif type(key) is not bytes:
+        if not isinstance(key, bytes):
+            raise BadRequest(f"a key is str or bytes, not {type(key).__name__}: {key!r:.80}")
+        key = bytes(key)
+    # Hidden keys begin with a zero byte. Testing that byte first saves a call for most keys.
     if 0 < len(key) <= KEY_BYTES_MAX and (key[0] or not is_hidden(key)):
         return key
     if not key:
         raise BadRequest("the key is empty: a key has 1 to 4,096 bytes")
     if is_hidden(key):
         raise BadRequest(f"the key {key[:40]!r}... begins as those of the store itself do")
-    begin = key[:40].decode(errors="ignore") if text else key[:40]
+    begin = key[:40].decode(errors="ignore") if was_text else key[:40]
     raise BadRequest(
         f"the key {begin!r}... has {len(key):,} bytes, the limit is {KEY_BYTES_MAX:,}: "
         "shorten it, or use its hash"
@@ -206,8 +209,12 @@ def check_keys(keys: Iterable[str | bytes]) -> list[bytes]:
         lengths = set(map(len, raw))
     except (TypeError, UnicodeEncodeError):
         return [check_key(key) for key in keys]
-    plain = {bytes}.issuperset(map(type, raw)) and 0 not in lengths and 0 not in {k[0] for k in raw}
-    if plain and max(lengths, default=0) <= KEY_BYTES_MAX:
+    if (
+        {bytes}.issuperset(map(type, raw))
+        and 0 not in lengths
+        and max(lengths, default=0) <= KEY_BYTES_MAX
+        and 0 not in {key[0] for key in raw}  # hidden keys begin with a zero byte
+    ):
         return raw  # type: ignore[return-value] # all are bytes
     return [check_key(key) for key in keys]
 
@@ -269,7 +276,9 @@ def pack_field(value: Any, *, of_model: bool) -> bytes:
     Raises:
         BadRequest: see `pack_value`.
     """
-    return pack_value(_plain(value, "value", 1, _Owner.MODEL if of_model else _Owner.OTHER))
+    return pack_value(
+        _plain(value, "value", 1, _ParentClass.MODEL if of_model else _ParentClass.OTHER)
+    )
 
 
 def unpack_value(packed: bytes) -> Any:
@@ -279,7 +288,7 @@ def unpack_value(packed: bytes) -> Any:
         CorruptValue: it is not MessagePack, or exceeds the limits.
     """
     try:
-        return msgpack.unpackb(packed, **_READING)
+        return msgpack.unpackb(packed, **_UNPACK_OPTIONS)
     except UNPACK_ERRORS as error:
         raise CorruptValue(
             f"{len(packed):,} stored bytes are not a value: {type(error).__name__}: {error}"
@@ -295,7 +304,7 @@ def unpack_values(packed: list[bytes]) -> list[Any]:
     Raises:
         CorruptValue: an item cannot be decoded. Call `unpack_value` on each to find out which.
     """
-    unpacker = msgpack.Unpacker(max_buffer_size=0, **_READING)
+    unpacker = msgpack.Unpacker(max_buffer_size=0, **_UNPACK_OPTIONS)
     try:
         unpacker.feed(b"".join(packed))
         values = list(unpacker)
@@ -360,16 +369,16 @@ def _check_shape(value: list[Any] | dict[Any, Any], size: int) -> None:
         if not level:
             break
     else:
-        raise BadRequest(_too_deep("value"))
-    if size > VALUE_ITEMS_MAX < items:
+        raise BadRequest(_too_deep_message("value"))
+    if size > VALUE_ITEMS_MAX and items > VALUE_ITEMS_MAX:
         raise BadRequest(f"the value has {items:,} items, the limit is {VALUE_ITEMS_MAX:,}")
 
 
-def _too_deep(path: str) -> str:
+def _too_deep_message(path: str) -> str:
     return f"{path} is nested deeper than {VALUE_DEPTH_MAX} levels"
 
 
-class _Owner(Enum):
+class _ParentClass(Enum):
     """The kind of class that contains a field, which decides how the field may be converted."""
 
     MODEL = "a model or a dataclass of Pydantic"
@@ -386,7 +395,7 @@ def _is_plain(value: Any) -> bool:
     return kind is float or kind is bool or value is None
 
 
-def _plain(value: Any, path: str, depth: int, owner: _Owner | None = None) -> Any:
+def _plain(value: Any, path: str, depth: int, parent: _ParentClass | None = None) -> Any:
     """Recursively convert a value that msgpack cannot pack directly into types that it can.
 
     Raises:
@@ -395,37 +404,37 @@ def _plain(value: Any, path: str, depth: int, owner: _Owner | None = None) -> An
     if isinstance(value, dict):
         _check_depth(path, depth)
         return {
-            key if _is_plain(key) else _plain_key(key, path, owner): (
+            key if _is_plain(key) else _plain_key(key, path, parent): (
                 child
                 if _is_plain(child)
-                else _plain(child, f"{path}[{key!r:.40}]", depth + 1, owner)
+                else _plain(child, f"{path}[{key!r:.40}]", depth + 1, parent)
             )
             for key, child in value.items()
         }
-    if isinstance(value, (list, tuple)) or (owner and isinstance(value, set | frozenset)):
+    if isinstance(value, (list, tuple)) or (parent and isinstance(value, set | frozenset)):
         _check_depth(path, depth)
         return [
-            child if _is_plain(child) else _plain(child, f"{path}[{at}]", depth + 1, owner)
+            child if _is_plain(child) else _plain(child, f"{path}[{at}]", depth + 1, parent)
             for at, child in enumerate(value)
         ]
     if _is_typed(value):
-        return _plain_record(value, path, depth, owner)
+        return _plain_record(value, path, depth, parent)
     try:
         _packers.pack(value)
     except (TypeError, ValueError, OverflowError, BufferError):
         pass
     else:
         return value
-    if owner and isinstance(value, Enum):
-        return _plain(value.value, path, depth, owner)
-    if owner and (text := _text_of_field(value, owner)) is not None:
+    if parent and isinstance(value, Enum):
+        return _plain(value.value, path, depth, parent)
+    if parent and (text := _text_of_field(value, parent)) is not None:
         return text
-    raise BadRequest(_fault(value, path))
+    raise BadRequest(_refusal_message(value, path))
 
 
-def _plain_key(key: Any, path: str, owner: _Owner | None) -> Any:
+def _plain_key(key: Any, path: str, parent: _ParentClass | None) -> Any:
     place = f"the key {key!r:.40} of {path}"
-    plain = key if isinstance(key, (dict, list, tuple)) else _plain(key, place, 1, owner)
+    plain = key if isinstance(key, (dict, list, tuple)) else _plain(key, place, 1, parent)
     if isinstance(plain, (dict, list, tuple)):
         raise BadRequest(f"{place} is a {type(key).__name__}; use a text as key")
     return plain
@@ -439,7 +448,7 @@ def _is_typed(value: Any) -> bool:
     return isinstance(value, msgspec.Struct) or not kind.__module__.startswith("kvstore.client.")
 
 
-def _plain_record(record: Any, path: str, depth: int, owner: _Owner | None) -> Any:
+def _plain_record(record: Any, path: str, depth: int, parent: _ParentClass | None) -> Any:
     """Convert a dataclass, attrs, msgspec or Pydantic instance to its plain stored form.
 
     Raises:
@@ -452,32 +461,35 @@ def _plain_record(record: Any, path: str, depth: int, owner: _Owner | None) -> A
         fields = stored_fields(record, warns=True)
     except (TypeError, ValueError) as error:
         raise BadRequest(f"{path} cannot be stored: {error!s:.300}") from None
-    plain = _plain(fields, path, depth, _Owner.MODEL if is_model else _Owner.OTHER)
-    if owner is None:
+    plain = _plain(fields, path, depth, _ParentClass.MODEL if is_model else _ParentClass.OTHER)
+    if parent is None:
         with suppress(CorruptValue):  # `pack_value` says which limit it exceeds
             warn_if_ambiguous(record, unpack_value(_packers.pack(plain)))
     return plain
 
 
-def _text_of_field(value: Any, owner: _Owner) -> str | None:
+def _text_of_field(value: Any, parent: _ParentClass) -> str | None:
     """Convert a UUID, a decimal, a date or the like to its stored string; None for other types."""
+    if isinstance(value, str):
+        return None
     converters = [msgspec.to_builtins]
     # Pydantic also has text for URLs, paths and addresses. For a secret that is only asterisks.
-    if owner is _Owner.MODEL and not hasattr(value, "get_secret_value"):
+    if parent is _ParentClass.MODEL and not hasattr(value, "get_secret_value"):
         converters.append(import_module("pydantic_core").to_jsonable_python)
-    for convert in () if isinstance(value, str) else converters:
+    for convert in converters:
         with suppress(TypeError, ValueError):
-            if isinstance(text := convert(value), str):
+            text = convert(value)
+            if isinstance(text, str):
                 return text
     return None
 
 
 def _check_depth(path: str, depth: int) -> None:
     if depth > VALUE_DEPTH_MAX:
-        raise BadRequest(_too_deep(_shortened(path)))
+        raise BadRequest(_too_deep_message(_shortened(path)))
 
 
-def _fault(value: Any, path: str) -> str:
+def _refusal_message(value: Any, path: str) -> str:
     """Say why a scalar cannot be stored, and how to convert it."""
     if isinstance(value, int):
         return f"{path} is an int beyond 64 bits; use str(...)"
@@ -496,7 +508,7 @@ def _fault(value: Any, path: str) -> str:
     advice = _CONVERSIONS.get(name)
     if isinstance(value, Enum):
         advice = "use its value"
-    return f"{path} is {article} {name}; {advice or _HOLDS}"
+    return f"{path} is {article} {name}; {advice or _SUPPORTED_TYPES_HINT}"
 
 
 def _shortened(path: str) -> str:

@@ -22,7 +22,7 @@ from kvstore.client.address import how_to_start, parse_url
 from kvstore.client.exchange import NotSent, Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.topology.machines import machine_named, machine_of
-from kvstore.errors import BadRequest, Unavailable, is_of_credentials, system_reason
+from kvstore.errors import BadRequest, Unavailable, is_certificate_error, system_reason
 from kvstore.node.routing.route_table import ABSENT
 from kvstore.node.views.cluster_report import ClusterReport, NodeRow
 from kvstore.node.views.diagnosis import with_advice_apart
@@ -348,7 +348,7 @@ async def _ask(
         return HttpAnswer(None, f"{address}: no answer in time", 0, is_late=True)
     except aiohttp.ClientConnectorError as error:
         # For a refused connection, the text of aiohttp's error repeats the address but no reason.
-        reason, of_credentials = system_reason(error.os_error), is_of_credentials(error.os_error)
+        reason, of_credentials = system_reason(error.os_error), is_certificate_error(error.os_error)
         return HttpAnswer(None, f"{address}: {reason}", 0, of_credentials)
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return _failed(f"{address}: {str(error) or type(error).__name__}")

@@ -256,9 +256,11 @@ def fsync_check(directory: Path) -> Check:
 
 def open_files_check(limit: int) -> Check:
     """Check how many files a node can open, and so how many connections it can have."""
-    from kvstore.process import connections_within  # here, because it takes long to import
+    from kvstore.process import connection_limit_for  # here, because it takes long to import
 
-    found = f"at most {limit}, which is enough for {connections_within(limit):,} connections a port"
+    found = (
+        f"at most {limit}, which is enough for {connection_limit_for(limit):,} connections a port"
+    )
     if limit < OPEN_FILES_WARN:
         advice = "raise it before the node starts: ulimit -n 65536, or LimitNOFILE= in systemd"
         return Check("open files", "warn", found, advice)

@@ -31,9 +31,9 @@ from kvstore.models.files import FileInfo, check_names
 from kvstore.system import (
     MOVES_OPEN_FILES,
     can_be_path,
+    change_owner,
     disk_usage,
     folder_lock,
-    give_to,
     ignores_case,
 )
 
@@ -243,7 +243,7 @@ class Folder:
             return
         with suppress(OSError):  # not every file system has modes and owners
             self._new.chmod(present.st_mode & 0o7777)
-            give_to(self._new, present.st_uid, present.st_gid)
+            change_owner(self._new, present.st_uid, present.st_gid)
         try:
             _exchange(self._new, self._path)
         except OSError as error:

@@ -31,7 +31,7 @@ from kvstore.redis.protocol.replies import NULL_ARRAY, QUEUED, encode_reply
 from kvstore.redis.protocol.requests import ProtocolError, RequestReader
 from kvstore.redis.scripting import Script
 from kvstore.redis.session_table import SESSION_COMMANDS, SessionCommand
-from kvstore.system import probe_when_silent
+from kvstore.system import enable_keepalive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -127,7 +127,7 @@ class Session(asyncio.Protocol):
         self._transport = transport  # type: ignore[assignment]
         sock = transport.get_extra_info("socket")
         if sock is not None:
-            probe_when_silent(sock, PROBE_S, PROBES_MAX)
+            enable_keepalive(sock, PROBE_S, PROBES_MAX)
         self.gateway.sessions[self.id] = self
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -13,7 +13,7 @@ from kvstore.errors import SetupError
 from kvstore.listening import open_sockets
 from kvstore.log import get_logger
 from kvstore.security.tls import Credentials
-from kvstore.setting_values import is_everywhere, is_loopback, join_address
+from kvstore.setting_values import is_loopback, is_wildcard, join_address
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Coroutine
@@ -88,7 +88,7 @@ async def listening(app: web.Application, port: Port) -> AsyncIterator[str]:
             raise SetupError(f"cannot listen on {address}: {error.strerror}") from error
         scheme = "http" if credentials is None else "https"
         async with background(_keep_fresh(credentials)), background(_close_silent(runner, used)):
-            name = socket.gethostname() if is_everywhere(port.host) else port.host
+            name = socket.gethostname() if is_wildcard(port.host) else port.host
             yield f"{scheme}://{join_address(name, runner.addresses[0][1])}"
     finally:
         await runner.cleanup()

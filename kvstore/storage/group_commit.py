@@ -146,7 +146,7 @@ class GroupCommit:
         """Run the thread: sync what was written, until `close` or an error."""
         stop = False
         while not stop:
-            self._to_thread.hear()
+            self._to_thread.wait()
             self._signalled = False
             stop = self._closing  # read before the counter: nothing is written after it
             covered = self.batches
@@ -175,7 +175,7 @@ class GroupCommit:
 
         If the fsync thread has failed, pass its error to ``on_error``. If it has stopped, clean up.
         """
-        self._to_loop.hear()
+        self._to_loop.wait()
         stopped = self._stopped  # read before the counter: nothing becomes durable after it
         try:
             while self._delivered < self._durable and not self._failed:

@@ -179,7 +179,7 @@ with socket.create_server(("127.0.0.1", 0)) as server:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     with accepted:
         select.select([accepted], [], [])
-        system.probe_when_silent(accepted, 1, 1)
+        system.enable_keepalive(accepted, 1, 1)
 """
 
 

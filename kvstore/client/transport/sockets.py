@@ -54,7 +54,7 @@ from kvstore.client.transport.silence import (
 )
 from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
-from kvstore.errors import is_of_credentials
+from kvstore.errors import is_certificate_error
 from kvstore.shared_directory import CannotShare
 from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import PausedRead, Response, Routes
@@ -580,7 +580,7 @@ def _fail(
 def _failure(address: str, error: OSError) -> NotSent:
     """Convert the error of a connection attempt into a `NotSent` reply."""
     pass_on_time_limit(error)
-    silent, of_credentials = isinstance(error, TimeoutError), is_of_credentials(error)
+    silent, of_credentials = isinstance(error, TimeoutError), is_certificate_error(error)
     permanent = isinstance(error, CannotShare)
     return NotSent(f"{address}: {reason_of(error)}", permanent, silent, of_credentials)
 

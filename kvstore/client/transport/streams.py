@@ -34,7 +34,7 @@ from kvstore.client.transport.silence import (
     way_s,
 )
 from kvstore.client.transport.stream_links import StreamLinks
-from kvstore.errors import is_of_credentials, system_reason
+from kvstore.errors import is_certificate_error, system_reason
 from kvstore.shared_directory import CannotShare
 from kvstore.system import set_option
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
@@ -533,7 +533,7 @@ class StreamTransport:
             reason = system_reason(error)
             detail = f"{address}: {reason[:1].lower()}{reason[1:]}"
             permanent = isinstance(error, CannotShare)
-            return NotSent(detail, permanent, of_credentials=is_of_credentials(error))
+            return NotSent(detail, permanent, of_credentials=is_certificate_error(error))
         except asyncio.CancelledError:
             self._drop(connection)
             raise

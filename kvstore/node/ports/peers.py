@@ -258,7 +258,7 @@ class PeerLink:
         return "" if self._welcome is None else self._peers.release_refusal(self._welcome)
 
     def _on_open(self, connection: Connection) -> None:
-        connection.break_when_unacknowledged(UNACKNOWLEDGED_MS_MAX)
+        connection.set_ack_timeout(UNACKNOWLEDGED_MS_MAX)
         connection.send_bytes(MAGIC + encode_frame(self._peers.hello(self.role)))
 
     def _on_frames(self, connection: Connection, frames: list[Frame]) -> None:
