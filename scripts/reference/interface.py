@@ -118,8 +118,8 @@ def index_page() -> Iterator[str]:
     )
     yield (
         "The asyncio version of a class, such as `AsyncClient`, follows it on the same page. A "
-        "function whose result depends on its arguments is shown with its overloads, as type "
-        "checkers see it. Signatures use these aliases:"
+        "function whose result type depends on its arguments is shown with its overloads, as "
+        "type checkers see it. Signatures use these aliases:"
     )
     aliases = map(find, _TYPE_ALIASES)
     yield code("\n".join(f"{alias.name} = {alias.value}" for alias in aliases), "python")
