@@ -153,9 +153,9 @@ class Gateway(Generic[SessionT]):
     @property
     def stores(self) -> list[Store]:
         """The clients of the cluster, one for each access token."""
-        return [realm.store for realm in self._open_realms().values()]
+        return [realm.store for realm in self._valid_realms().values()]
 
-    def _open_realms(self) -> dict[str, Realm]:
+    def _valid_realms(self) -> dict[str, Realm]:
         """Return the `Realm` (per-token state) of each access token that the cluster accepted."""
         return {
             token: entry.result()
@@ -188,14 +188,15 @@ class Gateway(Generic[SessionT]):
         """
         entry = self._realms.get(token)
         if entry is None:  # concurrent connections share one authentication request
-            entry = self._realms[token] = asyncio.create_task(self._enter(token))
+            entry = asyncio.create_task(self._open_realm(token))
+            self._realms[token] = entry
         try:
             return await asyncio.shield(entry)
         except KVError:  # not cached; a rejection is cached until the next check
             self._realms.pop(token, None)
             raise
 
-    async def _enter(self, token: str) -> Realm:
+    async def _open_realm(self, token: str) -> Realm:
         own = self._target.credentials
         credentials = CallerCredentials(token, own.certs, own.tls)
         realm = Realm(self._target._replace(credentials=credentials), self._spread)
@@ -212,7 +213,7 @@ class Gateway(Generic[SessionT]):
         """Periodically recheck all tokens, and disconnect the clients of revoked ones."""
         while True:
             await asyncio.sleep(CHECK_S)
-            valid = self._open_realms()
+            valid = self._valid_realms()
             for token, entry in list(self._realms.items()):
                 if entry.done() and token not in valid:
                     del self._realms[token]
@@ -238,5 +239,5 @@ class Gateway(Generic[SessionT]):
         for entry in self._realms.values():
             entry.cancel()
         await asyncio.gather(*self._realms.values(), return_exceptions=True)
-        for realm in self._open_realms().values():
+        for realm in self._valid_realms().values():
             await realm.close()

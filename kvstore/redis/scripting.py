@@ -26,7 +26,7 @@ from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import RedisError, ScriptPending, TooManyConflicts
 from kvstore.redis.lua.jobs import (
-    GUESSING_S_MAX,
+    SPECULATIVE_RUN_S_MAX,
     CursorQuestion,
     Guess,
     Job,
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from kvstore.redis.lua.process import Process, Processes
     from kvstore.redis.storage.records import Node, PageId
 
-SECONDS_MAX: Final = 5.0
+RUN_S_MAX: Final = 5.0
 """Time limit of one run."""
 
 NAMES_MAX: Final = 10_000
@@ -87,7 +87,8 @@ class Script:
             Missing: the script needs records that are not in the cache.
         """
         state = self.state
-        names, arguments = rest[: integer(keys)], rest[integer(keys) :]
+        names = rest[: integer(keys)]
+        arguments = rest[integer(keys) :]
         # Even a script that reads nothing depends on one key, so that the nodes check whether its
         # token is still valid and may read this database.
         depends = names[:1] or (b"",)
@@ -120,7 +121,7 @@ class Script:
                 seed=tx.seed,
                 now_ms=tx.now_ms,
                 now_us=self._processes.next_us(tx.now_ms),
-                seconds_max=GUESSING_S_MAX if tx.missed else SECONDS_MAX,
+                run_s_max=SPECULATIVE_RUN_S_MAX if tx.missed else RUN_S_MAX,
             )
             self._run(tx, job)
 
@@ -141,7 +142,8 @@ class Script:
         Raises:
             Missing: some of them must be loaded first.
         """
-        needs, missed = self.state.needs, self.state.missed
+        needs = self.state.needs
+        missed = self.state.missed
         if len(needs.names) > NAMES_MAX:
             raise RedisError(f"ERR a script can read {NAMES_MAX:,} keys at most; it wrote nothing")
         inputs = self._look_up(tx, needs)
@@ -184,14 +186,14 @@ class Script:
 
     def _run(self, tx: Transaction, job: Job) -> None:
         """Run the script in a Lua process and wait for it. A slow run moves to the background."""
-        process = self._processes.take()
+        process = self._processes.acquire()
         if process is None:
             raise ScriptPending(self._processes.available())
         self._salt = None
         waits = self.state.start(job.state, is_speculative=bool(tx.missed))
         try:
             process.send(job)
-            while not waits and (seconds := self._processes.seconds_left) > 0:
+            while not waits and (seconds := self._processes.blocking_left_s) > 0:
                 self._handle(process, tx, process.receive(seconds))
                 if self.state.phase is not Phase.RUNNING:
                     return

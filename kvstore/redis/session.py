@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-TOGETHER_MAX: Final = 64
+BATCH_COMMANDS_MAX: Final = 64
 """Limit on the number of pipelined commands in one batch."""
 
-TOGETHER_BYTES_MAX: Final = 1_048_576
+BATCH_BYTES_MAX: Final = 1_048_576
 """Limit on the total argument size of batched commands. A single command may exceed it."""
 
 UNSERVED_BYTES_MAX: Final = 1_048_576
@@ -90,7 +90,7 @@ class Session(asyncio.Protocol):
         """The name of the last command, for CLIENT LIST."""
         self.queued: list[Call | tuple[SessionCommand, list[bytes]]] | None = None
         """The commands queued since MULTI, or None outside of a MULTI."""
-        self.queue_fault = False
+        self.has_queue_error = False
         self.watched: dict[bytes, tuple[Partition, bytes | None]] = {}
         """The partition and the version of each key that the client watches (WATCH)."""
         self.channels: dict[bytes, None] = {}
@@ -163,12 +163,12 @@ class Session(asyncio.Protocol):
             return
         if self._more is not None:
             self._more.set()
-        if self._is_unauthenticated or (
+        if self._must_authenticate or (
             self._requests and self._unserved_bytes > UNSERVED_BYTES_MAX
         ):
             self._transport.pause_reading()
             self._is_paused = True
-        if (self._requests or self._is_unauthenticated) and self._worker is None:
+        if (self._requests or self._must_authenticate) and self._worker is None:
             self._worker = asyncio.get_running_loop().create_task(self._serve())
 
     def eof_received(self) -> bool:
@@ -237,7 +237,7 @@ class Session(asyncio.Protocol):
     async def _serve(self) -> None:
         answers: list[Any] = []
         try:
-            while self._requests or self._is_unauthenticated:
+            while self._requests or self._must_authenticate:
                 if self._transport.is_closing():
                     return
                 if not self._requests:
@@ -270,7 +270,7 @@ class Session(asyncio.Protocol):
             self._worker = None
 
     @property
-    def _is_unauthenticated(self) -> bool:
+    def _must_authenticate(self) -> bool:
         """Whether the client has exceeded the input buffer limit that applies before it logs in.
 
         An unauthenticated client may have at most `UNAUTHENTICATED_BYTES_MAX` unparsed bytes.
@@ -307,7 +307,7 @@ class Session(asyncio.Protocol):
             return await self._carry_out(call)
         except RedisError as error:
             is_queued = self.queued is not None and (own is None or own.in_multi != "now")
-            self.queue_fault = self.queue_fault or is_queued
+            self.has_queue_error = self.has_queue_error or is_queued
             return (error,)
         except AuthError as error:
             return (RedisError(f"NOPERM {error}"),)
@@ -331,7 +331,8 @@ class Session(asyncio.Protocol):
             source = self._script_of(arguments[0].lower())
             if source is None and self.queued is None:
                 raise _no_script()
-            text, arguments = text.replace("sha", ""), [source or b"", *arguments[1:]]
+            text = text.replace("sha", "")
+            arguments = [source or b"", *arguments[1:]]
         elif arguments:
             source = arguments[0]
         known = COMMANDS.get(text)
@@ -342,7 +343,7 @@ class Session(asyncio.Protocol):
                 f"with: {begin}"
             )
         fails_later = self.queued is not None and known.arity < 0 and len(arguments) >= known.most
-        if not known.takes(len(arguments)) and not fails_later:
+        if not known.accepts(len(arguments)) and not fails_later:
             raise RedisError(f"ERR wrong number of arguments for '{known.name}' command")
         if text in ("eval", "eval_ro"):
             if source is None:  # in a MULTI, only this command fails
@@ -385,29 +386,32 @@ class Session(asyncio.Protocol):
         database = self.database
         names = command.keys_of(arguments)
         if database.spread and command.joined is not None and len(names) > 1:
-            return (await self._spread(call, names),)
+            return (await self._run_per_key(call, names),)
         partition = database.partition(names)
         seconds = None if command.waits is None else command.waits(arguments)
         if seconds is not None:
             unit = Unit(lambda tx: command.run(tx, *arguments), names)
             return await self._block(partition, unit, seconds)
-        calls, size = [call], sum(map(len, arguments))
-        while self._requests and len(calls) < TOGETHER_MAX and size < TOGETHER_BYTES_MAX:
-            following = self._following(command, partition)
+        calls = [call]
+        size = sum(map(len, arguments))
+        while self._requests and len(calls) < BATCH_COMMANDS_MAX and size < BATCH_BYTES_MAX:
+            following = self._next_compatible(command, partition)
             if following is None:
                 break
             self._requests.popleft()
             calls.append(following)
-            names += following[0].keys_of(following[1])
-            size += sum(map(len, following[1]))
-        return await self._run_together(partition, calls, names)
+            next_command, next_arguments = following
+            names += next_command.keys_of(next_arguments)
+            size += sum(map(len, next_arguments))
+        return await self._run_batch(partition, calls, names)
 
-    async def _run_together(
+    async def _run_batch(
         self, partition: Partition, calls: list[Call], names: list[bytes]
     ) -> Sequence[Any]:
         """Run consecutive pipelined commands in one transaction, and return one reply each."""
+        first_command, _ = calls[0]
         try:
-            answers = await self.run(partition, Calls(calls), names, reads=calls[0][0].reads)
+            answers = await self.run(partition, Calls(calls), names, reads=first_command.reads)
         except AuthError as error:
             answers = RedisError(f"NOPERM {error}")
         except KVError as error:
@@ -419,7 +423,7 @@ class Session(asyncio.Protocol):
         replies: list[Any] = []  # nothing was written, and each command alone may succeed
         for command, arguments in calls:
             alone = [(command, arguments)]
-            replies += await self._run_together(partition, alone, command.keys_of(arguments))
+            replies += await self._run_batch(partition, alone, command.keys_of(arguments))
         return replies
 
     async def _block(self, partition: Partition, unit: Unit, seconds: float) -> Sequence[Any]:
@@ -437,7 +441,7 @@ class Session(asyncio.Protocol):
             return ()
         return (NULL_ARRAY if answer is TIMED_OUT else answer,)
 
-    def _following(self, command: Command, partition: Partition) -> Call | None:
+    def _next_compatible(self, command: Command, partition: Partition) -> Call | None:
         """Return the next command if it can be batched with `command`."""
         name, *arguments = self._requests[0]
         text = lowered(name)
@@ -446,16 +450,16 @@ class Session(asyncio.Protocol):
         try:
             call = self._call_of(text, name, arguments)
             following = call[0]
-            goes_along = (
+            is_compatible = (
                 following.reads == command.reads
                 and following.waits is None
                 and self.database.partition(following.keys_of(arguments)) is partition
             )
         except RedisError:  # the command gets its error when it runs alone
             return None
-        return call if goes_along else None
+        return call if is_compatible else None
 
-    async def _spread(self, call: Call, names: list[bytes]) -> Any:
+    async def _run_per_key(self, call: Call, names: list[bytes]) -> Any:
         """Run a multi-key command separately for each key, and combine the replies.
 
         This is for databases whose keys are spread over all nodes instead of stored in one slot.
@@ -486,14 +490,14 @@ class Session(asyncio.Protocol):
         """End all subscriptions."""
         if self.realm is None:
             return
-        for places, names in (
+        for subscribers, names in (
             (self.database.subscriptions.channels, self.channels),
             (self.database.subscriptions.patterns, self.patterns),
         ):
             for name in names:
-                places[name].pop(self.receive, None)
-                if not places[name]:
-                    del places[name]
+                subscribers[name].pop(self.receive, None)
+                if not subscribers[name]:
+                    del subscribers[name]
             names.clear()
 
 

@@ -36,7 +36,8 @@ class SessionCommand(NamedTuple):
             RedisError: the number of arguments is wrong.
         """
         count = len(arguments) + 1
-        if count != self.arity if self.arity > 0 else count < -self.arity:
+        is_valid = count == self.arity if self.arity > 0 else count >= -self.arity
+        if not is_valid:
             raise RedisError(f"ERR wrong number of arguments for '{self.name}' command")
 
 

@@ -16,12 +16,12 @@ from tests.support.waiting import WAIT_S
 @pytest.fixture(autouse=True)
 def _generous_script_timeout(monkeypatch):
     """The process of a script measures its timeout on the real clock."""
-    monkeypatch.setattr(scripting, "SECONDS_MAX", WAIT_S)
+    monkeypatch.setattr(scripting, "RUN_S_MAX", WAIT_S)
 
 
 @pytest.fixture
 def real_hold(monkeypatch):
-    """Measure `HOLD_S` on the real clock, so that a long script leaves its group.
+    """Measure `BLOCKING_S_MAX` on the real clock, so that a long script leaves its group.
 
     Virtual time stands still while the gateway waits for a script, so every script counts as short.
     """

@@ -97,7 +97,7 @@ class ModelStore:
     def now_ms(self):
         return int(time.time() * 1_000)
 
-    async def follow(self, tag):
+    async def refresh(self, tag):
         pass
 
     def primary_of(self, key):

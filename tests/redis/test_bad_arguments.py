@@ -68,7 +68,7 @@ def test_an_error_names_the_fault(state, name):
     command, chance = COMMANDS[name], Random(name)
     for _ in range(1_500):
         arguments = [chance.choice(WORDS) for _ in range(chance.randrange(8))]
-        if not command.takes(len(arguments)):
+        if not command.accepts(len(arguments)):
             continue
         tx = transaction()
         tx.merge(state)

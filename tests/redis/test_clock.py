@@ -50,5 +50,5 @@ async def test_the_clock_is_right_though_the_first_answer_comes_late(gateways):
             await client.put(*arguments, **options)
 
     nodes = Clock(Late())
-    await nodes.follow(tag_of(0))
+    await nodes.refresh(tag_of(0))
     assert abs(nodes.now_us() / 1e6 - time.time()) < 0.9

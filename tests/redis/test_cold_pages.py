@@ -164,7 +164,7 @@ async def test_a_script_sees_pages_that_have_changed_since_the_one_before(db, co
 @pytest.mark.usefixtures("real_hold")
 async def test_scripts_of_a_transaction_see_the_commands_before_them(db, cold, monkeypatch):
     """They leave their group again and again, and must not begin anew each time."""
-    monkeypatch.setattr(process, "HOLD_S", 0.002)
+    monkeypatch.setattr(process, "BLOCKING_S_MAX", 0.002)
     await db.hset("hash", mapping=dict.fromkeys(MEMBERS, 1))
     async with cold.pipeline() as pipe:
         for member in SOME[:8]:

@@ -177,7 +177,7 @@ async def test_messages_reach_all_gateways(gateways):
 
 async def test_a_client_hears_later_that_it_has_left_its_last_channel(db, monkeypatch):
     """RQ then tells its thread to stop first. A client that sends more hears it at once."""
-    monkeypatch.setattr(messages, "LEFT_ALL_S", 60)
+    monkeypatch.setattr(messages, "LAST_UNSUBSCRIBE_DELAY_S", 60)
     async with db.pubsub() as hearing:
         await hearing.subscribe("news", "weather")
         await hearing.unsubscribe("weather")

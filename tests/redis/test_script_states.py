@@ -123,14 +123,14 @@ class Child:
         self.on_readable = on_readable
         self.notify()
 
-    def take_receipt(self):
+    def read_receipt(self):
         had_receipt, self.has_receipt = self.has_receipt, False
         return had_receipt
 
     def end(self):
         self.is_dead = self.is_ended = True
         self.notify()
-        return RedisError("ERR died") if self.take_receipt() else None
+        return RedisError("ERR died") if self.read_receipt() else None
 
 
 class Walk:

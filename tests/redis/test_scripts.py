@@ -38,7 +38,7 @@ ENDLESS = [
 
 
 async def test_a_script_that_never_ends_is_stopped(db, monkeypatch):
-    monkeypatch.setattr(scripting, "SECONDS_MAX", 0.05)
+    monkeypatch.setattr(scripting, "RUN_S_MAX", 0.05)
     with pytest.raises(ResponseError, match="took too long and was stopped; it wrote nothing"):
         await db.eval(ENDLESS[0], 0)
 
@@ -46,7 +46,7 @@ async def test_a_script_that_never_ends_is_stopped(db, monkeypatch):
 @pytest.mark.long
 @pytest.mark.usefixtures("real_hold")
 async def test_others_go_on_while_scripts_never_end(db, monkeypatch):
-    monkeypatch.setattr(scripting, "SECONDS_MAX", 0.7)
+    monkeypatch.setattr(scripting, "RUN_S_MAX", 0.7)
     await db.set("n", 0)
     scripts = [asyncio.create_task(db.eval(script, 0)) for script in ENDLESS]
     while not all(script.done() for script in scripts):

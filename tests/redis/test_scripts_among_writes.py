@@ -28,15 +28,15 @@ WRITES = {
 @pytest.fixture(autouse=True)
 def slow_scripts(monkeypatch):
     """Each script leaves its group, as on a loaded machine."""
-    take = Processes.take
+    acquire = Processes.acquire
 
-    def take_without_time(self):
+    def acquire_without_time(self):
         self._iteration_ends = 0.0
-        process = take(self)
+        process = acquire(self)
         self._iteration_ends = -1.0
         return process
 
-    monkeypatch.setattr(Processes, "take", take_without_time)
+    monkeypatch.setattr(Processes, "acquire", acquire_without_time)
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
@@ -129,7 +129,7 @@ async def test_a_script_ends_although_pages_change_while_it_follows_them(gateway
 
 @pytest.mark.long
 async def test_an_endless_script_is_stopped_although_each_run_reads_another_key(db, monkeypatch):
-    monkeypatch.setattr(scripting, "SECONDS_MAX", 0.05)
+    monkeypatch.setattr(scripting, "RUN_S_MAX", 0.05)
     monkeypatch.setattr(scripting, "NAMES_MAX", 30)  # ends the test if the script is not stopped
     endless = "redis.call('GET', table.concat(redis.call('TIME'))) while true do end"
     with pytest.raises(ResponseError, match="took too long and was stopped"):

@@ -60,7 +60,7 @@ async def test_other_keys_change(db, other):
 
 
 async def test_hundreds_of_keys_are_made_at_once(db, other):
-    names = [b"absent", *[b"%d" % number for number in range(absences.MADE_MAX)]]
+    names = [b"absent", *[b"%d" % number for number in range(absences.CREATED_KEYS_MAX)]]
 
     async def make_and_delete():
         await other.mset(dict.fromkeys(names, "x"))

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvstore.redis.storage.transaction import Transaction
 
 
-def _place(offset: bytes) -> tuple[int, int]:
+def _bit_position(offset: bytes) -> tuple[int, int]:
     """Parse a bit offset, and return the index of its byte and its mask within that byte."""
     at = integer(offset)
     if not 0 <= at < 8 * STRING_BYTES_MAX:
@@ -23,7 +23,7 @@ def _place(offset: bytes) -> tuple[int, int]:
 @command("getbit", 3, reads=True)
 def getbit(tx: Transaction, name: bytes, offset: bytes) -> bool:
     """GETBIT key offset."""
-    at, bit = _place(offset)
+    at, bit = _bit_position(offset)
     value = text_at(tx, name) or b""
     return at < len(value) and bool(value[at] & bit)
 
@@ -31,7 +31,7 @@ def getbit(tx: Transaction, name: bytes, offset: bytes) -> bool:
 @command("setbit", 4)
 def setbit(tx: Transaction, name: bytes, offset: bytes, wanted: bytes) -> bool:
     """SETBIT key offset value."""
-    at, bit = _place(offset)
+    at, bit = _bit_position(offset)
     if wanted not in (b"0", b"1"):
         raise RedisError("ERR bit is not an integer or out of range")
     value = bytearray((text_at(tx, name) or b"").ljust(at + 1, b"\0"))
@@ -47,7 +47,8 @@ def bitcount(tx: Transaction, name: bytes, *rest: bytes) -> int:
     value = text_at(tx, name) or b""
     if len(rest) not in (0, 2, 3):
         raise syntax_error()
-    start, end, unit = (*(rest or (b"0", b"-1")), b"BYTE")[:3]
+    start, end = rest[:2] or (b"0", b"-1")
+    unit = rest[2] if len(rest) == 3 else b"BYTE"
     size = {b"BYTE": 8, b"BIT": 1}.get(unit.upper())
     if size is None:
         raise syntax_error()

@@ -44,7 +44,7 @@ class Calls:
         self._calls = calls
         self._seed = random.getrandbits(60)
         self._begun_ms = 0
-        self._has_left = False
+        self._was_suspended = False
         self._times: dict[int, LastRun] = {}
         """The last run of each command, by the command's index."""
 
@@ -56,7 +56,7 @@ class Calls:
         for number, (command, arguments) in enumerate(self._calls):
             try:
                 now_ms = tx.now_ms
-                if self._has_left and not command.name.startswith("eval"):
+                if self._was_suspended and not command.name.startswith("eval"):
                     times[number] = self._time_of(tx, number)
                     now_ms = times[number].now_ms
                 inner = Transaction(tx.cache, now_ms, tx, self._seed + number)
@@ -67,7 +67,7 @@ class Calls:
                 tx.missed.append(missing)
                 continue
             except ScriptPending:  # all commands will run again
-                self._has_left = True
+                self._was_suspended = True
                 self._times |= times
                 raise
             except TooManyConflicts:  # contention never fails only a part of a MULTI

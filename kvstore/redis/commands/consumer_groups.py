@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
     from kvstore.redis.storage.transaction import Transaction
 
-_LOOKS: Final = 10
+_EXAMINED_PER_CLAIM: Final = 10
 """Number of pending entries that XAUTOCLAIM examines for each entry that it may return."""
 
-_LOOKS_MAX: Final = 10_000
+_EXAMINED_MAX: Final = 10_000
 """Limit on the pending entries that one XAUTOCLAIM examines. The client continues by cursor."""
 
 
@@ -88,9 +88,9 @@ def xgroup(tx: Transaction, what: bytes, *arguments: bytes) -> Any:
     return _subcommand("XGROUP", _XGROUP, what, arguments)(tx, *arguments)
 
 
-def _existing(tx: Transaction, key: bytes) -> Stream:
+def _existing_stream(tx: Transaction, key: bytes) -> Stream:
     stream = Stream(tx, key)
-    if not stream.is_there:
+    if not stream.exists:
         raise RedisError(
             "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may "
             "want to use the MKSTREAM option to create an empty stream automatically."
@@ -99,10 +99,14 @@ def _existing(tx: Transaction, key: bytes) -> Stream:
 
 
 def _existing_group(tx: Transaction, key: bytes, name: bytes) -> Group:
-    group = Group(_existing(tx, key), name)
+    return _group_of(_existing_stream(tx, key), name)
+
+
+def _group_of(stream: Stream, name: bytes) -> Group:
+    group = Group(stream, name)
     if group.progress is None:
         raise RedisError(
-            f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(key)}'"
+            f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(stream.name)}'"
         )
     return group
 
@@ -116,9 +120,10 @@ def _entries_read(options: Options) -> int:
 
 def _create(tx: Transaction, key: bytes, name: bytes, id_: bytes, *rest: bytes) -> Any:
     options = Options(rest)
-    makes_stream, read = options.flag("MKSTREAM"), _entries_read(options)
+    makes_stream = options.flag("MKSTREAM")
+    read = _entries_read(options)
     options.end()
-    stream = Stream(tx, key) if makes_stream else _existing(tx, key)
+    stream = Stream(tx, key) if makes_stream else _existing_stream(tx, key)
     group = Group(stream, name)
     progress = Progress(stream.state.last if id_ == b"$" else read_id(id_), read)
     if group.progress is not None:
@@ -138,7 +143,7 @@ def _set_id(tx: Transaction, key: bytes, name: bytes, id_: bytes, *rest: bytes) 
 
 
 def _destroy(tx: Transaction, key: bytes, name: bytes) -> bool:
-    group = Group(_existing(tx, key), name)
+    group = Group(_existing_stream(tx, key), name)
     if group.progress is None:
         return False
     group.destroy()
@@ -150,7 +155,7 @@ def _create_consumer(tx: Transaction, key: bytes, name: bytes, consumer: bytes) 
     group = _existing_group(tx, key, name)
     if consumer in group.consumers():
         return False
-    group.see(consumer)
+    group.touch_consumer(consumer)
     return True
 
 
@@ -198,12 +203,12 @@ def xreadgroup(tx: Transaction, *arguments: bytes) -> Any:
         key, id_ = stream
         group = Group(Stream(tx, key), name)
         if id_ is not None:
-            group.see(consumer)
+            group.touch_consumer(consumer)
             answer[key] = _history(group, consumer, id_, reading.most)
         elif entries := group.deliver(reading.most):
-            group.see(consumer)
+            group.touch_consumer(consumer)
             if not reading.acknowledges:
-                group.change({one: Delivery(consumer, tx.now_ms, 1) for one, _ in entries})
+                group.change({one: Delivery(consumer, tx.now_ms, count=1) for one, _ in entries})
             answer[key] = [shown_entry(*entry) for entry in entries]
 
     each(read, zip(reading.names, after, strict=True))
@@ -253,7 +258,8 @@ def xpending(tx: Transaction, key: bytes, name: bytes, *rest: bytes) -> Any:
     """XPENDING key group [[IDLE min-idle-time] start end count [consumer]]."""
     if not rest:
         return _pending_summary(_group_at(tx, key, name))
-    idle_ms, arguments = 0, list(rest)
+    idle_ms = 0
+    arguments = list(rest)
     if arguments[0].upper() == b"IDLE" and len(arguments) > 1:
         idle_ms = integer(arguments[1])
         del arguments[:2]
@@ -261,11 +267,12 @@ def xpending(tx: Transaction, key: bytes, name: bytes, *rest: bytes) -> Any:
         raise syntax_error()
     count = max(0, integer(arguments[2]))
     bounds = read_interval(*arguments[:2])
+    only_consumer = arguments[3] if len(arguments) == 4 else None
     group = _group_at(tx, key, name)
     found = (
         [shown_id(id_), one.consumer, max(0, tx.now_ms - one.at_ms), one.count]
         for id_, one in group.pending(*bounds)
-        if tx.now_ms - one.at_ms >= idle_ms and one.consumer == (arguments[3:] or [one.consumer])[0]
+        if tx.now_ms - one.at_ms >= idle_ms and only_consumer in (None, one.consumer)
     )
     return list(islice(found, count))
 
@@ -290,11 +297,14 @@ def xclaim(tx: Transaction, key: bytes, name: bytes, consumer: bytes, *rest: byt
     """XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [RETRYCOUNT n] ...."""
     group = _group_at(tx, key, name)
     idle_ms = _number(rest[0], "min-idle-time argument for XCLAIM")
-    ids, behind = _leading_ids(rest[1:])
-    options = Options(behind)
-    is_forced, only_ids = options.flag("FORCE"), options.flag("JUSTID")
-    since, at = options.value("IDLE"), options.value("TIME")
-    retries, last = options.value("RETRYCOUNT"), options.value("LASTID")
+    ids, after_ids = _leading_ids(rest[1:])
+    options = Options(after_ids)
+    is_forced = options.flag("FORCE")
+    only_ids = options.flag("JUSTID")
+    since = options.value("IDLE")
+    at = options.value("TIME")
+    retries = options.value("RETRYCOUNT")
+    last = options.value("LASTID")
     if options.rest:
         raise RedisError(f"ERR Unrecognized XCLAIM option '{_text(options.rest[0])}'")
     at_ms = tx.now_ms
@@ -307,7 +317,8 @@ def xclaim(tx: Transaction, key: bytes, name: bytes, consumer: bytes, *rest: byt
     assert group.progress is not None
     if last is not None and read_id(last) > group.progress.last:
         group.advance(Progress(read_id(last), group.progress.entries))
-    entries, pending = group.stream.values_of(ids), group.deliveries(ids)
+    entries = group.stream.values_of(ids)
+    pending = group.deliveries(ids)
     changes: dict[bytes, Delivery | None] = {}
     for id_ in ids:
         old = pending.get(id_)
@@ -315,10 +326,12 @@ def xclaim(tx: Transaction, key: bytes, name: bytes, consumer: bytes, *rest: byt
             if old is not None:
                 changes[id_] = None
         elif (old is None and is_forced) or (old and tx.now_ms - old.at_ms >= idle_ms):
-            before = 1 if old is None else old.count
-            changes[id_] = Delivery(
-                consumer, at_ms, before + (not only_ids) if count is None else count
-            )
+            if count is not None:
+                deliveries = count
+            else:
+                before = 1 if old is None else old.count
+                deliveries = before if only_ids else before + 1
+            changes[id_] = Delivery(consumer, at_ms, deliveries)
     return _claimed(group, consumer, changes, entries, only_ids=only_ids)
 
 
@@ -353,7 +366,7 @@ def _claimed(
     if changes:
         group.change(changes)
     if claimed:
-        group.see(consumer)
+        group.touch_consumer(consumer)
     return [shown_id(id_) if only_ids else shown_entry(id_, entries[id_]) for id_ in claimed]
 
 
@@ -371,24 +384,26 @@ def xautoclaim(
     idle_ms = _number(idle, "min-idle-time argument for XAUTOCLAIM")
     first, _ = read_interval(start, b"+")
     options = Options(rest)
-    most, only_ids = integer(options.value_or("COUNT", b"100")), options.flag("JUSTID")
+    most = integer(options.value_or("COUNT", b"100"))
+    only_ids = options.flag("JUSTID")
     options.end()
     if not 0 < most <= 2**59:
         raise RedisError("ERR COUNT must be > 0")
     group = _group_at(tx, key, name)
     pending = group.pending(first)
-    looked = dict(islice(pending, min(most * _LOOKS, _LOOKS_MAX)))
-    entries = group.stream.values_of(looked)
+    examined = dict(islice(pending, min(most * _EXAMINED_PER_CLAIM, _EXAMINED_MAX)))
+    entries = group.stream.values_of(examined)
     changes: dict[bytes, Delivery | None] = {}
     following = next(pending, (FIRST_ID,))[0]
-    for id_, old in looked.items():
+    for id_, old in examined.items():
         if len(changes) == most:
             following = id_
             break
         if id_ not in entries:
             changes[id_] = None
         elif tx.now_ms - old.at_ms >= idle_ms:
-            changes[id_] = Delivery(consumer, tx.now_ms, old.count + (not only_ids))
+            deliveries = old.count if only_ids else old.count + 1
+            changes[id_] = Delivery(consumer, tx.now_ms, deliveries)
     gone = [shown_id(id_) for id_, one in changes.items() if one is None]
     claimed = _claimed(group, consumer, changes, entries, only_ids=only_ids)
     return [shown_id(following), claimed, gone]
@@ -402,17 +417,13 @@ def xinfo(tx: Transaction, what: bytes, *arguments: bytes) -> Any:
     """XINFO STREAM key [FULL [COUNT count]] | GROUPS key | CONSUMERS key group."""
     run = _subcommand("XINFO", _XINFO, what, arguments)
     stream = Stream(tx, arguments[0])
-    if not stream.is_there:
+    if not stream.exists:
         raise RedisError("ERR no such key")
     return run(stream, *arguments[1:])
 
 
 def _about_consumers(stream: Stream, name: bytes) -> Any:
-    group = Group(stream, name)
-    if group.progress is None:
-        raise RedisError(
-            f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(stream.name)}'"
-        )
+    group = _group_of(stream, name)
     owners = [one.consumer for _, one in group.pending()]
     return [
         {
@@ -451,7 +462,8 @@ def _about_stream(stream: Stream, *rest: bytes) -> Any:
     is_full = options.flag("FULL")
     count = integer(options.value_or("COUNT", b"10")) if is_full else 0
     options.end()
-    state, first = stream.state, stream.entries(0, 1)
+    state = stream.state
+    first = stream.entries(0, 1)
     pages = len(stream.roots[0].values) if stream.roots[0].level else 1
     about = {
         b"length": len(stream),
@@ -464,22 +476,24 @@ def _about_stream(stream: Stream, *rest: bytes) -> Any:
     }
     groups = groups_of(stream)
     if not is_full:
-        ends = [*stream.logged(0, 1), *stream.logged(len(stream) - 1, len(stream))]
+        ends = [*stream.shown_entries(0, 1), *stream.shown_entries(len(stream) - 1, len(stream))]
         return {
             **about,
             b"groups": len(groups),
             b"first-entry": ends[0] if ends else None,
             b"last-entry": ends[-1] if ends else None,
         }
-    most = 10 if count < 0 else count or None
+    if count < 0:
+        count = 10
+    most = count or None
     return {
         **about,
-        b"entries": stream.logged(0, min(len(stream), most or len(stream))),
-        b"groups": [_all_of(group, most) for group in groups],
+        b"entries": stream.shown_entries(0, min(len(stream), most or len(stream))),
+        b"groups": [_about_group_in_full(group, most) for group in groups],
     }
 
 
-def _all_of(group: Group, most: int | None) -> dict[bytes, Any]:
+def _about_group_in_full(group: Group, most: int | None) -> dict[bytes, Any]:
     pending = [(shown_id(id_), one) for id_, one in group.pending()]
     consumers = []
     for consumer, seen_ms in group.consumers().items():

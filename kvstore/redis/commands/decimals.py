@@ -45,7 +45,8 @@ def sum_of(one: Fraction | None, other: Fraction | None) -> bytes:
     Raises:
         RedisError: the sum is not finite.
     """
-    if one is None or other is None or abs(total := _rounded(one + other)) >= _TOO_LARGE:
+    total = None if one is None or other is None else _rounded(one + other)
+    if total is None or abs(total) >= _TOO_LARGE:
         raise RedisError("ERR increment would produce NaN or Infinity")
     sign, digits, _ = Decimal(round(total * 10**PLACES)).as_tuple()
     return f"{Decimal((sign, digits, -PLACES)):f}".rstrip("0").rstrip(".").encode()
@@ -54,6 +55,7 @@ def sum_of(one: Fraction | None, other: Fraction | None) -> bytes:
 def _rounded(number: Fraction) -> Fraction:
     """Round a number to a mantissa of `MANTISSA_BITS` bits."""
     exponent = number.numerator.bit_length() - number.denominator.bit_length()
-    exponent += abs(number) >= Fraction(2) ** exponent
+    if abs(number) >= Fraction(2) ** exponent:
+        exponent += 1
     step = Fraction(2) ** (exponent - MANTISSA_BITS)
     return round(number / step) * step

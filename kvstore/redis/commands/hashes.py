@@ -100,7 +100,8 @@ def hdel(tx: Transaction, name: bytes, *fields: bytes) -> int:
 @command("hincrby", 4)
 def hincrby(tx: Transaction, name: bytes, field: bytes, step: bytes) -> int:
     """HINCRBY key field increment."""
-    by, found = integer(step), Hash(tx, name)
+    by = integer(step)
+    found = Hash(tx, name)
     old = found.values_of([field]).get(field, b"0")
     try:
         number = integer(old) + by

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 def delete(tx: Transaction, *names: bytes) -> int:
     """DEL key [key ...]."""
     heads = dict(zip(names, tx.find_all(names), strict=True))
-    there = [name for name, head in heads.items() if head is not None]
-    for name in there:
+    existing = [name for name, head in heads.items() if head is not None]
+    for name in existing:
         tx.delete(name)
-    return len(there)
+    return len(existing)
 
 
 command("unlink", -2, keys=ALL_KEYS, joined=sum)(delete)
@@ -69,8 +69,10 @@ def type_(tx: Transaction, name: bytes) -> Status:
 def _expire(name: str, unit_ms: int, *, absolute: bool) -> Callable[..., bool]:
     def run(tx: Transaction, key: bytes, time: bytes, *rest: bytes) -> bool:
         options = Options(rest)
-        only_without, only_with = options.flag("NX"), options.flag("XX")
-        only_later, only_earlier = options.flag("GT"), options.flag("LT")
+        only_without = options.flag("NX")
+        only_with = options.flag("XX")
+        only_later = options.flag("GT")
+        only_earlier = options.flag("LT")
         if options.rest:
             raise RedisError(f"ERR Unsupported option {options.rest[0].decode(errors='replace')}")
         if only_without and (only_with or only_later or only_earlier):
@@ -117,7 +119,7 @@ def persist(tx: Transaction, name: bytes) -> bool:
     return True
 
 
-def _left(unit_ms: int, *, absolute: bool) -> Callable[..., int]:
+def _ttl(unit_ms: int, *, absolute: bool) -> Callable[..., int]:
     def run(tx: Transaction, name: bytes) -> int:
         head = tx.find(name)
         if head is None:
@@ -130,10 +132,10 @@ def _left(unit_ms: int, *, absolute: bool) -> Callable[..., int]:
     return run
 
 
-command("ttl", 2, reads=True)(_left(1_000, absolute=False))
-command("pttl", 2, reads=True)(_left(1, absolute=False))
-command("expiretime", 2, reads=True)(_left(1_000, absolute=True))
-command("pexpiretime", 2, reads=True)(_left(1, absolute=True))
+command("ttl", 2, reads=True)(_ttl(1_000, absolute=False))
+command("pttl", 2, reads=True)(_ttl(1, absolute=False))
+command("expiretime", 2, reads=True)(_ttl(1_000, absolute=True))
+command("pexpiretime", 2, reads=True)(_ttl(1, absolute=True))
 
 
 @command("rename", 3, keys=(1, 2, 1))
@@ -166,7 +168,8 @@ def renamenx(tx: Transaction, old: bytes, new: bytes) -> bool:
 def copy(tx: Transaction, source: bytes, target: bytes, *rest: bytes) -> bool:
     """COPY source destination [REPLACE]."""
     options = Options(rest)
-    replace, number = options.flag("REPLACE"), options.value("DB")
+    replace = options.flag("REPLACE")
+    number = options.value("DB")
     options.end()
     if number is not None:
         integer(number)

@@ -44,24 +44,24 @@ command("lpushx", -3)(_push(left=True, must_exist=True))
 command("rpushx", -3)(_push(left=False, must_exist=True))
 
 
-def take(tx: Transaction, name: bytes, number: int, *, left: bool) -> list[bytes]:
+def _pop_items(tx: Transaction, name: bytes, number: int, *, left: bool) -> list[bytes]:
     """Pop up to `number` items from one end of a list, and return them in the order popped."""
     found = List(tx, name)
     if left:
-        return found.take(0, number)
+        return found.pop(0, number)
     start = max(0, len(found) - number)
-    return found.take(start, min(number, len(found)))[::-1]
+    return found.pop(start, min(number, len(found)))[::-1]
 
 
 def _pop(*, left: bool) -> Callable[..., Any]:
     def run(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
         if number is None:
-            return next(iter(take(tx, name, 1, left=left)), None)
+            return next(iter(_pop_items(tx, name, 1, left=left)), None)
         if integer(number) < 0:
             raise RedisError("ERR value is out of range, must be positive")
         if not len(List(tx, name)):
             return NULL_ARRAY
-        return take(tx, name, integer(number), left=left)
+        return _pop_items(tx, name, integer(number), left=left)
 
     return run
 
@@ -86,7 +86,8 @@ def lrange(tx: Transaction, name: bytes, start: bytes, stop: bytes) -> list[byte
 @command("lindex", 3, reads=True)
 def lindex(tx: Transaction, name: bytes, index: bytes) -> bytes | None:
     """LINDEX key index."""
-    found, at = List(tx, name), integer(index)
+    found = List(tx, name)
+    at = integer(index)
     at = at + len(found) if at < 0 else at
     return next(iter(found.items(at, at + 1)), None) if at >= 0 else None
 
@@ -94,7 +95,8 @@ def lindex(tx: Transaction, name: bytes, index: bytes) -> bytes | None:
 @command("lset", 4)
 def lset(tx: Transaction, name: bytes, index: bytes, item: bytes) -> Any:
     """LSET key index element."""
-    found, at = List(tx, name), integer(index)
+    found = List(tx, name)
+    at = integer(index)
     if not len(found):
         raise RedisError("ERR no such key")
     at = at + len(found) if at < 0 else at
@@ -115,7 +117,8 @@ def linsert(tx: Transaction, name: bytes, where: bytes, pivot: bytes, item: byte
     positions = found.search(pivot, 1, backward=False)
     if not positions:
         return -1
-    found.add(positions[0] + (where.upper() == b"AFTER"), [item])
+    at = positions[0] + 1 if where.upper() == b"AFTER" else positions[0]
+    found.add(at, [item])
     return len(found)
 
 
@@ -152,7 +155,8 @@ def lpos(tx: Transaction, name: bytes, item: bytes, *rest: bytes) -> Any:
     """LPOS key element [RANK rank] [COUNT count] [MAXLEN len]."""
     options = Options(rest)
     rank = integer(options.value_or("RANK", b"1"))
-    number, most = options.value("COUNT"), integer(options.value_or("MAXLEN", b"0"))
+    number = options.value("COUNT")
+    most = integer(options.value_or("MAXLEN", b"0"))
     options.end()
     if not rank:
         raise RedisError(
@@ -181,14 +185,15 @@ def _is_left(side: bytes) -> bool:
 @command("lmove", 5, keys=(1, 2, 1))
 def lmove(tx: Transaction, source: bytes, target: bytes, where: bytes, to: bytes) -> bytes | None:
     """LMOVE source destination LEFT | RIGHT LEFT | RIGHT."""
-    from_left, to_left = _is_left(where), _is_left(to)
+    from_left = _is_left(where)
+    to_left = _is_left(to)
     if not len(List(tx, source)):
         return None
     List(tx, target)  # raises WRONGTYPE before an item is popped
-    taken = take(tx, source, 1, left=from_left)
+    popped = _pop_items(tx, source, 1, left=from_left)
     found = List(tx, target)
-    found.add(0 if to_left else len(found), taken)
-    return taken[0]
+    found.add(0 if to_left else len(found), popped)
+    return popped[0]
 
 
 @command("rpoplpush", 3, keys=(1, 2, 1))
@@ -203,8 +208,8 @@ def lmpop(tx: Transaction, keys: bytes, *rest: bytes) -> Any:
     names, side, number = keys_to_pop(keys, rest)
     left = _is_left(side)
     for name in names:
-        if taken := take(tx, name, number, left=left):
-            return [name, taken]
+        if popped := _pop_items(tx, name, number, left=left):
+            return [name, popped]
     return NULL_ARRAY
 
 
@@ -212,14 +217,14 @@ def lmpop(tx: Transaction, keys: bytes, *rest: bytes) -> Any:
 
 
 def _blocking_pop(*, left: bool) -> Callable[..., Any]:
-    def take_first(tx: Transaction, names: Sequence[bytes]) -> Any:
+    def pop_first(tx: Transaction, names: Sequence[bytes]) -> Any:
         for name in tx.one_by_one(names):
-            if taken := take(tx, name, 1, left=left):
-                return [name, taken[0]]
-        return wait_for(names, List.kind, take_first)
+            if popped := _pop_items(tx, name, 1, left=left):
+                return [name, popped[0]]
+        return wait_for(names, List.kind, pop_first)
 
     def run(tx: Transaction, *arguments: bytes) -> Any:
-        return take_first(tx, arguments[:-1])
+        return pop_first(tx, arguments[:-1])
 
     return run
 
@@ -246,5 +251,5 @@ def brpoplpush(tx: Transaction, source: bytes, target: bytes, timeout: bytes) ->
 @command("blmpop", -5, finds=counted_keys(1), waits=seconds_at(0))
 def blmpop(tx: Transaction, timeout: bytes, keys: bytes, *rest: bytes) -> Any:
     """BLMPOP timeout numkeys key [key ...] LEFT | RIGHT [COUNT count]."""
-    taken = lmpop(tx, keys, *rest)
-    return taken if taken is not NULL_ARRAY else wait_to_pop(List.kind, lmpop, keys, rest)
+    popped = lmpop(tx, keys, *rest)
+    return popped if popped is not NULL_ARRAY else wait_to_pop(List.kind, lmpop, keys, rest)

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 COUNT_MAX: Final = 1_000
 
-AFTER_NAME, IN_STORE = b"n", b"s"
+AFTER_NAME = b"n"
+IN_STORE = b"s"
 """First byte of a scan position: it is followed by the last key or field, or by a store cursor."""
 
 
@@ -43,14 +44,15 @@ class Scan(NamedTuple):
         if place is None:
             raise unknown_cursor()
         options = Options(rest)
-        pattern, number = options.value_or("MATCH", b"*"), integer(options.value_or("COUNT", b"10"))
+        pattern = options.value_or("MATCH", b"*")
+        number = integer(options.value_or("COUNT", b"10"))
         kind = options.value("TYPE") if typed else None
         options.end()
         if number < 1:
             raise syntax_error()
         return cls(place, pattern, min(number, COUNT_MAX), kind and kind.lower())
 
-    def behind(self, form: bytes) -> bytes | None:
+    def position(self, form: bytes) -> bytes | None:
         """Return the scan position without its format byte, or None at the start of a scan.
 
         Raises `RedisError` if the format byte is not `form` (`AFTER_NAME` or `IN_STORE`).
@@ -74,20 +76,24 @@ def scan(tx: Transaction, cursor: bytes, *rest: bytes) -> Any:
     `COUNT_MAX` keys.
     """
     wanted = Scan.read(tx.cache.cursors, cursor, rest, typed=True)
-    names, last = tx.names(literal_prefix(wanted.pattern)), wanted.behind(AFTER_NAME)
+    names = tx.names(literal_prefix(wanted.pattern))
+    last = wanted.position(AFTER_NAME)
     at = 0 if last is None else bisect_right(names, last)
     part = names[at : at + COUNT_MAX]
     found = [*filter(matcher(wanted.pattern), part)]
     if wanted.kind is not None:
         found = of_kind(tx, found, wanted.kind)
-    goes_on = at + COUNT_MAX < len(names)
-    return [b"%d" % (goes_on and tx.cache.cursors.number_for(AFTER_NAME + part[-1])), found]
+    has_more = at + COUNT_MAX < len(names)
+    next_cursor = tx.cache.cursors.number_for(AFTER_NAME + part[-1]) if has_more else 0
+    return [b"%d" % next_cursor, found]
 
 
 def _scan_within(name: str, kind: type[Hash] | type[SortedSet]) -> None:
     def run(tx: Transaction, key: bytes, cursor: bytes, *rest: bytes) -> Any:
         wanted = Scan.read(tx.cache.cursors, cursor, rest, typed=False)
-        found, last, match = kind(tx, key), wanted.behind(AFTER_NAME), matcher(wanted.pattern)
+        found = kind(tx, key)
+        last = wanted.position(AFTER_NAME)
+        match = matcher(wanted.pattern)
         more = wanted.number + 1  # an extra entry shows whether the scan continues
         entries = found.entries(0, more) if last is None else found.after(last, more)
         flat: list[bytes] = []
@@ -95,11 +101,9 @@ def _scan_within(name: str, kind: type[Hash] | type[SortedSet]) -> None:
             if match(field):
                 shown = format_float(unpack_score(value)) if kind is SortedSet else value
                 flat += [field] if kind is Set else [field, shown]
-        goes_on = len(entries) == more
-        return [
-            b"%d" % (goes_on and tx.cache.cursors.number_for(AFTER_NAME + entries[-2][0])),
-            flat,
-        ]
+        has_more = len(entries) == more
+        next_cursor = tx.cache.cursors.number_for(AFTER_NAME + entries[-2][0]) if has_more else 0
+        return [b"%d" % next_cursor, flat]
 
     command(name, -3, reads=True)(run)
 

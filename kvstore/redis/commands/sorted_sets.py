@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from typing import TYPE_CHECKING, Any
 
 from kvstore.redis.commands.table import (
@@ -33,28 +34,33 @@ Ranked = list[tuple[bytes, float]]
 @command("zadd", -4)
 def zadd(tx: Transaction, name: bytes, *arguments: bytes) -> Any:
     """ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]."""
-    flags, rest = set(), list(arguments)
+    flags = set()
+    rest = list(arguments)
     while rest and rest[0].upper() in (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"):
         flags.add(rest.pop(0).upper())
     if not rest or len(rest) % 2:
         raise syntax_error()
     if len(flags & {b"NX", b"GT", b"LT"}) > 1 or {b"NX", b"XX"} <= flags:
         raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
-    adds = b"INCR" in flags
-    if adds and len(rest) > 2:
+    increments = b"INCR" in flags
+    if increments and len(rest) > 2:
         raise RedisError("ERR INCR option supports a single increment-element pair")
     scores = [real(text) for text in rest[::2]]
     found = SortedSet(tx, name)
-    known, wanted, changed = found.scores(rest[1::2]), dict[bytes, float | None](), 0
+    known = found.scores(rest[1::2])
+    wanted: dict[bytes, float | None] = {}
+    changed = 0
     for score, member in zip(scores, rest[1::2], strict=True):
         old = known.get(member)
-        if adds and old is not None:
+        if increments and old is not None:
             score = _checked_sum(old, score)
         if not _is_refused(flags, old, score):
-            changed += score != old
-            known[member] = wanted[member] = score
+            if score != old:
+                changed += 1
+            known[member] = score
+            wanted[member] = score
     new = found.update(wanted)
-    if adds:
+    if increments:
         return wanted.get(rest[1])
     return changed if b"CH" in flags else new
 
@@ -145,38 +151,42 @@ def _open(tx: Transaction, name: bytes, by: str, *bounds: bytes) -> SortedSet:
     return SortedSet(tx, name)
 
 
-def _score_place(found: SortedSet, text: bytes, *, ends: bool) -> int:
-    """Return the number of members before a score bound. `ends` marks an upper bound."""
-    open_ = text.startswith(b"(")
-    score = real(text[open_:])
-    if open_ != ends:  # after all members with this score
+def _score_position(found: SortedSet, text: bytes, *, is_upper: bool) -> int:
+    """Return the number of members before a score bound."""
+    is_exclusive = text.startswith(b"(")
+    score = real(text.removeprefix(b"("))
+    if is_exclusive != is_upper:  # after all members with this score
         if score == math.inf:
             return len(found)
         score = math.nextafter(score, math.inf)
     return found.position(pack_score(score))
 
 
-def _text_place(found: SortedSet, text: bytes, *, ends: bool) -> int:
-    """Return the number of members before a lexicographic bound. `ends` marks an upper bound.
+def _text_position(found: SortedSet, text: bytes, *, is_upper: bool) -> int:
+    """Return the number of members before a lexicographic bound.
 
     Redis defines such ranges only for sets in which all members have the same score.
     """
     if text in (b"-", b"+"):
         return len(found) if text == b"+" else 0
-    behind = (text[:1] == b"(") != ends
-    bound = text[1:] + b"\0" * behind
-    first, last = found.ranked(0, 1), found.ranked(len(found) - 1)
+    is_exclusive = text.startswith(b"(")
+    bound = text[1:]
+    if is_exclusive != is_upper:  # after the member that equals the bound
+        bound += b"\0"
+    first = found.ranked(0, 1)
+    last = found.ranked(len(found) - 1)
     if first and first[0][1] != last[0][1]:  # scores differ, so members are not in lexical order
         members = [member for member, _ in found.ranked()]
         return next((at for at, member in enumerate(members) if member >= bound), len(found))
     return found.position(pack_score(first[0][1]) + bound) if first else 0
 
 
-def _places(found: SortedSet, by: str, low: bytes, high: bytes) -> tuple[int, int]:
+def _positions(found: SortedSet, by: str, low: bytes, high: bytes) -> tuple[int, int]:
     if by == "index":
         return bounds(low, high, len(found))
-    place = _score_place if by == "score" else _text_place
-    start, stop = place(found, low, ends=False), place(found, high, ends=True)
+    position_of = _score_position if by == "score" else _text_position
+    start = position_of(found, low, is_upper=False)
+    stop = position_of(found, high, is_upper=True)
     return start, max(start, stop)
 
 
@@ -184,11 +194,12 @@ def _range(
     found: SortedSet, by: str, low: bytes, high: bytes, *, reverse: bool, limit: Sequence[bytes]
 ) -> Ranked:
     """Return the members between two bounds, in descending order if `reverse` is set."""
-    start, stop = _places(found, by, low, high)
+    start, stop = _positions(found, by, low, high)
     if reverse and by == "index":
         start, stop = len(found) - stop, len(found) - start
     if limit:
-        skip, most = integer(limit[0]), integer(limit[1])
+        skip = integer(limit[0])
+        most = integer(limit[1])
         if skip < 0:
             return []
         if reverse:
@@ -209,8 +220,14 @@ def _read_range(
     tx: Transaction, name: bytes, low: bytes, high: bytes, rest: Sequence[bytes]
 ) -> tuple[Ranked, bool]:
     options = Options(rest)
-    by = "score" if options.flag("BYSCORE") else "text" if options.flag("BYLEX") else "index"
-    reverse, limit = options.flag("REV"), options.values("LIMIT", 2) or ()
+    if options.flag("BYSCORE"):
+        by = "score"
+    elif options.flag("BYLEX"):
+        by = "text"
+    else:
+        by = "index"
+    reverse = options.flag("REV")
+    limit = options.values("LIMIT", 2) or ()
     with_scores = options.flag("WITHSCORES")
     options.end()
     if limit and by == "index":
@@ -243,7 +260,7 @@ def zrangestore(
     return _store(tx, target, dict(ranked))
 
 
-def _old_range(by: str, *, reverse: bool) -> Callable[..., Any]:
+def _legacy_range(by: str, *, reverse: bool) -> Callable[..., Any]:
     def run(tx: Transaction, name: bytes, low: bytes, high: bytes, *rest: bytes) -> Any:
         options = Options(rest)
         with_scores = by != "text" and options.flag("WITHSCORES")
@@ -258,16 +275,16 @@ def _old_range(by: str, *, reverse: bool) -> Callable[..., Any]:
     return run
 
 
-command("zrevrange", -4, reads=True)(_old_range("index", reverse=True))
-command("zrangebyscore", -4, reads=True)(_old_range("score", reverse=False))
-command("zrevrangebyscore", -4, reads=True)(_old_range("score", reverse=True))
-command("zrangebylex", -4, reads=True)(_old_range("text", reverse=False))
-command("zrevrangebylex", -4, reads=True)(_old_range("text", reverse=True))
+command("zrevrange", -4, reads=True)(_legacy_range("index", reverse=True))
+command("zrangebyscore", -4, reads=True)(_legacy_range("score", reverse=False))
+command("zrevrangebyscore", -4, reads=True)(_legacy_range("score", reverse=True))
+command("zrangebylex", -4, reads=True)(_legacy_range("text", reverse=False))
+command("zrevrangebylex", -4, reads=True)(_legacy_range("text", reverse=True))
 
 
 def _count(by: str) -> Callable[..., int]:
     def run(tx: Transaction, name: bytes, low: bytes, high: bytes) -> int:
-        start, stop = _places(_open(tx, name, by, low, high), by, low, high)
+        start, stop = _positions(_open(tx, name, by, low, high), by, low, high)
         return stop - start
 
     return run
@@ -280,7 +297,7 @@ command("zlexcount", 4, reads=True)(_count("text"))
 def _remove_range(by: str) -> Callable[..., int]:
     def run(tx: Transaction, name: bytes, low: bytes, high: bytes) -> int:
         found = _open(tx, name, by, low, high)
-        start, stop = _places(found, by, low, high)
+        start, stop = _positions(found, by, low, high)
         return found.remove(*[member for member, _ in found.ranked(start, stop)])
 
     return run
@@ -294,7 +311,7 @@ command("zremrangebylex", 4)(_remove_range("text"))
 # -- popping members ---------------------------------------------------------------------
 
 
-def _take(tx: Transaction, name: bytes, number: int, *, highest: bool) -> Ranked:
+def _pop_members(tx: Transaction, name: bytes, number: int, *, highest: bool) -> Ranked:
     found = SortedSet(tx, name)
     start = max(0, len(found) - number) if highest else 0
     ranked = found.ranked(start, start + number)
@@ -306,7 +323,9 @@ def _pop(*, highest: bool) -> Callable[..., Any]:
     def run(tx: Transaction, name: bytes, number: bytes | None = None) -> Any:
         if number is not None and integer(number) < 0:
             raise RedisError("ERR value is out of range, must be positive")
-        ranked = _take(tx, name, integer(number) if number is not None else 1, highest=highest)
+        ranked = _pop_members(
+            tx, name, integer(number) if number is not None else 1, highest=highest
+        )
         return Pairs(ranked) if number is not None else [part for pair in ranked for part in pair]
 
     return run
@@ -317,14 +336,14 @@ command("zpopmax", -2)(_pop(highest=True))
 
 
 def _blocking_pop(*, highest: bool) -> Callable[..., Any]:
-    def take_first(tx: Transaction, names: Sequence[bytes]) -> Any:
+    def pop_first(tx: Transaction, names: Sequence[bytes]) -> Any:
         for name in tx.one_by_one(names):
-            if ranked := _take(tx, name, 1, highest=highest):
+            if ranked := _pop_members(tx, name, 1, highest=highest):
                 return [name, *ranked[0]]
-        return wait_for(names, SortedSet.kind, take_first)
+        return wait_for(names, SortedSet.kind, pop_first)
 
     def run(tx: Transaction, *arguments: bytes) -> Any:
-        return take_first(tx, arguments[:-1])
+        return pop_first(tx, arguments[:-1])
 
     return run
 
@@ -340,7 +359,7 @@ def zmpop(tx: Transaction, keys: bytes, *rest: bytes) -> Any:
     if side not in (b"MIN", b"MAX"):
         raise syntax_error()
     for name in names:
-        if ranked := _take(tx, name, number, highest=side == b"MAX"):
+        if ranked := _pop_members(tx, name, number, highest=side == b"MAX"):
             return [name, [list(pair) for pair in ranked]]
     return NULL_ARRAY
 
@@ -348,14 +367,15 @@ def zmpop(tx: Transaction, keys: bytes, *rest: bytes) -> Any:
 @command("bzmpop", -5, finds=counted_keys(1), waits=seconds_at(0))
 def bzmpop(tx: Transaction, timeout: bytes, keys: bytes, *rest: bytes) -> Any:
     """BZMPOP timeout numkeys key [key ...] MIN | MAX [COUNT count]."""
-    taken = zmpop(tx, keys, *rest)
-    return taken if taken is not NULL_ARRAY else wait_to_pop(SortedSet.kind, zmpop, keys, rest)
+    popped = zmpop(tx, keys, *rest)
+    return popped if popped is not NULL_ARRAY else wait_to_pop(SortedSet.kind, zmpop, keys, rest)
 
 
 @command("zrandmember", -2, reads=True)
 def zrandmember(tx: Transaction, name: bytes, number: bytes | None = None, *rest: bytes) -> Any:
     """ZRANDMEMBER key [count [WITHSCORES]]."""
-    count, options = integer(number) if number is not None else 1, Options(rest)
+    count = integer(number) if number is not None else 1
+    options = Options(rest)
     with_scores = options.flag("WITHSCORES")
     options.end()
     chosen = [
@@ -390,7 +410,7 @@ def _combined(
     tx.find_all(names)
     parts = each(lambda name: _scores_of(tx, name), names)
     weights = [1.0] * len(names)
-    join: Callable[[float, float], float] = lambda a, b: a + b  # noqa: E731
+    join: Callable[[float, float], float] = operator.add
     if how != "diff":
         given = options.values("WEIGHTS", len(names))
         try:
@@ -402,18 +422,20 @@ def _combined(
             raise syntax_error()
         if aggregate != b"SUM":
             join = min if aggregate == b"MIN" else max
-    total = {member: _number(score * weights[0]) for member, score in parts[0].items()}
+    total = {member: _zero_if_nan(score * weights[0]) for member, score in parts[0].items()}
     for part, weight in zip(parts[1:], weights[1:], strict=True):
         if how == "diff":
             total = {m: score for m, score in total.items() if m not in part}
             continue
-        weighed = {member: _number(score * weight) for member, score in part.items()}
-        both = {m: _number(join(total[m], weighed[m])) for m in total.keys() & weighed.keys()}
-        total = both if how == "inter" else total | weighed | both
+        weighted = {member: _zero_if_nan(score * weight) for member, score in part.items()}
+        both = {
+            m: _zero_if_nan(join(total[m], weighted[m])) for m in total.keys() & weighted.keys()
+        }
+        total = both if how == "inter" else total | weighted | both
     return total
 
 
-def _number(score: float) -> float:
+def _zero_if_nan(score: float) -> float:
     return 0.0 if math.isnan(score) else score
 
 

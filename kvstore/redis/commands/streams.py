@@ -53,7 +53,8 @@ def _read_trim(rest: list[bytes]) -> tuple[_Trim | None, bool]:
     Return the trimming options, if any, and whether NOMKSTREAM was given.
     """
     trim: _Trim | None = None
-    must_exist = is_rough = False
+    must_exist = False
+    is_approximate = False
     limit: int | None = None
     while rest:
         name = rest[0].upper()
@@ -65,16 +66,17 @@ def _read_trim(rest: list[bytes]) -> tuple[_Trim | None, bool]:
                 raise RedisError(
                     "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
                 )
-            is_rough = rest[1] == b"~"
-            length = 1 + (len(rest) > 2 and rest[1] in (b"~", b"="))
-            bound = rest[length]
-            del rest[: length + 1]
+            is_approximate = rest[1] == b"~"
+            has_operator = len(rest) > 2 and rest[1] in (b"~", b"=")
+            bound_at = 2 if has_operator else 1
+            bound = rest[bound_at]
+            del rest[: bound_at + 1]
             if name == b"MINID":
-                trim = _Trim(None, read_id(bound), float("inf"))
+                trim = _Trim(most=None, oldest=read_id(bound), limit=float("inf"))
             elif integer(bound) < 0:
                 raise RedisError("ERR The MAXLEN argument must be >= 0.")
             else:
-                trim = _Trim(integer(bound), FIRST_ID, float("inf"))
+                trim = _Trim(most=integer(bound), oldest=FIRST_ID, limit=float("inf"))
         elif name == b"LIMIT" and len(rest) > 1:
             limit = integer(rest[1])
             if limit < 0:
@@ -88,19 +90,19 @@ def _read_trim(rest: list[bytes]) -> tuple[_Trim | None, bool]:
         raise RedisError(
             "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
         )
-    if not is_rough:
+    if not is_approximate:
         raise RedisError("ERR syntax error, LIMIT cannot be used without the special ~ option")
     return trim._replace(limit=limit or float("inf")), must_exist
 
 
-def _new_id(wanted: bytes | None, last: bytes, now_ms: int, *, counts: bool) -> bytes:
+def _new_id(wanted: bytes | None, last: bytes, now_ms: int, *, auto_sequence: bool) -> bytes:
     """Return the id that XADD gives to an entry.
 
     Args:
         wanted: The id that the client asks for, or None to generate an id from the time.
         last: The last id of the stream.
         now_ms: The current Unix time.
-        counts: Whether to generate the sequence number, as for the id ``<ms>-*``.
+        auto_sequence: Whether to generate the sequence number, as for the id ``<ms>-*``.
 
     Raises:
         RedisError: the id would not be greater than the stream's last id.
@@ -112,7 +114,7 @@ def _new_id(wanted: bytes | None, last: bytes, now_ms: int, *, counts: bool) -> 
         )
     if wanted is None:
         return max(pack_id(now_ms, 0), following)
-    if counts and wanted[:8] == last[:8] == following[:8]:
+    if auto_sequence and wanted[:8] == last[:8] == following[:8]:
         return following
     if wanted <= last:
         raise RedisError(
@@ -127,16 +129,16 @@ def xadd(tx: Transaction, name: bytes, *arguments: bytes) -> bytes | None:
     rest = list(arguments)
     trim, must_exist = _read_trim(rest)
     text, *fields = rest or (b"*",)
-    counts = text.endswith(b"-*")
+    auto_sequence = text.endswith(b"-*")
     wanted = None if text == b"*" else read_id(text.removesuffix(b"-*"))
     if not fields or len(fields) % 2:
         raise RedisError("ERR wrong number of arguments for 'xadd' command")
-    if wanted == FIRST_ID and not counts:
+    if wanted == FIRST_ID and not auto_sequence:
         raise RedisError("ERR The ID specified in XADD must be greater than 0-0")
     found = Stream(tx, name)
-    if must_exist and not found.is_there:
+    if must_exist and not found.exists:
         return None
-    id_ = _new_id(wanted, found.state.last, tx.now_ms, counts=counts)
+    id_ = _new_id(wanted, found.state.last, tx.now_ms, auto_sequence=auto_sequence)
     found.add(id_, fields)
     if trim is not None:
         trim.carry_out(found)
@@ -153,7 +155,7 @@ def xlen(tx: Transaction, name: bytes) -> int:
 def xdel(tx: Transaction, name: bytes, *ids: bytes) -> int:
     """XDEL key id [id ...]."""
     found = Stream(tx, name)
-    return found.remove(*map(read_id, ids)) if found.is_there else 0
+    return found.remove(*map(read_id, ids)) if found.exists else 0
 
 
 @command("xtrim", -4)
@@ -165,14 +167,16 @@ def xtrim(tx: Transaction, name: bytes, *options: bytes) -> int:
         raise syntax_error()
     assert trim is not None
     found = Stream(tx, name)
-    return trim.carry_out(found) if found.is_there else 0
+    return trim.carry_out(found) if found.exists else 0
 
 
 @command("xsetid", -3)
 def xsetid(tx: Transaction, name: bytes, last: bytes, *rest: bytes) -> Any:
     """XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]."""
-    options, id_ = Options(rest), read_id(last)
-    added, deleted = options.value("ENTRIESADDED"), options.value("MAXDELETEDID")
+    options = Options(rest)
+    id_ = read_id(last)
+    added = options.value("ENTRIESADDED")
+    deleted = options.value("MAXDELETEDID")
     options.end()
     if added is not None and integer(added) < 0:
         raise RedisError("ERR entries_added must be positive")
@@ -181,9 +185,10 @@ def xsetid(tx: Transaction, name: bytes, last: bytes, *rest: bytes) -> Any:
             "ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id"
         )
     found = Stream(tx, name)
-    if not found.is_there:
+    if not found.exists:
         raise RedisError("ERR no such key")
-    newest, state = found.entries(len(found) - 1), found.state
+    newest = found.entries(len(found) - 1)
+    state = found.state
     if newest and id_ < newest[0][0]:
         raise RedisError(
             "ERR The ID specified in XSETID is smaller than the target stream top item"
@@ -203,16 +208,17 @@ def xsetid(tx: Transaction, name: bytes, last: bytes, *rest: bytes) -> Any:
 def _range(*, reverse: bool) -> Callable[..., Any]:
     def run(tx: Transaction, name: bytes, low: bytes, high: bytes, *rest: bytes) -> Any:
         bounds = read_interval(high, low) if reverse else read_interval(low, high)
-        options, found = Options(rest), Stream(tx, name)
+        options = Options(rest)
+        found = Stream(tx, name)
         count = options.value("COUNT")
         most = len(found) if count is None else max(0, integer(count))
         options.end()
-        if found.is_there and count is not None and not most:
+        if found.exists and count is not None and not most:
             return NULL_ARRAY
         start, stop = found.places(*bounds)
         if reverse:
-            return found.logged(max(start, stop - most), stop)[::-1]
-        return found.logged(start, min(stop, start + most))
+            return found.shown_entries(max(start, stop - most), stop)[::-1]
+        return found.shown_entries(start, min(stop, start + most))
 
     return run
 
@@ -247,8 +253,12 @@ def read_arguments(name: str, arguments: Sequence[bytes]) -> Reading:
     Raises:
         RedisError: the arguments are invalid.
     """
-    rest, is_group = list(arguments), name == "XREADGROUP"
-    most, seconds, group, acknowledges = 0, None, None, False
+    rest = list(arguments)
+    is_group = name == "XREADGROUP"
+    most = 0
+    seconds = None
+    group = None
+    acknowledges = False
     while rest:
         option = rest.pop(0).upper()
         if option == b"STREAMS" and rest:
@@ -302,14 +312,14 @@ def xread(tx: Transaction, *arguments: bytes) -> Any:
     reading = read_arguments("XREAD", arguments)
     tx.find_all(reading.names)
     found = [Stream(tx, name) for name in reading.names]
-    ids = each(
-        lambda one: one[0].state.last if one[1] == b"$" else _read_after(one[1]),
-        zip(found, reading.ids, strict=True),
-    )
-    return _read_behind(tx, dict(zip(reading.names, ids, strict=True)), reading)
+    ids = each(lambda pair: _start_id(*pair), zip(found, reading.ids, strict=True))
+    return _read_newer(tx, dict(zip(reading.names, ids, strict=True)), reading)
 
 
-def _read_after(text: bytes) -> bytes:
+def _start_id(stream: Stream, text: bytes) -> bytes:
+    """Parse an id argument of XREAD, and return the id after which to read."""
+    if text == b"$":
+        return stream.state.last
     if text == b">":
         raise RedisError(
             "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> "
@@ -318,15 +328,16 @@ def _read_after(text: bytes) -> bytes:
     return read_id(text)
 
 
-def _read_behind(tx: Transaction, after: dict[bytes, bytes], reading: Reading) -> Any:
+def _read_newer(tx: Transaction, after: dict[bytes, bytes], reading: Reading) -> Any:
     """Return each stream's entries after its id in `after`. With BLOCK, wait if there are none."""
 
     def read(name: bytes) -> list[list[object]]:
         found = Stream(tx, name)
         start, stop = found.places(after[name] + b"\0", LAST_ID)
-        return found.logged(start, min(stop, start + (reading.most or stop)))
+        return found.shown_entries(start, min(stop, start + (reading.most or stop)))
 
-    answer = Keyed(one for one in zip(after, each(read, after), strict=True) if one[1])
+    by_stream = zip(after, each(read, after), strict=True)
+    answer = Keyed((name, entries) for name, entries in by_stream if entries)
     if answer:
         return answer
     if reading.seconds is None:
@@ -334,5 +345,5 @@ def _read_behind(tx: Transaction, after: dict[bytes, bytes], reading: Reading) -
     return wait_for(
         [*after],
         Stream.kind,
-        lambda tx, names: _read_behind(tx, {name: after[name] for name in names}, reading),
+        lambda tx, names: _read_newer(tx, {name: after[name] for name in names}, reading),
     )

@@ -131,8 +131,10 @@ def set_(tx: Transaction, name: bytes, value: bytes, *rest: bytes) -> Any:
         store(tx, name, value)
         return OK
     options = Options(rest)
-    only_new, only_old = options.flag("NX"), options.flag("XX")
-    returns_old, keeps = options.flag("GET"), options.flag("KEEPTTL")
+    only_new = options.flag("NX")
+    only_old = options.flag("XX")
+    returns_old = options.flag("GET")
+    keeps = options.flag("KEEPTTL")
     expires_at_ms = _expiry_option(tx, options, "set")
     options.end()
     if (only_new and only_old) or (keeps and expires_at_ms is not None):
@@ -262,7 +264,8 @@ def text_bounds(start: bytes, end: bytes, length: int) -> tuple[int, int]:
 
     Unlike in a list, a negative end index that lies before the start of the string means index 0.
     """
-    first, last = integer(start), integer(end)
+    first = integer(start)
+    last = integer(end)
     if first < 0 and last < 0 and first > last:
         return 0, 0
     first, last = [max(0, at + length) if at < 0 else at for at in (first, last)]

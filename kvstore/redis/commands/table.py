@@ -29,7 +29,8 @@ NO_KEYS: Final = (0, 0, 0)
 ONE_KEY: Final = (1, 1, 1)
 ALL_KEYS: Final = (1, -1, 1)
 
-INTEGER_MIN, INTEGER_MAX = -(2**63), 2**63 - 1
+INTEGER_MIN = -(2**63)
+INTEGER_MAX = 2**63 - 1
 
 
 class Command(NamedTuple):
@@ -70,7 +71,7 @@ class Command(NamedTuple):
 
     def carry_out(self, tx: Transaction, arguments: Sequence[bytes]) -> Any:
         """Validate the arguments and run the command. For use inside a MULTI or script."""
-        if not self.takes(len(arguments)):
+        if not self.accepts(len(arguments)):
             raise RedisError(f"ERR wrong number of arguments for '{self.name}' command")
         if self.finds is not None:
             self.finds(arguments)
@@ -78,9 +79,10 @@ class Command(NamedTuple):
             self.waits(arguments)
         return self.run(tx, *arguments)
 
-    def takes(self, count: int) -> bool:
+    def accepts(self, count: int) -> bool:
         """Whether the command accepts `count` arguments, not counting its name."""
-        return abs(self.arity) <= count + 1 <= (self.arity if self.arity > 0 else self.most)
+        most = self.arity if self.arity > 0 else self.most
+        return abs(self.arity) <= count + 1 <= most
 
 
 COMMANDS: Final[dict[str, Command]] = {}
@@ -206,7 +208,7 @@ class Options:
         """Consume an option that has no value, and return whether it was present."""
         if name not in self._names:
             return False
-        self._take(self._names.index(name), 1)
+        self._consume(self._names.index(name), 1)
         return True
 
     def values(self, name: str, number: int) -> list[bytes] | None:
@@ -217,7 +219,7 @@ class Options:
         found = self.rest[at + 1 : at + 1 + number]
         if len(found) < number:
             raise syntax_error()
-        self._take(at, 1 + number)
+        self._consume(at, 1 + number)
         return found
 
     def value(self, name: str) -> bytes | None:
@@ -239,7 +241,7 @@ class Options:
         if self.rest:
             raise syntax_error()
 
-    def _take(self, at: int, number: int) -> None:
+    def _consume(self, at: int, number: int) -> None:
         del self.rest[at : at + number]
         del self._names[at : at + number]
 
@@ -254,7 +256,8 @@ def count_up_to_limit(
         rest: The remaining arguments, ``key [key ...] [LIMIT limit]``.
         count: Returns the size of the intersection, given the key names.
     """
-    names, options = rest[: integer(keys)], Options(rest[integer(keys) :])
+    names = rest[: integer(keys)]
+    options = Options(rest[integer(keys) :])
     most = at_least(0, options.value_or("LIMIT", b"0"), "ERR LIMIT can't be negative")
     options.end()
     found = count(names)
@@ -277,7 +280,8 @@ def keys_to_pop(keys: bytes, rest: Sequence[bytes]) -> tuple[Sequence[bytes], by
 
 def bounds(start: bytes, stop: bytes, length: int) -> tuple[int, int]:
     """Convert inclusive Redis indices to slice bounds. Negative indices count from the end."""
-    first, last = integer(start), integer(stop)
+    first = integer(start)
+    last = integer(stop)
     first = max(0, first + length) if first < 0 else first
     last = last + length if last < 0 else last
     return first, max(first, min(length, last + 1))

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def wait_for(
-    names: Sequence[bytes], kind: str, take: Callable[[Transaction, Sequence[bytes]], Any]
+    names: Sequence[bytes], kind: str, retry: Callable[[Transaction, Sequence[bytes]], Any]
 ) -> Wait:
     """Return a `Wait` that blocks a command until one of its keys has data for it.
 
@@ -25,13 +25,13 @@ def wait_for(
     Args:
         names: The keys to wait on.
         kind: The Redis type that the command needs.
-        take: Retries the command on the keys of this type. Returns the reply, or None or a `Wait`
+        retry: Retries the command on the keys of this type. Returns the reply, or None or a `Wait`
             to keep waiting.
     """
 
     def again(tx: Transaction) -> Any:
         fitting = [name for name in names if kind_of(tx.find(name)) == kind]
-        answer = take(tx, fitting) if fitting else None
+        answer = retry(tx, fitting) if fitting else None
         return Wait(names, again) if answer is None or isinstance(answer, Wait) else answer
 
     return Wait(names, again)
@@ -48,8 +48,8 @@ def wait_to_pop(kind: str, pop: Callable[..., Any], keys: bytes, rest: Sequence[
     """
     count = integer(keys)
 
-    def take(tx: Transaction, names: Sequence[bytes]) -> Any:
-        taken = pop(tx, b"%d" % len(names), *names, *rest[count:])
-        return None if taken is NULL_ARRAY else taken
+    def retry(tx: Transaction, names: Sequence[bytes]) -> Any:
+        popped = pop(tx, b"%d" % len(names), *names, *rest[count:])
+        return None if popped is NULL_ARRAY else popped
 
-    return wait_for(rest[:count], kind, take)
+    return wait_for(rest[:count], kind, retry)

@@ -61,7 +61,7 @@ class Committer:
             OutcomeUnknown: the batch may have been committed.
             KVError, TooManyConflicts: nothing was written.
         """
-        await self._store.clock.follow(self._tag)
+        await self._store.clock.refresh(self._tag)
         protocol = CommitProtocol(
             time.monotonic(),
             is_contended=self.turns.is_contended,

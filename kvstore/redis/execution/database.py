@@ -112,7 +112,7 @@ class Database:
         names = []
         for key in page.keys:
             raw = key.encode() if isinstance(key, str) else key
-            kind, name = raw[raw.index(b"}") + 1 :][:1], raw[raw.index(b"}") + 2 :]
-            if kind == HEAD and name.startswith(prefix):
-                names.append(name)
+            _, _, after_tag = raw.partition(b"}")
+            if after_tag.startswith(HEAD + prefix):
+                names.append(after_tag[len(HEAD) :])
         return names, (page.cursor or "").encode()

@@ -48,7 +48,8 @@ class Flushes:
 
     async def flush(self) -> None:
         """Delete all keys, after the flushes that were begun before."""
-        self._tasks.add(task := asyncio.create_task(self._delete_all()))
+        task = asyncio.create_task(self._delete_all())
+        self._tasks.add(task)
         task.add_done_callback(self._forget)
         await asyncio.shield(task)
 

@@ -94,7 +94,8 @@ class Sweeper:
                 )
                 for key in page.keys:
                     raw = key.encode() if isinstance(key, str) else key
-                    tag, kind = raw[: raw.index(b"}") + 1], raw[raw.index(b"}") + 1 :][:1]
+                    tag = raw[: raw.index(b"}") + 1]
+                    kind = raw[len(tag) : len(tag) + 1]
                     if kind == OWNER:
                         unused |= await self._unused_pages(tag, raw)
                     elif kind == DRAFT:

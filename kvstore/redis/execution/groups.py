@@ -38,7 +38,7 @@ UNIT_BYTES_MAX: Final = FRAME_BYTES_MAX * 3 // 4
 """Limit on the write set of one command or transaction. The rest of the frame is for short values,
 which are not counted, and for the other commands of the group."""
 
-BEFORE_BYTES_MAX: Final = 128 * 1_048_576
+DRAFT_BYTES_MAX: Final = 128 * 1_048_576
 """Limit on the new collections of one command or transaction, which are stored before the
 batch (`kvstore.redis.storage.drafts`)."""
 
@@ -103,7 +103,7 @@ class Group:
             self.left |= self._filled
         elif self._filled:
             missing = self._serve_blocked(self._filled)
-        for unit in self._take_units():
+        for unit in self._dequeue_units():
             if unit.answer.done():  # its client has disconnected
                 continue
             unit_missing = self._run_one(unit)
@@ -115,7 +115,7 @@ class Group:
             return self._serve_blocked(set())
         return missing
 
-    def _take_units(self) -> Iterator[Unit]:
+    def _dequeue_units(self) -> Iterator[Unit]:
         """Move units from the queue into this commit group while it has room, and yield each one.
 
         A `Unit` is one command, or several that commit together. When the group runs again after a
@@ -265,19 +265,19 @@ class Group:
 _STILL_BLOCKED: Final = Wait(())
 
 
-def check_size(count: int, length: int, length_before: int) -> None:
+def check_size(count: int, length: int, draft_length: int) -> None:
     """Check that the read set and write set of one command or MULTI fit into an atomic batch.
 
     Args:
         count: The number of records that the command or MULTI adds to the batch.
         length: The size in bytes of the values that it writes in the batch.
-        length_before: The size in bytes of the collections (such as lists or hashes) that it
+        draft_length: The size in bytes of the collections (such as lists or hashes) that it
             creates. These have a separate limit, because they can be stored ahead of the batch.
 
     Raises:
         RedisError: a limit is exceeded.
     """
-    if length > UNIT_BYTES_MAX or length_before > BEFORE_BYTES_MAX:
+    if length > UNIT_BYTES_MAX or draft_length > DRAFT_BYTES_MAX:
         raise RedisError("ERR this is too long to be stored at once; nothing was written")
     if count > UNIT_WRITES_MAX:
         raise RedisError(

@@ -110,7 +110,7 @@ class Partition:
     @property
     def idle(self) -> bool:
         """Whether no task is running, so that the partition can be discarded."""
-        return self._worker is self._listener is self._cleaner is None
+        return self._worker is None and self._listener is None and self._cleaner is None
 
     @property
     def waiting(self) -> int:
@@ -135,7 +135,7 @@ class Partition:
         """
         cache = self._view({})
         attempts = Attempts(self._page_cache, cache)
-        await self._store.clock.follow(self.tag)
+        await self._store.clock.refresh(self.tag)
         tx = Transaction(cache, now_ms=0)
         missing = Missing(names)
         began = time.monotonic()
@@ -210,7 +210,8 @@ class Partition:
         began = time.monotonic()
         conflicts = 0
         while isinstance(answer := await self.write_unit(unit), ScriptPending):
-            conflicts += unit.has_restarted
+            if unit.has_restarted:
+                conflicts += 1
             await answer.ready
             unit = Unit(run, unit.names, needs_lock=_is_starving(conflicts, began))
         return answer
@@ -284,9 +285,8 @@ class Partition:
         """Retry the blocked commands, such as BRPOP, on keys that another gateway has changed."""
         for name in names:
             self._page_cache.heads.pop(name, None)
-            if (
-                self._blocked or self._worker
-            ):  # a command of the present group may be about to block
+            # While the worker runs, a command of its group may be about to block.
+            if self._blocked or self._worker:
                 self._filled.add(name)
         if self._blocked:
             self._begin_group()

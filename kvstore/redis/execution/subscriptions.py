@@ -31,5 +31,9 @@ class Subscriptions:
 
     def count(self, channel: bytes) -> int:
         """Return how many subscribers of this gateway a message on this channel reaches."""
-        matching = [len(all_) for one, all_ in self.patterns.items() if matcher(one)(channel)]
+        matching = [
+            len(receivers)
+            for pattern, receivers in self.patterns.items()
+            if matcher(pattern)(channel)
+        ]
         return len(self.channels.get(channel, ())) + sum(matching)

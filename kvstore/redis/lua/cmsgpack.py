@@ -6,9 +6,27 @@
 from __future__ import annotations
 
 import struct
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvstore.redis.lua.values import Functions, LuaFault, items_of, number, text
+
+
+class _Codes(NamedTuple):
+    """The MessagePack type codes of strings, arrays or maps, by the size of the length field."""
+
+    fixed: int
+    """The code that has the length in its low bits, for lengths below `fixed_limit`."""
+    fixed_limit: int
+    length8: bytes | None
+    length16: bytes
+    length32: bytes
+
+
+_STRING: Final = _Codes(
+    fixed=0xA0, fixed_limit=32, length8=b"\xd9", length16=b"\xda", length32=b"\xdb"
+)
+_ARRAY: Final = _Codes(fixed=0x90, fixed_limit=16, length8=None, length16=b"\xdc", length32=b"\xdd")
+_MAP: Final = _Codes(fixed=0x80, fixed_limit=16, length8=None, length16=b"\xde", length32=b"\xdf")
 
 
 def pack(*values: Any) -> bytes:
@@ -28,16 +46,18 @@ def _add(value: Any, parts: list[bytes]) -> None:
         case int() if -(2**63) <= value < 2**64:
             parts.append(_integer(value))
         case int() | float():
-            short = _is_short(value)
-            parts.append(struct.pack(">Bf" if short else ">Bd", 0xCA if short else 0xCB, value))
+            if _fits_float32(value):
+                parts.append(struct.pack(">Bf", 0xCA, value))
+            else:
+                parts.append(struct.pack(">Bd", 0xCB, value))
         case bytes():
-            parts += [_head(len(value), 0xA0, 32, b"\xd9", b"\xda", b"\xdb"), value]
+            parts += [_header(len(value), _STRING), value]
         case dict():
             items = items_of(value)
             if items is not None:
-                parts.append(_head(len(items), 0x90, 16, b"", b"\xdc", b"\xdd"))
+                parts.append(_header(len(items), _ARRAY))
             else:
-                parts.append(_head(len(value), 0x80, 16, b"", b"\xde", b"\xdf"))
+                parts.append(_header(len(value), _MAP))
                 items = [part for pair in value.items() for part in pair]
             for item in items:
                 _add(item, parts)
@@ -45,7 +65,7 @@ def _add(value: Any, parts: list[bytes]) -> None:
             parts.append(b"\xc0")
 
 
-def _is_short(value: float) -> bool:
+def _fits_float32(value: float) -> bool:
     try:
         return bool(struct.unpack(">f", struct.pack(">f", value))[0] == value)
     except OverflowError:
@@ -63,13 +83,15 @@ def _integer(value: int) -> bytes:
     raise AssertionError(value)
 
 
-def _head(length: int, short: int, short_max: int, one: bytes, two: bytes, four: bytes) -> bytes:
+def _header(length: int, codes: _Codes) -> bytes:
     """Return the header of a string, array or map."""
-    if length < short_max:
-        return bytes([short | length])
-    if one and length < 256:
-        return one + length.to_bytes(1)
-    return two + length.to_bytes(2) if length < 65_536 else four + length.to_bytes(4)
+    if length < codes.fixed_limit:
+        return bytes([codes.fixed | length])
+    if codes.length8 is not None and length < 256:
+        return codes.length8 + length.to_bytes(1)
+    if length < 65_536:
+        return codes.length16 + length.to_bytes(2)
+    return codes.length32 + length.to_bytes(4)
 
 
 class _Reader:
@@ -79,7 +101,7 @@ class _Reader:
         self.data = data
         self.at = at
 
-    def take(self, count: int) -> bytes:
+    def read(self, count: int) -> bytes:
         part = self.data[self.at : self.at + count]
         if len(part) < count:
             raise LuaFault("Missing bytes in input.")
@@ -87,20 +109,20 @@ class _Reader:
         return part
 
     def value(self) -> Any:
-        code = self.take(1)[0]
+        code = self.read(1)[0]
         if code < 0x80 or code >= 0xE0:
-            return code - 256 * (code >= 0xE0)
+            return code if code < 0x80 else code - 256
         if code < 0xA0:
             return self.items(code & 0x0F, is_map=code < 0x90)
         if code < 0xC0:
-            return self.take(code & 0x1F)
+            return self.read(code & 0x1F)
         if code in _CONSTANTS:
             return _CONSTANTS[code]
         if code in _NUMBERS:
-            return struct.unpack(_NUMBERS[code], self.take(struct.calcsize(_NUMBERS[code])))[0]
+            return struct.unpack(_NUMBERS[code], self.read(struct.calcsize(_NUMBERS[code])))[0]
         if code in _LENGTHS:
-            length = int.from_bytes(self.take(_LENGTHS[code]))
-            return self.take(length) if code < 0xDC else self.items(length, is_map=code > 0xDD)
+            length = int.from_bytes(self.read(_LENGTHS[code]))
+            return self.read(length) if code < 0xDC else self.items(length, is_map=code > 0xDD)
         raise LuaFault("Bad data format in input.")
 
     def items(self, count: int, *, is_map: bool) -> Any:
@@ -151,7 +173,8 @@ def unpack_limit(data: Any = None, limit: Any = None, offset: Any = 0) -> tuple[
 def _unpack(data: bytes, offset: int, limit: int) -> tuple[Any, ...]:
     if limit < 0 or not 0 <= offset <= len(data):
         raise LuaFault("Invalid request to unpack: offset or limit is out of range")
-    reader, values = _Reader(data, offset), list[Any]()
+    reader = _Reader(data, offset)
+    values: list[Any] = []
     while reader.at < len(data) and len(values) < limit:
         values.append(reader.value())
     return (-1 if reader.at == len(data) else reader.at, *values)

@@ -57,7 +57,8 @@ def compile_script(source: bytes) -> bytes:
     try:
         code, fault = (None, b"bytecode") if source.startswith(b"\x1b") else compile_(source)
     except lua51.LuaMemoryError:
-        code, fault = None, b"not enough memory"
+        code = None
+        fault = b"not enough memory"
     if code is None:
         reason = fault.decode(errors="replace")
         raise RedisError(f"ERR Error compiling script (new function): {reason}")
@@ -69,7 +70,8 @@ def compiled(source: bytes) -> bytes:
     name = sha1(source).digest()
     code = _BYTECODE.get(name)
     if code is None:
-        _BYTECODE.put(name, code := compile_script(source))
+        code = compile_script(source)
+        _BYTECODE.put(name, code)
     return code
 
 

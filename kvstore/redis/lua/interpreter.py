@@ -304,7 +304,8 @@ class Interpreter:
             return Map([self._answer(one, depth + 1) for pair in pairs.items() for one in pair])
         if lua51.lua_type(members := value[b"set"]) == "table":
             return Members([self._answer(one, depth + 1) for one in members])
-        answer, at = [], 1
+        answer = []
+        at = 1
         while (item := value[at]) is not None:
             answer.append(self._answer(item, depth + 1))
             at += 1

@@ -9,7 +9,7 @@ from kvstore.redis.storage.transaction import Changes
 MEMORY_BYTES_MAX: Final = 64 * 1_048_576
 """Limit on a script's memory in Lua, on its reply, and on the arguments of one call."""
 
-GUESSING_S_MAX: Final = 0.5
+SPECULATIVE_RUN_S_MAX: Final = 0.5
 """Time limit of a speculative run: with wrong inputs, a correct script may never end."""
 
 
@@ -27,7 +27,7 @@ class State(NamedTuple):
     @classmethod
     def empty(cls) -> Self:
         """Return a `State` (the input data of a Lua script) that is empty."""
-        return cls({}, {}, {}, {})
+        return cls(heads={}, pages={}, listings={}, listeners={})
 
     def add(self, other: Self) -> None:
         """Merge the keys, pages, key listings and subscriber counts of `other` into this object."""
@@ -48,7 +48,7 @@ class Job(NamedTuple):
     seed: int
     now_ms: int
     now_us: int
-    seconds_max: float
+    run_s_max: float
     """Time limit of the run."""
 
 
@@ -63,7 +63,7 @@ class Needs(NamedTuple):
     @classmethod
     def nothing(cls) -> Self:
         """Return a `Needs` (the data that a Lua script asks for) that is empty."""
-        return cls(set(), set(), set(), set())
+        return cls(names=set(), pages=set(), prefixes=set(), channels=set())
 
     def add(self, other: Self) -> None:
         """Also request the keys, pages, key prefixes and channels that `other` requests."""
@@ -78,10 +78,10 @@ class Needs(NamedTuple):
         The copy requests no channels.
         """
         return Needs(
-            {name for name in self.names if name not in state.heads},
-            {page for page in self.pages if page not in state.pages},
-            {prefix for prefix in self.prefixes if prefix not in state.listings},
-            set(),
+            names={name for name in self.names if name not in state.heads},
+            pages={page for page in self.pages if page not in state.pages},
+            prefixes={prefix for prefix in self.prefixes if prefix not in state.listings},
+            channels=set(),
         )
 
 

@@ -2,8 +2,8 @@
 
 Each process is in one `Phase`::
 
-    STARTING --READY--> IDLE --TAKE--> BUSY
-                          ^--RELEASE---'        END leads from every phase to ENDED
+    STARTING --READY--> IDLE --ACQUIRE--> BUSY
+                          ^----RELEASE----'     END leads from every phase to ENDED
 
 A process belongs to a script only while it is BUSY. In every other phase it belongs to the pool,
 also when it was started because a script asked for one. So a client that disconnects cannot leave
@@ -37,14 +37,14 @@ class Event(Enum):
     """An event that changes the phase of a Lua process."""
 
     READY = auto()
-    TAKE = auto()
+    ACQUIRE = auto()
     RELEASE = auto()
     END = auto()
 
 
 TRANSITIONS: Final = {
     Phase.STARTING: {Event.READY: Phase.IDLE, Event.END: Phase.ENDED},
-    Phase.IDLE: {Event.TAKE: Phase.BUSY, Event.END: Phase.ENDED},
+    Phase.IDLE: {Event.ACQUIRE: Phase.BUSY, Event.END: Phase.ENDED},
     Phase.BUSY: {Event.RELEASE: Phase.IDLE, Event.END: Phase.ENDED},
     # A closing pool ends a busy process before the script notices and ends it too.
     Phase.ENDED: {Event.END: Phase.ENDED},

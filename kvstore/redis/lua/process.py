@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-HOLD_S: Final = 0.05
+BLOCKING_S_MAX: Final = 0.05
 """How long scripts may block one iteration of the gateway's event loop."""
 
 IDLE_S_MAX: Final = 60.0
@@ -96,7 +96,7 @@ class Process:
             os.set_blocking(self._channel.descriptor, True)
         loop.call_soon(on_readable)
 
-    def take_receipt(self) -> bool:
+    def read_receipt(self) -> bool:
         """Return whether the process began its last job, by reading its acknowledgement byte.
 
         The read blocks, so call this only after the job or the process has ended.
@@ -116,7 +116,7 @@ class Process:
         self._channel.close()
         self._process.kill()
         status = self._process.wait()
-        has_begun = self.take_receipt()
+        has_begun = self.read_receipt()
         os.close(self._receipts)
         if not has_begun:
             return None
@@ -145,17 +145,17 @@ class Processes:
         return self._last_us
 
     @property
-    def seconds_left(self) -> float:
+    def blocking_left_s(self) -> float:
         """How much longer scripts may block this iteration of the event loop."""
         if not self._iteration_ends:
-            self._iteration_ends = time.monotonic() + HOLD_S
+            self._iteration_ends = time.monotonic() + BLOCKING_S_MAX
             asyncio.get_running_loop().call_soon(self._end_iteration)
         return self._iteration_ends - time.monotonic()
 
     def _end_iteration(self) -> None:
         self._iteration_ends = 0.0
 
-    def take(self) -> Process | None:
+    def acquire(self) -> Process | None:
         """Return an idle process, which the caller must `release` or `end`.
 
         Returns None if no process is idle, or if this iteration of the event loop has no time left.
@@ -168,19 +168,19 @@ class Processes:
                 "ERR Lua scripts do not run on Windows: run `kvstore redis` on Linux or macOS"
             )
         process = self.state.first_idle()
-        if process is None or self.seconds_left <= 0:
+        if process is None or self.blocking_left_s <= 0:
             return None
-        self.state.apply(process, Event.TAKE)
+        self.state.apply(process, Event.ACQUIRE)
         return process
 
     def release(self, process: Process) -> None:
         """Return a process to the pool after its script has sent an outcome."""
-        process.take_receipt()
+        process.read_receipt()
         self.state.apply(process, Event.RELEASE)
         self._serve_waiters()
 
     def end(self, process: Process) -> RedisError | None:
-        """Kill a process that `take` returned.
+        """Kill a process that `acquire` returned.
 
         Returns:
             The error to report for the script that it was running; None if it had not begun one.
@@ -190,7 +190,7 @@ class Processes:
         return error
 
     def available(self) -> asyncio.Future[None]:
-        """Return a future that completes when a process is idle, so that `take` can be retried.
+        """Return a future that completes when a process is idle, so that `acquire` can be retried.
 
         It fails with `RedisError` if no process can be started. Cancelling it affects nobody else.
         """

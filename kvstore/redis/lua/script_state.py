@@ -167,7 +167,8 @@ class ScriptState:
         if error is None or self.is_speculative:
             self.discard()
             return
-        self._lost_mixed_runs += self._mixes_snapshots
+        if self._mixes_snapshots:
+            self._lost_mixed_runs += 1
         if self._mixes_snapshots and self._lost_mixed_runs < MIXED_RUNS_MAX:
             self.discard()
         else:

@@ -50,7 +50,7 @@ def _options(form: bytes) -> Iterator[tuple[str, int, Literal["little", "big"], 
             raise LuaFault(f"invalid format option '{option}'")
 
 
-def _gap(at: int, option: str, size: int, align: int) -> int:
+def _padding(at: int, option: str, size: int, align: int) -> int:
     """Return the number of padding bytes that align a value."""
     step = min(size, align)
     return 0 if option == "c" or step < 2 else -at % step
@@ -58,9 +58,10 @@ def _gap(at: int, option: str, size: int, align: int) -> int:
 
 def pack(form: Any = None, *values: Any) -> bytes:
     """Pack values into bytes according to the format `form`."""
-    out, rest = bytearray(), iter(values)
+    out = bytearray()
+    rest = iter(values)
     for option, size, order, align in _options(text(form)):
-        out += bytes(_gap(len(out), option, size, align))
+        out += bytes(_padding(len(out), option, size, align))
         if option == "x":
             out.append(0)
         elif option in "fd":
@@ -79,12 +80,13 @@ def pack(form: Any = None, *values: Any) -> bytes:
 
 def unpack(form: Any = None, data: Any = None, start: Any = 1) -> tuple[Any, ...]:
     """Unpack `data` by the format `form`. Return the values, then the next 1-based offset."""
-    data, at = text(data), int(number(start)) - 1
+    data = text(data)
+    at = int(number(start)) - 1
     if at < 0:
         raise LuaFault("bad argument #3 to 'unpack' (offset must be 1 or greater)")
     values: list[Any] = []
     for option, size, order, align in _options(text(form)):
-        at += _gap(at, option, size, align)
+        at += _padding(at, option, size, align)
         if option == "c" and not size:
             if not values or not isinstance(values[-1], int):
                 raise LuaFault("format 'c0' needs a previous size")
@@ -96,7 +98,9 @@ def unpack(form: Any = None, data: Any = None, start: Any = 1) -> tuple[Any, ...
         part = data[at : at + size]
         if len(part) < size:
             raise LuaFault("bad argument #2 to 'unpack' (data string too short)")
-        at += size + (option == "s")
+        at += size
+        if option == "s":
+            at += 1  # the terminating zero byte
         if option in "sc":
             values.append(part)
         elif option in "fd":
@@ -112,7 +116,7 @@ def size_of(form: Any = None) -> int:
     for option, size, _, align in _options(text(form)):
         if option == "s" or (option == "c" and not size):
             raise LuaFault(f"bad argument #1 to 'size' (option '{option}' has no fixed size)")
-        at += _gap(at, option, size, align) + size
+        at += _padding(at, option, size, align) + size
     return at
 
 

@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Any, Final
 import kvstore.redis.commands  # noqa: F401 - registers the commands
 from kvstore.redis.commands.table import COMMANDS, Command
 from kvstore.redis.errors import RedisError
-from kvstore.redis.execution.groups import BEFORE_BYTES_MAX, UNIT_BYTES_MAX
+from kvstore.redis.execution.groups import DRAFT_BYTES_MAX, UNIT_BYTES_MAX
 from kvstore.redis.execution.units import Wait
 from kvstore.redis.lua.channel import Channel
 from kvstore.redis.lua.compiler import flags_of
 from kvstore.redis.lua.interpreter import NESTING_MAX, Interpreter
 from kvstore.redis.lua.jobs import (
-    GUESSING_S_MAX,
     MEMORY_BYTES_MAX,
+    SPECULATIVE_RUN_S_MAX,
     CursorQuestion,
     Guess,
     Job,
@@ -84,20 +84,25 @@ class Worker:
         self._interpreter = Interpreter(self._call)
         self._job: Job
         self._tx: Transaction
-        self._calls = self._unknown_keys = 0
-        self._unweighed_bytes = 0
+        self._calls = 0
+        self._unknown_keys = 0
+        self._unchecked_bytes = 0
         """Bytes written since the size of the write set was last checked."""
         self._lacking: set[tuple[PageId, int]] = set()
         """Pages that this run has requested and the gateway had not loaded."""
 
     def carry_out(self, job: Job) -> Outcome:
         """Run the script."""
-        self._job, self._calls, self._lacking = job, 0, set()
+        self._job = job
+        self._calls = 0
+        self._lacking = set()
         self._unknown_keys = 0
         cache = CacheView({}, self._pages, self._listeners, cursors=GatewayCursors(self._ask))
-        self._tx = tx = Transaction(cache, job.now_ms)
+        tx = Transaction(cache, job.now_ms)
+        self._tx = tx
         self._learn(job.state)
-        answer, error = b"", None
+        answer = b""
+        error = None
         try:
             value = self._interpreter.run(job.source, job.keys, job.arguments)
             answer = encode_reply(value, job.protocol)
@@ -105,10 +110,10 @@ class Worker:
             error = str(fault)
         changes = Changes(tx.heads, tx.pages, tx.owners, tx.created, tx.messages, tx.filled)
         if error is not None:
-            changes = Changes({}, {}, {}, set(), [], {})
+            changes = Changes(heads={}, pages={}, owners={}, created=set(), messages=[], filled={})
         return Outcome(answer, error, changes, tx.read_set, tx.read_pages)
 
-    def tidy(self) -> None:
+    def clean_up(self) -> None:
         """Cache the B+ tree pages that the last script used, and replace a large interpreter."""
         for (page, revision), node in self._tx.cache.held.items():
             keep_page(self._pages, page, (revision, node))
@@ -137,7 +142,7 @@ class Worker:
         known = COMMANDS.get(lowered)
         if known is None or lowered.startswith("eval"):
             raise RedisError(f"ERR {lowered!r} is not a command that scripts can call here")
-        if not known.takes(len(arguments)) and (known.arity > 0 or len(arguments) < known.most):
+        if not known.accepts(len(arguments)) and (known.arity > 0 or len(arguments) < known.most):
             raise RedisError("ERR Wrong number of args calling Redis command from script")
         if not known.reads:
             self._check_write(known)
@@ -147,10 +152,10 @@ class Worker:
     def _check_write(self, command: Command) -> None:
         if b"no-writes" in flags_of(self._job.source) and command.name != "xread":
             raise RedisError("ERR Write commands are not allowed from read-only scripts.")
-        if self._unweighed_bytes > MEMORY_BYTES_MAX // 8:
-            if sum(self._tx.length()) > UNIT_BYTES_MAX + BEFORE_BYTES_MAX:  # as for any command
+        if self._unchecked_bytes > MEMORY_BYTES_MAX // 8:
+            if sum(self._tx.length()) > UNIT_BYTES_MAX + DRAFT_BYTES_MAX:  # as for any command
                 raise RedisError("ERR not enough memory: the script writes too much")
-            self._unweighed_bytes = 0
+            self._unchecked_bytes = 0
 
     def _run(self, command: Command, arguments: list[bytes]) -> Any:
         self._calls += 1
@@ -160,25 +165,29 @@ class Worker:
             try:
                 answer = command.carry_out(inner, arguments)
             except Missing as missing:
-                if not self._get(missing):  # the run is invalid, but continues to find more pages
+                if not self._request_missing(
+                    missing
+                ):  # the run is invalid, but continues to find more pages
                     empty = CacheView(
                         dict.fromkeys(command.keys_of(arguments)), {}, cursors=inner.cache.cursors
                     )
                     return command.run(Transaction(empty, inner.now_ms), *arguments)
             else:
                 if inner.writes:
-                    self._unweighed_bytes += sum(inner.length()) + PAGE_BYTES * len(inner.pages)
+                    self._unchecked_bytes += sum(inner.length()) + PAGE_BYTES * len(inner.pages)
                 self._tx.merge(inner)
                 return answer
 
-    def _get(self, missing: Missing) -> bool:
+    def _request_missing(self, missing: Missing) -> bool:
         """Ask the Redis gateway for the keys and B+ tree pages that a script needs but lacks.
 
         Return whether all pages in `missing` arrived. If the gateway has not yet read a key from
         the store, the script continues as if that key did not exist.
         """
         names = {name for name in missing.names if self._tx.peek(name) is UNKNOWN}
-        needs = Needs(names, {*missing.pages.items()} - self._lacking, missing.prefixes, set())
+        needs = Needs(
+            names, {*missing.pages.items()} - self._lacking, missing.prefixes, channels=set()
+        )
         if any(needs):
             if self._unknown_keys < UNKNOWN_KEYS_MAX or needs.pages or needs.prefixes:
                 state = self._ask(needs)
@@ -191,8 +200,8 @@ class Worker:
             state.listings.update({prefix: [] for prefix in lacks.prefixes})
             self._learn(state)
             self._lacking |= lacks.pages
-            if any(lacks) and signal.getitimer(signal.ITIMER_REAL)[0] > GUESSING_S_MAX:
-                signal.setitimer(signal.ITIMER_REAL, GUESSING_S_MAX)
+            if any(lacks) and signal.getitimer(signal.ITIMER_REAL)[0] > SPECULATIVE_RUN_S_MAX:
+                signal.setitimer(signal.ITIMER_REAL, SPECULATIVE_RUN_S_MAX)
         return self._lacking.isdisjoint(missing.pages.items())
 
     def _learn(self, state: State) -> None:
@@ -205,7 +214,8 @@ class Worker:
     def _listeners(self, channel: bytes) -> int:
         counts = self._job.state.listeners
         if channel not in counts:
-            counts.update(self._ask(Needs(set(), set(), set(), {channel})).listeners)
+            needs = Needs(names=set(), pages=set(), prefixes=set(), channels={channel})
+            counts.update(self._ask(needs).listeners)
         return counts[channel]
 
     def _ask(self, question: Needs | Guess | CursorQuestion) -> Any:
@@ -236,11 +246,11 @@ def main(arguments: Sequence[str]) -> None:
         while channel.has_message(idle_s_max):
             os.write(receipts, b".")
             job = channel.receive()
-            signal.setitimer(signal.ITIMER_REAL, job.seconds_max)
+            signal.setitimer(signal.ITIMER_REAL, job.run_s_max)
             outcome = worker.carry_out(job)
             signal.setitimer(signal.ITIMER_REAL, 0)
             channel.send(outcome)
-            worker.tidy()
+            worker.clean_up()
 
 
 if __name__ == "__main__":

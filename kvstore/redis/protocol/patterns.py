@@ -60,7 +60,8 @@ def matcher(pattern: bytes) -> Callable[[bytes], bool]:
 
 def _pieces(pattern: bytes) -> list[re.Pattern[bytes]]:
     """Split a pattern at ``*`` into regexes. The last regex is anchored at the name's end."""
-    pieces, at = [b""], 0
+    pieces = [b""]
+    at = 0
     while at < len(pattern):
         one = pattern[at : at + 1]
         at += 1
@@ -87,7 +88,8 @@ def _set_at(pattern: bytes, at: int) -> tuple[bytes, int]:
     An unclosed class extends to the end of the pattern. A range may be given in either order.
     """
     negated = pattern[at : at + 1] == b"^"
-    at += negated
+    if negated:
+        at += 1
     letters: set[int] = set()
     while at < len(pattern) and pattern[at] != ord("]"):
         if pattern[at] == ord("\\") and at + 1 < len(pattern):
@@ -102,7 +104,8 @@ def _set_at(pattern: bytes, at: int) -> tuple[bytes, int]:
             at += 1
     letters = letters ^ set(range(256)) if negated else letters
     inside = b"".join([b"\\x%02x" % letter for letter in sorted(letters)])
-    return b"[" + inside + b"]" if letters else b"(?!)", at + 1
+    regex = b"[" + inside + b"]" if letters else b"(?!)"  # an empty class matches nothing
+    return regex, at + 1
 
 
 def literal_prefix(pattern: bytes) -> bytes:

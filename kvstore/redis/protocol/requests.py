@@ -74,7 +74,10 @@ class RequestReader:
             return None
         if self._parts:
             self._data = b"".join([self._data[self._at :], *self._parts])
-            self._at, self._parts, self._parts_bytes, self._awaited_bytes = 0, [], 0, 0
+            self._at = 0
+            self._parts = []
+            self._parts_bytes = 0
+            self._awaited_bytes = 0
         while not self._missing:
             line = self._line()
             if line is None:
@@ -90,7 +93,8 @@ class RequestReader:
                 raise ProtocolError("invalid multibulk length")
             self._missing = max(0, int(line[1:]))
             self._bytes = 0
-        data, at = self._data, self._at
+        data = self._data
+        at = self._at
         while self._missing:
             if self._length is None:
                 head = _LENGTH(data, at)
@@ -98,18 +102,23 @@ class RequestReader:
                     self._at = at
                     self._refuse_length()
                     return None
-                self._length, at = int(head[1]), head.end()
+                self._length = int(head[1])
+                at = head.end()
                 self._bytes += self._length
                 if self._bytes > REQUEST_BYTES_MAX:
                     raise ProtocolError("invalid bulk length")
             end = at + self._length
             if len(data) < end + 2:
-                self._at, self._awaited_bytes = at, end + 2 - len(data)
+                self._at = at
+                self._awaited_bytes = end + 2 - len(data)
                 return None
             self._arguments.append(data[at:end])
-            at, self._length, self._missing = end + 2, None, self._missing - 1
+            at = end + 2
+            self._length = None
+            self._missing = self._missing - 1
         self._at = at
-        arguments, self._arguments = self._arguments, []
+        arguments = self._arguments
+        self._arguments = []
         return arguments
 
     def _refuse_length(self) -> None:
@@ -141,7 +150,9 @@ def split_words(line: bytes) -> list[bytes]:
     Raises:
         ProtocolError: a quote is not closed.
     """
-    words, at, line = [], 0, line.strip()
+    words = []
+    at = 0
+    line = line.strip()
     while at < len(line):
         found = _WORD.match(line, at)
         if found is None:

@@ -62,7 +62,8 @@ async def hello(session: Session, *arguments: bytes) -> Any:
             raise RedisError("NOPROTO unsupported protocol version")
         protocol = int(arguments[0])
         options = Options(arguments[1:])
-        password, name = options.values("AUTH", 2), options.value("SETNAME")
+        password = options.values("AUTH", 2)
+        name = options.value("SETNAME")
         options.end()
         if password is not None:
             await _sign_in(session, password[1])
@@ -97,9 +98,13 @@ async def select(session: Session, number: bytes) -> Any:
 async def reset(session: Session) -> Any:
     """RESET."""
     session.unsubscribe_all()
-    session.queued, session.queue_fault, session.number, session.protocol = None, False, 0, 2
+    session.queued = None
+    session.has_queue_error = False
+    session.number = 0
+    session.protocol = 2
     session.watched.clear()
-    session.name, session.realm = b"", None
+    session.name = b""
+    session.realm = None
     return Status("RESET")
 
 
@@ -123,7 +128,7 @@ async def client(session: Session, what: bytes, *rest: bytes) -> Any:
             return _line_of(session)
         case b"LIST":
             ids = {integer(one) for one in rest[1:]} if rest and rest[0].upper() == b"ID" else None
-            shown = [one for one in _own(session) if ids is None or one.id in ids]
+            shown = [one for one in _visible_sessions(session) if ids is None or one.id in ids]
             return b"".join(_line_of(one) + b"\n" for one in shown)
         case b"KILL":
             return _kill(session, rest)
@@ -139,7 +144,7 @@ def _set_name(session: Session, name: bytes) -> None:
     session.name = name
 
 
-def _own(session: Session) -> list[Session]:
+def _visible_sessions(session: Session) -> list[Session]:
     """Return the sessions with the same access token, the only ones a client may list or kill."""
     return [one for one in session.gateway.sessions.values() if one.realm is session.realm]
 
@@ -172,16 +177,18 @@ def _line_of(session: Session) -> bytes:
 def _kill(session: Session, rest: Sequence[bytes]) -> Any:
     """CLIENT KILL address, or [ID id] [ADDR address] [LADDR address] [SKIPME yes | no]."""
     options = Options(rest if len(rest) > 1 else (b"ADDR", *rest))
-    address, local, number = options.value("ADDR"), options.value("LADDR"), options.value("ID")
-    spares = options.value_or("SKIPME", b"yes").lower() == b"yes" and len(rest) > 1
+    address = options.value("ADDR")
+    local = options.value("LADDR")
+    number = options.value("ID")
+    skips_self = options.value_or("SKIPME", b"yes").lower() == b"yes" and len(rest) > 1
     options.end()
     found = [
         one
-        for one in _own(session)
+        for one in _visible_sessions(session)
         if address in (None, one.address("peername").encode())
         and local in (None, one.address("sockname").encode())
         and (number is None or one.id == integer(number))
-        and not (spares and one is session)
+        and not (skips_self and one is session)
     ]
     for one in found:
         one.close()
@@ -196,7 +203,7 @@ async def _unblock(session: Session, number: int, reason: bytes = b"TIMEOUT") ->
     """CLIENT UNBLOCK id [TIMEOUT | ERROR]; returns whether a command was unblocked."""
     if reason.upper() not in (b"TIMEOUT", b"ERROR"):
         raise RedisError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
-    blocked = next((one.blocked for one in _own(session) if one.id == number), None)
+    blocked = next((one.blocked for one in _visible_sessions(session) if one.id == number), None)
     if blocked is None:
         return False
     is_error = reason.upper() == b"ERROR"

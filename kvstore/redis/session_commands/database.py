@@ -68,13 +68,15 @@ async def scan(session: Session, cursor: bytes, *rest: bytes) -> Any:
     """SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]."""
     database = session.database
     wanted = Scan.read(database.cursors, cursor, rest, typed=True)
-    prefix, after = literal_prefix(wanted.pattern), b""
-    if (place := wanted.behind(IN_STORE)) is not None:
+    prefix = literal_prefix(wanted.pattern)
+    after = b""
+    if (place := wanted.position(IN_STORE)) is not None:
         old, after = decode_fields(place)
         if prefix.startswith(old):
             prefix = old
         else:  # the pattern has changed: the scan begins again, with all keys
-            prefix = after = b""
+            prefix = b""
+            after = b""
     names, after = await database.page(after, wanted.number, prefix)
     names = [*filter(matcher(wanted.pattern), names)]
     if wanted.kind is not None:

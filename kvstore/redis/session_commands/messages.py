@@ -14,7 +14,7 @@ from kvstore.redis.session_table import session_command, unknown
 if TYPE_CHECKING:
     from kvstore.redis.session import Session
 
-LEFT_ALL_S: Final = 0.02
+LAST_UNSUBSCRIBE_DELAY_S: Final = 0.02
 """Delay of the reply that confirms a client's last unsubscription, unless the client sends more.
 
 If the listener thread of redis-py (`run_in_thread`) gets this reply before it is told to stop, it
@@ -27,13 +27,13 @@ def _subscriber(name: str, *, patterns: bool) -> None:
         if patterns and session.database.spread:
             raise RedisError(f"ERR {name.upper()} needs a database that is not spread")
         answers = []
-        places = _places(session, patterns=patterns)
+        subscribers = _subscribers(session, patterns=patterns)
         own = session.patterns if patterns else session.channels
         for one in names:
             if patterns:
                 matcher(one)  # raises if it is too long
             await _listen(session, one)
-            places[one][session.receive] = None
+            subscribers[one][session.receive] = None
             own[one] = None
             count = len(session.channels) + len(session.patterns)
             answers.append(Push([name.encode(), one, count]))
@@ -57,24 +57,24 @@ async def _listen(session: Session, channel: bytes) -> None:
 def _unsubscriber(name: str, *, patterns: bool) -> None:
     async def run(session: Session, *names: bytes) -> Any:
         answers = []
-        places = _places(session, patterns=patterns)
+        subscribers = _subscribers(session, patterns=patterns)
         own = session.patterns if patterns else session.channels
         for one in names or tuple(own) or (None,):
             if one is not None and one in own:
                 del own[one]
-                places[one].pop(session.receive, None)
-                if not places[one]:
-                    del places[one]
+                subscribers[one].pop(session.receive, None)
+                if not subscribers[one]:
+                    del subscribers[one]
             count = len(session.channels) + len(session.patterns)
             answers.append(Push([name.encode(), one, count]))
         if not (session.channels or session.patterns):
-            await session.pause(LEFT_ALL_S)
+            await session.pause(LAST_UNSUBSCRIBE_DELAY_S)
         return answers
 
     session_command(name, -1, in_multi="never", many=True)(run)
 
 
-def _places(session: Session, *, patterns: bool) -> Any:
+def _subscribers(session: Session, *, patterns: bool) -> Any:
     subscriptions = session.database.subscriptions
     return subscriptions.patterns if patterns else subscriptions.channels
 

@@ -72,7 +72,7 @@ async def time_(session: Session) -> Any:
     """TIME."""
     assert session.realm is not None
     clock = session.realm.store.clock
-    await clock.follow(tag_of(session.number))
+    await clock.refresh(tag_of(session.number))
     now_us = clock.now_us()
     return [b"%d" % (now_us // 1_000_000), b"%d" % (now_us % 1_000_000)]
 
@@ -114,7 +114,7 @@ async def command(_: Session, *words: bytes) -> Any:
         return [name.encode() for name in COMMANDS | SESSION_COMMANDS]
     if what == b"GETKEYS" and len(words) > 1:
         known = COMMANDS.get(words[1].decode("latin-1").lower())
-        if known is None or not known.takes(len(words) - 2):
+        if known is None or not known.accepts(len(words) - 2):
             raise RedisError("ERR Invalid command specified")
         keys = known.keys_of(words[2:])
         if not keys:

@@ -21,7 +21,8 @@ async def multi(session: Session) -> Any:
     """MULTI."""
     if session.queued is not None:
         raise RedisError("ERR MULTI calls can not be nested")
-    session.queued, session.queue_fault = [], False
+    session.queued = []
+    session.has_queue_error = False
     return OK
 
 
@@ -58,11 +59,12 @@ async def exec_(session: Session) -> Any:
     """EXEC."""
     if session.queued is None:
         raise RedisError("ERR EXEC without MULTI")
-    queued, watched = session.queued, dict(session.watched)
+    queued = session.queued
+    watched = dict(session.watched)
     calls: list[Call] = [(one, rest) for one, rest in queued if isinstance(one, Command)]
     session.queued = None
     session.watched.clear()
-    if session.queue_fault:
+    if session.has_queue_error:
         raise RedisError("EXECABORT Transaction discarded because of previous errors.")
     answers: Any = []
     if calls or watched:
@@ -79,7 +81,8 @@ async def exec_(session: Session) -> Any:
 def _number_of(session: Session, queued: list[Call | tuple[SessionCommand, list[bytes]]]) -> int:
     """Return the database that the queued commands use, given any queued ``SELECT``."""
     assert session.realm is not None
-    number, numbers = session.number, set()
+    number = session.number
+    numbers = set()
     for one, rest in queued:
         if isinstance(one, Command):
             numbers.add(number)

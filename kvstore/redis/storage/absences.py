@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 ABSENCE_MS: Final = 600_000
 
-MADE_MAX: Final = 256
+CREATED_KEYS_MAX: Final = 256
 """A batch that creates more keys than this deletes only the absence record `ALL`."""
 
 
@@ -85,12 +85,14 @@ def writes_of(tx: Transaction, versions: Mapping[bytes, bytes], tag: bytes) -> l
         versions: The read set, with the version of each key.
         tag: The prefix of all stored keys of the Redis partition in which `tx` runs.
     """
-    made = [name for name, head in tx.heads.items() if head is not None and not versions.get(name)]
-    if not made and not tx.absences:
+    created = [
+        name for name, head in tx.heads.items() if head is not None and not versions.get(name)
+    ]
+    if not created and not tx.absences:
         return []
     expected = {name: tx.cache.absences[name] for name in tx.absences}
     deletes = [
         Delete(tag + ABSENCE + name, expected.pop(name, None))
-        for name in (made if len(made) <= MADE_MAX else [ALL])
+        for name in (created if len(created) <= CREATED_KEYS_MAX else [ALL])
     ]
     return [*deletes, *[Check(tag + ABSENCE + name, one) for name, one in expected.items()]]

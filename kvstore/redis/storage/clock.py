@@ -18,10 +18,10 @@ from kvstore.redis.storage.records import CLOCK
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient
 
-FOLLOW_S: Final = 60.0
+MEASURE_INTERVAL_S: Final = 60.0
 """The interval between two measurements of the nodes' clock."""
 
-LOOKS: Final = 3
+SAMPLES: Final = 3
 """Number of samples in a measurement. Each sample is too high by the latency of its write, which
 for the first one includes connecting. So the lowest sample is the best."""
 
@@ -39,8 +39,8 @@ class Clock:
         self._client = client
         self._offset_us = time.time_ns() // 1_000 - _monotonic_us()
         """The nodes' clock minus our monotonic clock; at first estimated from our wall clock."""
-        self._until = 0.0
-        self._looking: asyncio.Task[None] | None = None
+        self._fresh_until = 0.0
+        self._measuring: asyncio.Task[None] | None = None
 
     def now_us(self) -> int:
         """Return the time in microseconds since 1970."""
@@ -50,7 +50,7 @@ class Clock:
         """Return the time in milliseconds since 1970."""
         return self.now_us() // 1_000
 
-    async def follow(self, tag: bytes) -> None:
+    async def refresh(self, tag: bytes) -> None:
         """Refresh this gateway's estimate of the storage nodes' time, if the estimate is stale.
 
         Callers wait only for the very first measurement. Later ones run in the background.
@@ -59,36 +59,36 @@ class Clock:
             tag: Key prefix for the temporary record that is written to measure the time. The
                 client's access token must allow writes under this prefix.
         """
-        if time.monotonic() < self._until:
+        if time.monotonic() < self._fresh_until:
             return
-        is_first = not self._until
-        if self._looking is None or self._looking.done():
-            self._looking = asyncio.create_task(self._look(tag + CLOCK))
+        is_first = not self._fresh_until
+        if self._measuring is None or self._measuring.done():
+            self._measuring = asyncio.create_task(self._measure(tag + CLOCK))
         if is_first:
-            await asyncio.shield(self._looking)
+            await asyncio.shield(self._measuring)
 
-    async def _look(self, key: bytes) -> None:
+    async def _measure(self, key: bytes) -> None:
         offsets_us = []
         try:
-            for _ in range(LOOKS):
+            for _ in range(SAMPLES):
                 begin_us = _monotonic_us()
-                await self._client.put(key, None, ttl=FOLLOW_S)
+                await self._client.put(key, None, ttl=MEASURE_INTERVAL_S)
                 entry = await self._client.get_entry(key)
                 if entry is not None and entry.expires_at is not None:
                     written = entry.expires_at - _EPOCH
-                    then_us = written.total_seconds() * 1e6 - FOLLOW_S * 1e6
+                    then_us = written.total_seconds() * 1e6 - MEASURE_INTERVAL_S * 1e6
                     offsets_us.append(int(then_us) - begin_us)
         except KVError:  # a token that may not write here needs no times to live
             pass
         if offsets_us:
             self._offset_us = min(offsets_us)
-        self._until = time.monotonic() + FOLLOW_S
+        self._fresh_until = time.monotonic() + MEASURE_INTERVAL_S
 
     async def close(self) -> None:
         """Cancel a running measurement."""
-        if self._looking is not None:
-            self._looking.cancel()
-            await asyncio.gather(self._looking, return_exceptions=True)
+        if self._measuring is not None:
+            self._measuring.cancel()
+            await asyncio.gather(self._measuring, return_exceptions=True)
 
 
 def _monotonic_us() -> int:

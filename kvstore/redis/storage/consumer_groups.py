@@ -13,14 +13,15 @@ import msgspec
 
 from kvstore.redis.storage import tree
 from kvstore.redis.storage.records import encode
-from kvstore.redis.storage.streams import FACTS, FIRST_ID, LAST_ID, PENDING, Stream
+from kvstore.redis.storage.streams import FIRST_ID, LAST_ID, METADATA, PENDING, Stream
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-_GROUP, _CONSUMER = b"g", b"h"
+_GROUP = b"g"
+_CONSUMER = b"h"
 
-_PAGE: Final = 500
+_FIRST_READ_ENTRIES: Final = 500
 """Number of entries in the first read of a prefix scan. Each further read doubles it."""
 
 
@@ -55,20 +56,20 @@ class Group:
     def __init__(self, stream: Stream, name: bytes) -> None:
         self.stream: Final = stream
         self.name: Final = name
-        self._own = len(name).to_bytes(4) + name
-        packed = tree.find(stream, stream.roots[FACTS], _GROUP + name)[1]
+        self._prefix = len(name).to_bytes(4) + name
+        packed = tree.find(stream, stream.roots[METADATA], _GROUP + name)[1]
         self.progress = None if packed is None else _decode_progress(packed)
 
     def advance(self, progress: Progress) -> None:
         """Store the group's read position. This creates the group if it does not exist."""
         self.progress = progress
-        self.stream.change(FACTS, {_GROUP + self.name: encode(progress)})
+        self.stream.change(METADATA, {_GROUP + self.name: encode(progress)})
 
     def destroy(self) -> None:
         """Remove the group with its consumers."""
-        consumers = [_CONSUMER + self._own + name for name in self.consumers()]
+        consumers = [_CONSUMER + self._prefix + name for name in self.consumers()]
         self.change({id_: None for id_, _ in self.pending()})
-        self.stream.change(FACTS, dict.fromkeys([_GROUP + self.name, *consumers]))
+        self.stream.change(METADATA, dict.fromkeys([_GROUP + self.name, *consumers]))
         self.progress = None
 
     def lag(self) -> int | None:
@@ -78,7 +79,7 @@ class Group:
         if added and (self.progress.entries < 0 or self.stream.has_gaps_after(self.progress.last)):
             read = self.stream.added_until(self.progress.last)
             return None if read is None else added - read
-        return added and added - self.progress.entries
+        return added - self.progress.entries if added else 0
 
     def deliver(self, count: int) -> list[tuple[bytes, bytes]]:
         """Return up to `count` undelivered entries (0: all), and advance the read position."""
@@ -100,19 +101,19 @@ class Group:
 
     def consumers(self) -> dict[bytes, int]:
         """Return all consumers, with the Unix milliseconds when each was last seen."""
-        found = _below(self.stream, FACTS, _CONSUMER + self._own)
+        found = _scan_prefix(self.stream, METADATA, _CONSUMER + self._prefix)
         return {name: _decode_time(packed) for name, packed in found}
 
-    def see(self, consumer: bytes) -> None:
+    def touch_consumer(self, consumer: bytes) -> None:
         """Set a consumer's last-seen time to now. This creates the consumer if it is new."""
         seen = encode(self.stream.tx.now_ms)
-        self.stream.change(FACTS, {_CONSUMER + self._own + consumer: seen})
+        self.stream.change(METADATA, {_CONSUMER + self._prefix + consumer: seen})
 
     def forget(self, consumer: bytes) -> int:
         """Remove a consumer and its pending entries, and return the number of those entries."""
         gone = [id_ for id_, one in self.pending() if one.consumer == consumer]
         self.change(dict.fromkeys(gone))
-        self.stream.change(FACTS, {_CONSUMER + self._own + consumer: None})
+        self.stream.change(METADATA, {_CONSUMER + self._prefix + consumer: None})
         return len(gone)
 
     # -- pending entries -----------------------------------------------------------------------
@@ -121,35 +122,36 @@ class Group:
         self, first: bytes = FIRST_ID, last: bytes = LAST_ID
     ) -> Iterator[tuple[bytes, Delivery]]:
         """Yield pending entries in the order of their ids."""
-        for id_, packed in _below(self.stream, PENDING, self._own, first, last + b"\0"):
+        for id_, packed in _scan_prefix(self.stream, PENDING, self._prefix, first, last + b"\0"):
             yield id_, _decode_delivery(packed)
 
     def pending_count(self) -> int:
         """Return how many entries are pending."""
         root = self.stream.roots[PENDING]
-        start = tree.find(self.stream, root, self._own)[0]
-        return tree.find(self.stream, root, self._own + LAST_ID + b"\0")[0] - start
+        start = tree.find(self.stream, root, self._prefix)[0]
+        return tree.find(self.stream, root, self._prefix + LAST_ID + b"\0")[0] - start
 
     def deliveries(self, ids: Iterable[bytes]) -> dict[bytes, Delivery]:
         """Return the delivery records of the ids that are pending, by id."""
-        keys = [self._own + id_ for id_ in ids]
+        keys = [self._prefix + id_ for id_ in ids]
         found = tree.values_of(self.stream, self.stream.roots[PENDING], keys)
-        return {key[len(self._own) :]: _decode_delivery(one) for key, one in found.items()}
+        return {key[len(self._prefix) :]: _decode_delivery(one) for key, one in found.items()}
 
     def change(self, deliveries: Mapping[bytes, Delivery | None]) -> None:
         """Update the group's pending entries. A value of None removes the entry."""
         changes = {
-            self._own + id_: None if one is None else encode(one) for id_, one in deliveries.items()
+            self._prefix + id_: None if one is None else encode(one)
+            for id_, one in deliveries.items()
         }
         self.stream.change(PENDING, changes)
 
 
 def groups_of(stream: Stream) -> list[Group]:
     """Return the consumer groups of a stream, sorted by name."""
-    return [Group(stream, name) for name, _ in _below(stream, FACTS, _GROUP)]
+    return [Group(stream, name) for name, _ in _scan_prefix(stream, METADATA, _GROUP)]
 
 
-def _below(
+def _scan_prefix(
     stream: Stream, which: int, prefix: bytes, first: bytes = b"", last: bytes | None = None
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the key-value pairs under a key prefix in one of a stream's index trees.
@@ -159,7 +161,7 @@ def _below(
     """
     root = stream.roots[which]
     at = tree.find(stream, root, prefix + first)[0]
-    number = _PAGE
+    number = _FIRST_READ_ENTRIES
     while part := tree.entries(stream, root, at, min(at + number, tree.count(root))):
         for key, value in part:
             if not key.startswith(prefix) or (last is not None and key >= prefix + last):

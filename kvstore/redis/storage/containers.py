@@ -61,7 +61,8 @@ class Container:
         self.tx = tx
         self.name = name
         self.expires_at_ms = 0 if head is None else head.expires_at_ms
-        self._id, self._clock = value.id, value.clock
+        self._id = value.id
+        self._clock = value.clock
         self.roots = [*value.roots, *[tree.EMPTY] * (self.trees - len(value.roots))]
 
     def __len__(self) -> int:
@@ -81,14 +82,14 @@ class Container:
         if not self._id:
             self._id = self.tx.create(self.name)
         if not number:
-            number = self._tick()
+            number = self._new_page_number()
         revision = _revision_of(node)
         if node.long_bytes > tree.PAGE_BYTES:
             _check_length(revision, node)
         self.tx.pages[self._id, number] = revision, node
         return [number, revision, tree.count(node)]
 
-    def _tick(self) -> int:
+    def _new_page_number(self) -> int:
         """Allocate a page number. It is time-based, so a restored backup does not reuse numbers."""
         self._clock = max(self._clock + 1, self.tx.begun_ms)
         return self._clock
@@ -113,11 +114,12 @@ class Container:
         """
         if number < -REPEATED_MAX:
             raise RedisError("ERR value is out of range")
-        chance, places = Random(self.tx.seed), range(len(self))
+        generator = Random(self.tx.seed)
+        places = range(len(self))
         if number >= 0 or not places:
-            chosen = chance.sample(places, max(0, min(number, len(places))))
+            chosen = generator.sample(places, max(0, min(number, len(places))))
         else:
-            chosen = chance.choices(places, k=-number)
+            chosen = generator.choices(places, k=-number)
         if len(chosen) > len(places) // 16:  # nearly all pages are needed anyway
             entries = self.entries()
             return [entries[at] for at in chosen]
@@ -138,7 +140,8 @@ class Container:
             self.tx.delete(self.name)
             if self._id:
                 self.tx.owners[self._id] = None
-            self._id, self.expires_at_ms = b"", 0
+            self._id = b""
+            self.expires_at_ms = 0
             return
         if self.can_block and self.tx.find(self.name) is None:
             self.tx.filled[self.name] = None
@@ -147,7 +150,9 @@ class Container:
 
     def copy(self, source: Self) -> None:
         """Replace this collection with a copy of another one, including its expiry time."""
-        self._id, self._clock, self.expires_at_ms = b"", 0, source.expires_at_ms
+        self._id = b""
+        self._clock = 0
+        self.expires_at_ms = source.expires_at_ms
         self.roots = [tree.EMPTY] * self.trees
         self.tx.delete(self.name)
         for which in reversed(range(self.trees)):
@@ -183,18 +188,19 @@ class List(Container):
         while done < end and not 0 < most <= len(positions):
             # Each window may cost a request and another run, so the windows grow fast.
             stop = min(max(FIRST_SEARCH_ITEMS, 8 * done), end) if most else end
-            first, last = (length - stop, length - done) if backward else (done, stop)
+            first = length - stop if backward else done
+            last = length - done if backward else stop
             found = [at for at, one in enumerate(self.items(first, last), first) if one == item]
             positions += reversed(found) if backward else found
             done = stop
         return positions[: most or None]
 
-    def take(self, at: int, number: int = 1) -> list[bytes]:
+    def pop(self, at: int, number: int = 1) -> list[bytes]:
         """Remove and return up to `number` items, starting at position `at`."""
-        taken = self.items(at, at + number)
-        if taken:
-            self.splice(at, len(taken))
-        return taken
+        popped = self.items(at, at + number)
+        if popped:
+            self.splice(at, len(popped))
+        return popped
 
 
 class LongString(List):
@@ -220,7 +226,8 @@ class Hash(Container):
 
     def update(self, entries: Mapping[bytes, bytes | None]) -> int:
         """Set fields, removing those whose value is None. Return the change in length."""
-        old, before = self.values_of(entries), len(self)
+        old = self.values_of(entries)
+        before = len(self)
         changes = {field: value for field, value in entries.items() if old.get(field) != value}
         if changes:
             self.roots[0] = tree.update(self, self.roots[0], changes)
@@ -237,8 +244,9 @@ class Hash(Container):
 
     def after(self, field: bytes, number: int) -> list[Entry]:
         """Return up to `number` entries that sort after `field`, which need not exist."""
-        at, there = tree.find(self, self.roots[0], field)
-        at += there is not None
+        at, value = tree.find(self, self.roots[0], field)
+        if value is not None:
+            at += 1
         return self.entries(at, at + number)
 
 
@@ -269,7 +277,8 @@ class SortedSet(Container):
 
     def update(self, scores: Mapping[bytes, float | None]) -> int:
         """Set scores, removing members whose score is None. Return the change in length."""
-        old, before = tree.values_of(self, self.roots[0], scores), len(self)
+        old = tree.values_of(self, self.roots[0], scores)
+        before = len(self)
         members: dict[bytes, bytes | None] = {}
         ranked: dict[bytes, bytes | None] = {}
         for member, score in scores.items():
@@ -310,8 +319,9 @@ class SortedSet(Container):
 
     def after(self, member: bytes, number: int) -> list[Entry]:
         """Return up to `number` members that sort bytewise after `member`, with packed scores."""
-        at, there = tree.find(self, self.roots[0], member)
-        at += there is not None
+        at, score = tree.find(self, self.roots[0], member)
+        if score is not None:
+            at += 1
         return self.entries(at, at + number)
 
 

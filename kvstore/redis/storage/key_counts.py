@@ -73,7 +73,8 @@ class KeyCounts:
         """Update the key count of one database. Return the number of store records scanned."""
         # The partitions of a spread database share only the beginning of their tags.
         prefix = tag_of(number)[:-1] + b":" if number in self._spread else tag_of(number) + HEAD
-        keys = records = 0
+        keys = 0
+        records = 0
         cursor = None
         try:
             while True:

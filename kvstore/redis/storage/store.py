@@ -121,7 +121,8 @@ class Store:
             KVError: nothing was written.
         """
         self.batches += 1
-        batch, key = Atomic(writes), writes[0].key
+        batch = Atomic(writes)
+        key = writes[0].key
         outcome = await self._driver.carry_out(batch, key, self._driver.deadline(None))
         for _ in range(SETTLING_ATTEMPTS_MAX):
             if type(outcome) is not Unsettled:

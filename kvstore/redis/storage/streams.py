@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 FIRST_ID: Final = bytes(16)
 LAST_ID: Final = b"\xff" * 16
 
-ENTRIES, FACTS, PENDING = 0, 1, 2
+ENTRIES = 0
+METADATA = 1
+PENDING = 2
 """Indices of a stream's trees: entries, metadata, and unacknowledged deliveries."""
 
 _STATE: Final = b""
@@ -51,7 +53,7 @@ class Stream(Hash):
     can_block = True
 
     @property
-    def is_there(self) -> bool:
+    def exists(self) -> bool:
         """Whether the key exists, perhaps without entries."""
         return self.tx.find(self.name) is not None
 
@@ -62,7 +64,7 @@ class Stream(Hash):
         Earlier releases added entries without updating this metadata, so it is corrected for those
         entries.
         """
-        packed = tree.find(self, self.roots[FACTS], _STATE)[1]
+        packed = tree.find(self, self.roots[METADATA], _STATE)[1]
         state = State(added=len(self)) if packed is None else _decode_state(packed)
         newest = tree.last_key(self, self.roots[ENTRIES])
         if newest > state.last:
@@ -71,12 +73,12 @@ class Stream(Hash):
 
     @state.setter
     def state(self, state: State) -> None:
-        self.change(FACTS, {_STATE: encode(state)})
+        self.change(METADATA, {_STATE: encode(state)})
 
     def change(self, which: int, changes: Mapping[bytes, bytes | None]) -> None:
         """Apply changes to one of the stream's B+ trees. A value of None removes its key.
 
-        `which` selects the tree: `ENTRIES`, `FACTS` (metadata) or `PENDING`.
+        `which` selects the tree: `ENTRIES`, `METADATA` (metadata) or `PENDING`.
         """
         self.roots[which] = tree.update(self, self.roots[which], changes)
         self.save()
@@ -95,11 +97,12 @@ class Stream(Hash):
 
     def remove(self, *ids: bytes) -> int:
         """Remove the entries with these ids, and return how many existed."""
-        there, state = self.values_of(ids), self.state
-        if there:
-            self.change(ENTRIES, dict.fromkeys(there))
-            self.state = State(state.last, max(state.deleted, *there), state.added)
-        return len(there)
+        existing = self.values_of(ids)
+        state = self.state
+        if existing:
+            self.change(ENTRIES, dict.fromkeys(existing))
+            self.state = State(state.last, max(state.deleted, *existing), state.added)
+        return len(existing)
 
     def trim(self, number: int) -> int:
         """Remove the `number` oldest entries, and return that number (0 if it is negative)."""
@@ -114,7 +117,7 @@ class Stream(Hash):
         start = tree.find(self, self.roots[ENTRIES], first)[0]
         return start, max(start, tree.find(self, self.roots[ENTRIES], last + b"\0")[0])
 
-    def logged(self, start: int, stop: int) -> list[list[object]]:
+    def shown_entries(self, start: int, stop: int) -> list[list[object]]:
         """Return the entries at the positions `start:stop`, formatted for a reply."""
         return [shown_entry(id_, packed) for id_, packed in self.entries(start, stop)]
 
@@ -126,7 +129,8 @@ class Stream(Hash):
         first = self.entries(0, 1)
         if id_ > state.last or first[0][0] < id_ or first[0][0] <= state.deleted:
             return None
-        return state.added - len(self) + (id_ == first[0][0])
+        removed = state.added - len(self)
+        return removed + 1 if id_ == first[0][0] else removed
 
     def has_gaps_after(self, id_: bytes) -> bool:
         """Whether an entry with this id or a later one was deleted, other than by trimming."""
@@ -189,7 +193,7 @@ def read_interval(low: bytes, high: bytes) -> tuple[bytes, bytes]:
     bounds = []
     for text, number, step, which in ((low, 0, 1, "start"), (high, 2**64 - 1, -1, "end")):
         is_open = text.startswith(b"(")
-        id_ = ends[text] if text in ends else read_id(text[is_open:], number)
+        id_ = ends[text] if text in ends else read_id(text.removeprefix(b"("), number)
         bound = moved(id_, step) if is_open else id_
         if bound is None:
             raise RedisError(f"ERR invalid {which} ID for the interval")

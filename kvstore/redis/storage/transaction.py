@@ -198,7 +198,8 @@ class Transaction:
         nodes: list[Node] = []
         for (collection, _), written in self.pages.items():
             if written is not None:
-                (before if collection in self.created else nodes).append(written[1])
+                destination = before if collection in self.created else nodes
+                destination.append(written[1])
         published = sum([len(text) for _, text in self.messages]) if self.messages else 0
         overflow = max(0, published - VALUE_BYTES_MAX)
         length = VALUE_BYTES_MAX if overflow else 8 * published

@@ -85,8 +85,8 @@ def find(pages: Pages, node: Node, key: bytes) -> tuple[int, bytes | None]:
         before += sum(map(_entries_below, node.values[:child]))
         (node,) = pages.read(node.values[child : child + 1])
     at = bisect_left(node.keys, key)
-    there = at < len(node.keys) and node.keys[at] == key
-    return before + at, node.values[at] if there else None
+    exists = at < len(node.keys) and node.keys[at] == key
+    return before + at, node.values[at] if exists else None
 
 
 def last_key(pages: Pages, node: Node) -> bytes:
@@ -102,8 +102,8 @@ def values_of(pages: Pages, root: Node, keys: Iterable[bytes]) -> dict[bytes, by
     for _ in range(root.level):
         parts = [
             (node.values[index], part)
-            for node, all_ in nodes
-            for index, part in _by_child(node, all_)
+            for node, node_keys in nodes
+            for index, part in _by_child(node, node_keys)
         ]
         children = pages.read([ref for ref, _ in parts])
         nodes = [(child, part) for child, (_, part) in zip(children, parts, strict=True)]
@@ -123,7 +123,8 @@ def entries(pages: Pages, node: Node, start: int, stop: int) -> list[Entry]:
     if not node.level:
         return list(zip(node.keys[start:stop], node.values[start:stop], strict=True))
     ends = _ends(node)
-    first, last = bisect_right(ends, start), bisect_left(ends, stop)
+    first = bisect_right(ends, start)
+    last = bisect_left(ends, stop)
     children = zip(pages.read(node.values[first : last + 1]), [0, *ends][first:], strict=False)
     parts = each(
         lambda one: entries(pages, one[0], max(0, start - one[1]), stop - one[1]), children
@@ -158,7 +159,7 @@ def update(pages: Pages, root: Node, changes: Mapping[bytes, bytes | None]) -> N
 
 def _root_of(pages: Pages, parts: list[Node]) -> Node:
     while len(parts) > 1:
-        parts = _fitting(_parent_of(pages, parts), 0, 0)
+        parts = _split_to_fit(_parent_of(pages, parts), at=0, new=0)
     root = parts[0] if parts else EMPTY
     while root.level and len(root.values) == 1:
         ref = root.values[0]
@@ -169,7 +170,7 @@ def _root_of(pages: Pages, parts: list[Node]) -> Node:
 
 def _parent_of(pages: Pages, children: list[Node]) -> Node:
     """Store nodes as new pages, and return a parent node that refers to them."""
-    return Node(children[0].level + 1, *_store(pages, children, b"", 0))
+    return Node(children[0].level + 1, *_store(pages, children, separator=b"", number=0))
 
 
 def _store(
@@ -218,14 +219,17 @@ def _update(
     pages: Pages, node: Node, keys: list[bytes], changes: Mapping[bytes, bytes | None]
 ) -> list[Node]:
     """Apply the changes for the sorted `keys` to a subtree, and return its replacement nodes."""
-    firsts, values = [*node.keys], [*node.values]
+    firsts = [*node.keys]
+    values = [*node.values]
     if not node.level:
         grows_at_end = not firsts or keys[0] > firsts[-1]
         for key in keys:
-            at, value = bisect_left(firsts, key), changes[key]
-            behind = at + (firsts[at : at + 1] == [key])
-            firsts[at:behind], values[at:behind] = ([], []) if value is None else ([key], [value])
-        return _fitting(Node(0, firsts, values), len(firsts) if grows_at_end else 1, 0)
+            at = bisect_left(firsts, key)
+            value = changes[key]
+            end = at + 1 if firsts[at : at + 1] == [key] else at
+            firsts[at:end] = [] if value is None else [key]
+            values[at:end] = [] if value is None else [value]
+        return _split_to_fit(Node(0, firsts, values), at=len(firsts) if grows_at_end else 1, new=0)
     parts = _by_child(node, keys)
     children = pages.read([node.values[index] for index, _ in parts])
     below = zip(children, parts, strict=True)
@@ -234,7 +238,9 @@ def _update(
         stored = _store(pages, new, node.keys[index], node.values[index][0])
         firsts[index : index + 1], values[index : index + 1] = stored
     grows_at_end = parts[0][0] == len(node.keys) - 1
-    return _fitting(Node(node.level, firsts, values), len(firsts) if grows_at_end else 1, 0)
+    return _split_to_fit(
+        Node(node.level, firsts, values), at=len(firsts) if grows_at_end else 1, new=0
+    )
 
 
 def _by_child(node: Node, keys: list[bytes]) -> list[tuple[int, list[bytes]]]:
@@ -258,14 +264,15 @@ def _splice(pages: Pages, node: Node, at: int, gone: int, new: Sequence[Entry]) 
     if not node.level:
         keys = [*node.keys[:at], *[key for key, _ in new], *node.keys[at + gone :]]
         values = [*node.values[:at], *[value for _, value in new], *node.values[at + gone :]]
-        return _fitting(Node(0, keys, values), at, len(new))
+        return _split_to_fit(Node(0, keys, values), at, len(new))
     ends = _ends(node)
     most = len(ends) - 1
     first = min(most, bisect_right(ends, at) if gone else bisect_left(ends, at))
     last = min(most, max(first, bisect_left(ends, at + gone)))
 
     def replace(index: int) -> tuple[list[bytes], list[Ref]]:
-        ref, end = node.values[index], ends[index]
+        ref = node.values[index]
+        end = ends[index]
         begin = end - ref[2]
         cut = max(0, min(at + gone, end) - max(at, begin))
         added = new if index == first else ()
@@ -276,13 +283,14 @@ def _splice(pages: Pages, node: Node, at: int, gone: int, new: Sequence[Entry]) 
         parts = _splice(pages, child, max(0, at - begin), cut, added)
         return _store(pages, parts, node.keys[index], ref[0])
 
-    keys, refs = [], []
+    keys = []
+    refs = []
     for separators, stored in each(replace, range(first, last + 1)):
         keys += separators
         refs += stored
     keys = [*node.keys[:first], *keys, *node.keys[last + 1 :]]
     values = [*node.values[:first], *refs, *node.values[last + 1 :]]
-    return _fitting(Node(node.level, keys, values), first, len(refs))
+    return _split_to_fit(Node(node.level, keys, values), first, len(refs))
 
 
 def _drop(pages: Pages, ref: Ref, level: int) -> None:
@@ -294,10 +302,11 @@ def _drop(pages: Pages, ref: Ref, level: int) -> None:
 
 
 def _ends(node: Node) -> list[int]:
+    """Return, for each child of an inner node, the position after its last entry."""
     return list(accumulate(map(_entries_below, node.values)))
 
 
-def _fitting(node: Node, at: int, new: int) -> list[Node]:
+def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
     """Split a B-tree node into nodes that each fit a page. An empty node gives an empty list.
 
     `new` is the number of entries that were just inserted at index `at`. If they were inserted at
@@ -343,12 +352,15 @@ def _cuts(sizes: list[int], most: int, fewest: int) -> list[int]:
 
     Each part has at least `fewest` entries and, if possible, at most `most` bytes.
     """
-    cuts, begin, filled = [], 0, 0
+    cuts = []
+    begin = 0
+    filled = 0
     for index, size in enumerate(sizes):
         is_last_chance = index == len(sizes) - fewest
         needed = sum(sizes[index:]) if is_last_chance else size
         if filled + needed > most and begin + fewest <= index <= len(sizes) - fewest:
             cuts.append(index)
-            begin, filled = index, 0
+            begin = index
+            filled = 0
         filled += size
     return cuts
