@@ -97,7 +97,8 @@ class Description:
 
     def _count_repeat(self, value: Any) -> None:
         reference = self._parents[-1], id(value)
-        self._deep_repeats += reference in self._deep_references
+        if reference in self._deep_references:
+            self._deep_repeats += 1
         self._deep_references[reference] = value  # keeps its id from being reused
         if self._deep_repeats > _DEEP_REPEATS_MAX:
             raise RecursionError("too many objects refer to each other")
@@ -114,7 +115,8 @@ class Description:
             return [repr(value)]
         if isinstance(value, re.Pattern):
             return [repr(value.pattern), str(value.flags)]
-        contents, fields = self._contents(value), _fields(value)
+        contents = self._contents(value)
+        fields = _fields(value)
         if contents is None and fields is None:
             self.opaque.append(value)
             return []
@@ -172,7 +174,8 @@ def is_same(one: object, other: object) -> bool:
 
     Objects whose state cannot be read are compared with ``==``.
     """
-    first, second = Description(), Description()
+    first = Description()
+    second = Description()
     return first.of(one) == second.of(other) and first.all_opaque == second.all_opaque
 
 
@@ -181,7 +184,8 @@ def full_name(named: Any) -> str:
     module = named.__module__
     if module in ("__main__", "__mp_main__"):
         main = sys.modules[module]
-        spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", "__main__")
+        spec = getattr(main, "__spec__", None)
+        file = getattr(main, "__file__", "__main__")
         module = PurePath(file).stem if spec is None else spec.name
     return f"{module}.{named.__qualname__}"
 

@@ -128,7 +128,8 @@ class _FunctionDescription(Description):
 
     def _of_configuration(self, value: Any) -> str:
         outer = self.opaque, self.opaque_in_attributes
-        self.opaque, self.opaque_in_attributes = [], []
+        self.opaque = []
+        self.opaque_in_attributes = []
         text = self.of(value)
         self.configuration += self.all_opaque
         self.opaque, self.opaque_in_attributes = outer

@@ -39,7 +39,7 @@ class Call(NamedTuple):
     is below another decorator, which may add or shift arguments. All spellings have one key, so
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
-    def beside(self, version: str) -> Call:
+    def fallback(self, version: str) -> Call:
         """Return a second cache key, for when the entry at `self.key` cannot be used for this call.
 
         That happens if the entry was stored by a call that passed the same arguments differently,

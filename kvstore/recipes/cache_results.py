@@ -63,7 +63,8 @@ class Results:
             return plain
         if "details" not in stored:
             return result
-        details, positions = stored["details"], count()
+        details = stored["details"]
+        positions = count()
         try:
             result = _visit(result, lambda part: _restored(part, details.get(next(positions))))
             if next(positions) != stored["parts"]:
@@ -167,5 +168,6 @@ def _visit(value: Any, change: Callable[[Any], Any]) -> Any:
             field = vars(value).get(name) if _is_model(value) else getattr(value, name, None)
             if (changed := _visit(field, change)) is not field:
                 is_struct = hasattr(value, "__struct_fields__")
-                (force_setattr if is_struct else object.__setattr__)(value, name, changed)
+                set_field = force_setattr if is_struct else object.__setattr__
+                set_field(value, name, changed)
     return change(value)

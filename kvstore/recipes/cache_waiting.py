@@ -25,7 +25,7 @@ from uuid import uuid4
 from kvstore.recipes.aio.line import this_process
 from kvstore.recipes.clock import boot_time
 
-_SILENT_SHARE: Final = 0.6
+_UNRENEWED_SHARE: Final = 0.6
 """Fraction of its time to live after which an unrenewed key that vanishes counts as expired.
 
 Expiry means that the computing process died, whereas deletion means that the function failed.
@@ -80,11 +80,12 @@ class Caller:
         """
         is_running = "computing" in stored
         if self._awaited and stored.get("attempt") != self._awaited["attempt"]:
-            has_died = now - self._renewed_at > _SILENT_SHARE * self._hold_s
+            has_died = now - self._renewed_at > _UNRENEWED_SHARE * self._hold_s
             has_failed = not has_died and stored.get("follows") != self._awaited["attempt"]
             if has_failed or self._has_waited_again:
                 return Step.RUN if is_running else Step.CLAIM_AND_RUN
-            self._awaited, self._has_waited_again = {}, True
+            self._awaited = {}
+            self._has_waited_again = True
         if not is_running:
             return Step.CLAIM
         if stored != self._awaited:

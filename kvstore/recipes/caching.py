@@ -116,7 +116,10 @@ def cached(
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise BadRequest(f"{text} is a generator, which cannot be cached: return a list")
         keys = Keys(function, text, identity_of(function, client) if name is None else "", key)
-        put_operation(keys.key(()), None, seconds, None, "", if_absent=False)  # checks both
+        # Raises if the key or the time to live is invalid.
+        put_operation(
+            keys.key(()), value=None, ttl=seconds, if_version=None, content_type="", if_absent=False
+        )
         calls = _Calls(function, text, keys, client, given, options)
         wrapper = _async_wrapper if inspect.iscoroutinefunction(function) else _blocking_wrapper
         return cast("CachedFunction[P, T]", wrapper(function, calls))
@@ -129,11 +132,15 @@ def _blocking_wrapper(function: Callable[..., Any], calls: _Calls) -> Any:
     def call(*args: Any, **kwargs: Any) -> Any:
         compute = partial(function, *args, **kwargs)
         found = calls.to_get(args, kwargs)
-        return compute() if found is None else found[0].get(found[1], compute)
+        if found is None:
+            return compute()
+        cache, cache_call = found
+        return cache.get(cache_call, compute)
 
     def invalidate(*args: Any, **kwargs: Any) -> None:
         if found := calls.to_invalidate(args, kwargs):
-            found[0].invalidate(found[1].key)
+            cache, cache_call = found
+            cache.invalidate(cache_call.key)
 
     vars(call)["invalidate"] = invalidate
     return call
@@ -144,11 +151,15 @@ def _async_wrapper(function: Callable[..., Any], calls: _Calls) -> Any:
     async def call(*args: Any, **kwargs: Any) -> Any:
         compute = partial(function, *args, **kwargs)
         found = calls.to_get(args, kwargs)
-        return await (compute() if found is None else found[0].get(found[1], compute))
+        if found is None:
+            return await compute()
+        cache, cache_call = found
+        return await cache.get(cache_call, compute)
 
     async def invalidate(*args: Any, **kwargs: Any) -> None:
         if found := calls.to_invalidate(args, kwargs):
-            await found[0].invalidate(found[1].key)
+            cache, cache_call = found
+            await cache.invalidate(cache_call.key)
 
     vars(call)["invalidate"] = invalidate
     return call
@@ -175,9 +186,9 @@ class _Calls:
         self._last: tuple[Any, Any] = None, None
         """The client of the last call, and its cache."""
         # A proxy of a client may be callable too.
-        is_late = callable(client) and not hasattr(type(client), "__getattr__")
-        self._client = client if is_late else lambda: client
-        if not is_late:
+        is_factory = callable(client) and not hasattr(type(client), "__getattr__")
+        self._client = client if is_factory else lambda: client
+        if not is_factory:
             self._check_client(client)
 
     def to_get(self, args: Any, kwargs: Any) -> tuple[Any, Call] | None:
@@ -218,8 +229,10 @@ class _Calls:
         if client is not last_client:
             self._check_client(client)
             if inspect.iscoroutinefunction(self._function):
-                through: Any = client if isinstance(client, AsyncClient) else _InThreads(client)
-                cache = AsyncCache(through, self._name, self._results, **self._options)
+                async_client: Any = (
+                    client if isinstance(client, AsyncClient) else _InThreads(client)
+                )
+                cache = AsyncCache(async_client, self._name, self._results, **self._options)
             else:
                 cache = Cache(client, self._name, self._results, **self._options)
             self._last = client, cache

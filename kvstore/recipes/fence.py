@@ -45,7 +45,7 @@ that was ever locked.
 """
 
 
-def take_with_fence(
+def acquire_with_fence(
     core: ClientCore, deadline: float, put: Put, now_us: int, places: bytes = b""
 ) -> Flow[tuple[str, int] | None]:
     """Create a key if it is absent, and atomically store its next fencing token.
@@ -65,21 +65,23 @@ def take_with_fence(
     """
     yield from core.ready(deadline)
     slot = slot_of(put.key, core.table.slot_count)
-    beside = key_beside(put.key, core.table.slot_count)
-    reads: list[Operation] = [Get(put.key), Get(beside)]
+    fence_key = fence_key_of(put.key, core.table.slot_count)
+    reads: list[Operation] = [Get(put.key), Get(fence_key)]
     slots = [slot, slot]
     if places:
         slots.append(slot_of(places, core.table.slot_count))
-        reads.append(Scan(slots[-1], places, b"", 1, False))
+        reads.append(Scan(slots[-1], places, after=b"", limit=1, values=False))
     while True:
         owner, last, *line = yield from core.execute(reads, slots, deadline)
         if any(_has_waiters(page, places) for page in line) or _record(owner, put.key) is not None:
             return None
-        fence, expect = now_us, ABSENT
-        if (record := _record(last, beside)) is not None:
-            entry = entry_of(record, beside)
-            fence, expect = max(now_us, entry.value + 1), version_from_text(entry.version)
-        number = Put(beside, msgspec.Raw(pack_value(fence)), "", _TTL_MS, expect)
+        fence = now_us
+        expect = ABSENT
+        if (record := _record(last, fence_key)) is not None:
+            entry = entry_of(record, fence_key)
+            fence = max(now_us, entry.value + 1)
+            expect = version_from_text(entry.version)
+        number = Put(fence_key, msgspec.Raw(pack_value(fence)), ttl_ms=_TTL_MS, expect=expect)
         outcome = yield from core.execute_one(Atomic([put, number]), put.key, deadline)
         if type(outcome) is Done:
             return version_to_text(outcome.version), fence
@@ -87,14 +89,14 @@ def take_with_fence(
             refuse(outcome, f"put of {put.key!r}")
 
 
-def key_beside(key: bytes, slot_count: int) -> bytes:
+def fence_key_of(key: bytes, slot_count: int) -> bytes:
     """Return the key that stores the last fencing token of `key`.
 
     It is in the same slot as `key`, but has another prefix.
 
-    >>> key_beside(b"lock:nightly", 4096)
+    >>> fence_key_of(b"lock:nightly", 4096)
     b'fence:{lock:nightly}'
-    >>> slot_of(key_beside(b"odd}name", 4096)) == slot_of(b"odd}name")
+    >>> slot_of(fence_key_of(b"odd}name", 4096)) == slot_of(b"odd}name")
     True
     """
     if b"{" not in key and b"}" not in key:

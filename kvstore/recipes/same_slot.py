@@ -61,7 +61,7 @@ def list_keys(core: ClientCore, deadline: float, wanted: list[Keys]) -> Flow[lis
             prefix, after, limit = wanted[at]
             last = found[at][-1] if found[at] else after.encode()
             size = min(limit - len(found[at]), SCAN_PAGE_KEYS_MAX)
-            ops.append(Scan(slot, check_key(prefix), last, size, False))
+            ops.append(Scan(slot, check_key(prefix), after=last, limit=size, values=False))
         pages = yield from core.execute(ops, [slot] * len(ops), deadline)
         for at, page in zip(unfinished.copy(), pages, strict=True):
             if type(page) is not Page:

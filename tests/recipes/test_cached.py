@@ -141,7 +141,7 @@ def test_after_an_error_the_store_is_left_alone_for_a_while(db, caplog, monkeypa
     assert len(client.readers) == 1
     assert "following runs without its cache: no node answers" in caplog.text
     client.error = None
-    monkeypatch.setattr(cache, "boot_time", lambda: 100.0 + cache.AWAY_S)
+    monkeypatch.setattr(cache, "boot_time", lambda: 100.0 + cache.BYPASS_S)
     assert [following(), following()] == [2, 2]
 
 

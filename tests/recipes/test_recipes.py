@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 import kvstore
 from kvstore import recipes
 from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher
-from kvstore.recipes.fence import take_with_fence
+from kvstore.recipes.fence import acquire_with_fence
 from kvstore.recipes.same_slot import list_keys
 from kvstore.recipes.sync import line, rate_limit
 from kvstore.values import version_from_text
@@ -243,7 +243,7 @@ def test_first_come_first_served(db):
 
 @pytest.mark.parametrize("dead", [1, 6])
 def test_the_dead_in_a_line_do_not_hold_up_the_others(db, dead, monkeypatch):
-    monkeypatch.setattr(line, "ASLEEP_S", 1.0)
+    monkeypatch.setattr(line, "SLEEP_S_MAX", 1.0)
     name, taken = f"{dead} dead", []
     with recipes.lock(db, name) as lock:
         for _ in range(dead):
@@ -252,7 +252,7 @@ def test_the_dead_in_a_line_do_not_hold_up_the_others(db, dead, monkeypatch):
     for thread in threads:
         thread.join()
     assert sorted(taken) == [0, 1]
-    assert taken == [0, 1] or dead >= line.AWAKE  # then both wait equally long for the dead
+    assert taken == [0, 1] or dead >= line.WATCHERS  # then both wait equally long for the dead
     assert waiting(db, f"lock:{name}") == []
 
 
@@ -264,7 +264,7 @@ def test_a_caller_without_access_to_the_line_gets_the_lock(db):
             return super().put(key, *args, **options)
 
         def _run(self, flow, *args):
-            if flow in (take_with_fence, list_keys):
+            if flow in (acquire_with_fence, list_keys):
                 raise AuthError("the token does not allow this key")
             return self.db._run(flow, *args)
 

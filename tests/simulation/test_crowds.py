@@ -37,7 +37,7 @@ async def queue_up(db: AsyncClient, waiters: int, hold_s: float) -> list[object]
 
 @pytest.mark.long
 def test_a_waiter_lists_few_places_however_long_the_line_is(monkeypatch) -> None:
-    monkeypatch.setattr(line, "ASLEEP_S", 2.0)
+    monkeypatch.setattr(line, "SLEEP_S_MAX", 2.0)
     listed, places = [], line.AsyncLine._places
 
     async def counted(*arguments):
@@ -47,7 +47,7 @@ def test_a_waiter_lists_few_places_however_long_the_line_is(monkeypatch) -> None
     monkeypatch.setattr(line.AsyncLine, "_places", counted)
     cluster = CalmCluster(8)
     assert cluster.call(queue_up(cluster.caller.client, 70, 0.1)) == list(range(70))
-    assert max(listed) == line.SEEN_MAX
+    assert max(listed) == line.LISTED_MAX
     assert len(listed) < 15 * 70
 
 

@@ -12,7 +12,7 @@ from kvstore.cluster.operations import ABSENT, Code, Failed, Put, Scan
 from kvstore.cluster.replication import scan
 from kvstore.cluster.scheduling.expiry import Expiry
 from kvstore.errors import Unavailable
-from kvstore.recipes.fence import take_with_fence
+from kvstore.recipes.fence import acquire_with_fence
 from tests.simulation.calm_cluster import CalmCluster
 
 NAMES = [f"k{number}" for number in range(6)]
@@ -103,4 +103,4 @@ def test_a_waiter_behind_many_expired_places_comes_before_a_newcomer(monkeypatch
     cluster.call(db.put(f"{places}9", 0))
     cluster.pass_time(2)
     put = Put(b"lock:job", msgspec.Raw(b"\x01"), expect=ABSENT)
-    assert cluster.call(async_run_flow(db, take_with_fence, put, 1, places.encode())) is None
+    assert cluster.call(async_run_flow(db, acquire_with_fence, put, 1, places.encode())) is None

@@ -28,8 +28,8 @@ class AsyncAnnouncement:
         return self.__dict__ | {"_keeping": None}
 
     async def __aenter__(self) -> Self:
-        await self._keep()
-        self._keeping = AsyncRenewal(self._keep, lambda: self._lease.ttl / 10)
+        await self._ensure_held()
+        self._keeping = AsyncRenewal(self._ensure_held, lambda: self._lease.ttl / 10)
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -46,7 +46,7 @@ class AsyncAnnouncement:
         """Change the key's value, immediately if the cluster can be reached."""
         await self._lease.change(value)
 
-    async def _keep(self) -> bool:
+    async def _ensure_held(self) -> bool:
         last = self._lease
         if not last.is_held:
             # A new lease, because the old one belongs to the task or thread that lost it.

@@ -44,7 +44,7 @@ This allows for clock drift between the owner and the node that expires the key.
 
 
 class AsyncHold:
-    """A key that this process owns and renews from `take` until `release`, or until it is lost.
+    """A key that this process owns and renews from `acquire` until `release`, or until it is lost.
 
     Args:
         client: Any client of the cluster.
@@ -85,8 +85,8 @@ class AsyncHold:
     @property
     def is_held(self) -> bool:
         """Whether this process still owns the key. This is a local check, without a request."""
-        mine = bool(self.version) and boot_time() < self._valid_until
-        return mine and self._process == os.getpid()
+        is_valid = bool(self.version) and boot_time() < self._valid_until
+        return is_valid and self._process == os.getpid()
 
     def check(self, tx: AsyncTransaction | None) -> None:
         """Raise `LeaseLost` if the key is not held; otherwise make `tx` commit only while it is."""
@@ -117,7 +117,7 @@ class AsyncHold:
         if self.expected_version() == expected and not may_be_renewed:
             raise self._lost()
 
-    async def take(self, write: Callable[[], Awaitable[str | None]]) -> bool:
+    async def acquire(self, write: Callable[[], Awaitable[str | None]]) -> bool:
         """Acquire the key and start renewing it; return False if another owner has the key.
 
         Args:
@@ -132,15 +132,15 @@ class AsyncHold:
     async def begin(self, write: Callable[[], Awaitable[str | None]]) -> bool:
         """Acquire the key and start renewing it; return False if another owner has the key.
 
-        Unlike `take`, this does not release the key if the caller is cancelled.
+        Unlike `acquire`, this does not release the key if the caller is cancelled.
         """
         begun = boot_time()
         version = await write()
         if version is None:
             return False
         self.first_version = version
-        self._keep(version, begun)
-        self._renewal = AsyncRenewal(self._renew, self._pause)
+        self._record_write(version, begun)
+        self._renewal = AsyncRenewal(self._renew, self._renewal_delay_s)
         return True
 
     async def write_now(self) -> None:
@@ -152,7 +152,7 @@ class AsyncHold:
         if renewal is not None:
             await renewal.stop()
             if self._renewal is renewal and await self._renew():
-                self._renewal = AsyncRenewal(self._renew, self._pause)
+                self._renewal = AsyncRenewal(self._renew, self._renewal_delay_s)
 
     async def end(self) -> str:
         """Stop renewing the key without deleting it, and return its current version.
@@ -161,10 +161,12 @@ class AsyncHold:
         """
         if self._process != os.getpid():  # a forked child has a copy, but the parent has the key
             return ""
-        renewal, self._renewal = self._renewal, None
+        renewal = self._renewal
+        self._renewal = None
         if renewal is not None:
             await renewal.stop()
-        version, self.version = self.version, ""
+        version = self.version
+        self.version = ""
         return version if self._unsettled is None else ""
 
     async def release(self) -> None:
@@ -202,9 +204,10 @@ class AsyncHold:
             return await self._lose()
         else:
             if self._unsettled is None:
-                self._keep(version, begun)
+                self._record_write(version, begun)
             else:  # the time of the write is unknown: keep the old expiry
-                self.version, self._unsettled = version, None
+                self.version = version
+                self._unsettled = None
         finally:
             self._is_renewing = False
         return True
@@ -212,18 +215,19 @@ class AsyncHold:
     def _lost(self) -> LeaseLost:
         return LeaseLost(f"the lease on {self.key!r} is not held (any more)")
 
-    def _keep(self, version: str, begun: float) -> None:
+    def _record_write(self, version: str, begun: float) -> None:
         self.version = version
         self._valid_until = begun + self._ttl * (1 - CLOCK_MARGIN)
 
-    def _pause(self) -> float:
+    def _renewal_delay_s(self) -> float:
         """Return the seconds until the next renewal: fewer if the last one failed."""
         left = self._valid_until - boot_time()
         regular = left - self._ttl * (1 - CLOCK_MARGIN - 1 / RENEWALS)
         return max(regular, min(0.1, left / 2), 0.01)
 
     async def _lose(self) -> bool:
-        self.version, self._valid_until = "", 0.0
+        self.version = ""
+        self._valid_until = 0.0
         self._renewal = None  # `on_lost` runs inside the renewal, so must not wait for it
         if self._on_lost is not None:
             await async_notify(self._on_lost, f"on_lost of the lease on {self.key!r}")

@@ -99,7 +99,9 @@ class AsyncJob(Generic[V]):
             JobLost: another worker has finished it.
         """
         try:
-            was_there = await self._write(Delete(self._raw("job"), PRESENT), *self._traces())
+            was_there = await self._write(
+                Delete(self._raw("job"), PRESENT), *self._marker_deletes()
+            )
         except BaseException:  # if the outcome is unknown, another worker must be able to take it
             await self._hold.release()
             raise
@@ -136,7 +138,7 @@ class AsyncJob(Generic[V]):
         """
         tries = await self._client.get(self._key("taken-tries"), 0) if was_tried else 0
         try:
-            if not await uncancelled(self._hold.begin(partial(self._mark, tries))):
+            if not await uncancelled(self._hold.begin(partial(self._mark_taken, tries))):
                 return False
             if self.attempt > self._queue.attempts:
                 await self._dead_letter(_DIED)
@@ -144,7 +146,7 @@ class AsyncJob(Generic[V]):
             value = await self._client.get(self._key("job"), _GONE)
             if value is _GONE:  # done since it was listed
                 await self._hold.end()
-                await self._write(*self._traces())
+                await self._write(*self._marker_deletes())
                 return False
             return await self._accept(value)
         except BaseException:
@@ -166,7 +168,7 @@ class AsyncJob(Generic[V]):
             return False
         return True
 
-    async def _mark(self, tries: int) -> str | None:
+    async def _mark_taken(self, tries: int) -> str | None:
         """Atomically mark the job as taken and count the attempt; return the write's version.
 
         Returns None if another worker has the job or has tried it meanwhile, or if the outcome of
@@ -199,11 +201,11 @@ class AsyncJob(Generic[V]):
             await self._client.put(self._key("failed"), value)
             about = {"attempts": min(self.attempt, self._queue.attempts), "error": error[:10_000]}
             job = Delete(self._raw("job"), PRESENT)
-            if not await self._write(job, *self._traces(), self._put("error", about)):
+            if not await self._write(job, *self._marker_deletes(), self._put("error", about)):
                 await self._client.delete(self._key("failed"))  # another worker has finished it
         await self._hold.release()
 
-    def _traces(self) -> list[Delete]:
+    def _marker_deletes(self) -> list[Delete]:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     async def _write(self, *writes: Put | Delete) -> str | None:
@@ -218,7 +220,9 @@ class AsyncJob(Generic[V]):
         if_version: str | None = None,
         if_absent: bool = False,
     ) -> Put:
-        return put_operation(self._key(kind), value, ttl, if_version, "", if_absent=if_absent)
+        return put_operation(
+            self._key(kind), value, ttl, if_version, content_type="", if_absent=if_absent
+        )
 
     def _key(self, kind: str) -> str:
         return f"{self._queue.prefix}{kind}:{self._number}"

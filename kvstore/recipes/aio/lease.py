@@ -13,7 +13,7 @@ from kvstore.recipes.aio.hold import AsyncHold, check_ttl
 from kvstore.recipes.aio.line import AsyncLine, line_of, this_process
 from kvstore.recipes.concurrency import async_caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
-from kvstore.recipes.fence import take_with_fence
+from kvstore.recipes.fence import acquire_with_fence
 from kvstore.values import version_from_text
 
 if TYPE_CHECKING:
@@ -62,11 +62,11 @@ class AsyncLease:
         return AsyncLine(
             self._client,
             line_of(self.key),
-            attempt=self._take,
+            attempt=self._try_acquire,
             give_back=AsyncHold.release,
             watch=lambda: AsyncKeyWatch(self._client, self.key, [self.key]),
             frees=lambda event: event.type != "put",
-            silence=lambda: self.ttl + 0.1,
+            poll_interval_s=lambda: self.ttl + 0.1,
         )
 
     async def __aenter__(self) -> Self:
@@ -135,11 +135,12 @@ class AsyncLease:
             if last.is_held:
                 raise BadRequest(f"the lease on {self.key!r} was acquired already")
             await last.release()
-        hold = await self._line.take(timeout, at_once=self._take)
+        hold = await self._line.acquire(timeout, first_attempt=self._try_acquire)
         if hold is None:
             raise NotAcquired(f"{self.key!r} belongs to another owner")
         self._losers.discard(hold.caller)
-        last, self._hold = self._hold, hold
+        last = self._hold
+        self._hold = hold
         if last is not None and last.caller is not hold.caller:
             self._losers.add(last.caller)
 
@@ -148,7 +149,8 @@ class AsyncLease:
         if async_caller() in self._losers:
             self._losers.discard(async_caller())
             return
-        hold, self._hold = self._hold, None
+        hold = self._hold
+        self._hold = None
         if hold is not None:
             await hold.release()
 
@@ -161,16 +163,22 @@ class AsyncLease:
         if self._hold is not None:
             await self._hold.write_now()
 
-    async def _take(self, places: str = "") -> AsyncHold | None:
+    async def _try_acquire(self, places: str = "") -> AsyncHold | None:
         hold = AsyncHold(self._client, self.key, lambda: self.value, self.ttl, self._on_lost)
-        return hold if await hold.take(partial(self._write, hold, places)) else None
+        return hold if await hold.acquire(partial(self._write, hold, places)) else None
 
     async def _write(self, hold: AsyncHold, places: str) -> str | None:
+        """Create the key and set ``hold.fence``; return the version, or None if the key is busy.
+
+        ``places`` is the key prefix of the waiters; see `acquire_with_fence`.
+        """
         now_us = time.time_ns() // 1_000
-        put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
+        put = put_operation(
+            self.key, self.value, self.ttl, if_version=None, content_type="", if_absent=True
+        )
         try:
             taken = await async_run_flow(
-                self._client, take_with_fence, put, now_us, places.encode()
+                self._client, acquire_with_fence, put, now_us, places.encode()
             )
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:

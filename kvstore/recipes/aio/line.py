@@ -38,28 +38,28 @@ if TYPE_CHECKING:
     from kvstore.client import AsyncClient, AsyncWatch, Key, WatchEvent
 
 
-class Taken(Protocol):
+class Resource(Protocol):
     """An acquired resource, such as a lock or a job, which is held until released or lost."""
 
     @property
     def is_held(self) -> bool: ...
 
 
-T = TypeVar("T", bound=Taken)
+T = TypeVar("T", bound=Resource)
 
-AWAKE: Final = 4
-"""Number of waiters at the front that watch the resource. If all of them die, see `ASLEEP_S`."""
+WATCHERS: Final = 4
+"""Number of waiters at the front that watch the resource. If they all die, see `SLEEP_S_MAX`."""
 
 GRACE_S: Final = 0.5
 """Seconds that a waiter allows each waiter ahead of it to acquire a free resource."""
 
-ASLEEP_S: Final = 10.0
+SLEEP_S_MAX: Final = 10.0
 """Seconds after which a sleeping waiter checks whether the waiters at the front have died."""
 
-SEEN_MAX: Final = 32
+LISTED_MAX: Final = 32
 """Maximum number of places that a waiter lists in one request."""
 
-LEAVING_S: Final = 1.0
+LEAVE_TIMEOUT_S: Final = 1.0
 """Timeout in seconds for leaving the line; short, as the acquired resource can expire meanwhile."""
 
 _DIGITS: Final = 20
@@ -80,8 +80,8 @@ class AsyncLine(Generic[T]):
         give_back: Releases the resource, if the caller was cancelled.
         watch: Opens a watch on the resource.
         frees: Whether an event says that the resource has become free.
-        silence: Returns the seconds without an event after which the first in the line tries
-            anyway: the resource's key may have expired.
+        poll_interval_s: Returns the seconds without an event after which the first in the line
+            tries anyway: the resource's key may have expired.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class AsyncLine(Generic[T]):
         give_back: Callable[[T], Awaitable[None]],
         watch: Callable[[], AsyncWatch],
         frees: Callable[[WatchEvent], bool],
-        silence: Callable[[], float],
+        poll_interval_s: Callable[[], float],
     ) -> None:
         self._client = client
         self._prefix = prefix
@@ -101,10 +101,12 @@ class AsyncLine(Generic[T]):
         self._give_back = give_back
         self._watch = watch
         self._frees = frees
-        self._silence = silence
+        self._poll_interval_s = poll_interval_s
 
-    async def take(
-        self, timeout: float | None, at_once: Callable[[str], Awaitable[T | None]] | None = None
+    async def acquire(
+        self,
+        timeout: float | None,
+        first_attempt: Callable[[str], Awaitable[T | None]] | None = None,
     ) -> T | None:
         """Acquire the resource, waiting in line if it is busy or others wait; None on timeout.
 
@@ -113,14 +115,14 @@ class AsyncLine(Generic[T]):
 
         Args:
             timeout: Seconds to wait; None for ever.
-            at_once: Makes the first attempt in fewer round trips. It is called with the key prefix
-                of the waiters, and acquires the resource only if no key has that prefix.
+            first_attempt: Makes the first attempt in fewer round trips. It is called with the key
+                prefix of the waiters, and acquires the resource only if no key has that prefix.
         """
         end = end_of(timeout)
         while True:
             taken = None
-            if timeout != 0 and at_once is not None:
-                taken = await at_once(f"{self._prefix}place:")
+            if timeout != 0 and first_attempt is not None:
+                taken = await first_attempt(f"{self._prefix}place:")
             elif timeout == 0 or not await self._places("", 1):
                 taken = await self._attempt()
             if taken is None and timeout != 0:
@@ -134,7 +136,7 @@ class AsyncLine(Generic[T]):
         place = await self._enter()
         leaving: list[Key] = [place] if place else []
         try:
-            taken = await self._take_turn(place, leaving, end_of(timeout))
+            taken = await self._wait_for_turn(place, leaving, end_of(timeout))
         except BaseException:
             await self._leave(leaving)
             raise
@@ -146,11 +148,11 @@ class AsyncLine(Generic[T]):
             raise
         return taken
 
-    async def _take_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
+    async def _wait_for_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
         """Wait in line until this caller acquires the resource; return None on timeout.
 
-        The caller sleeps while at least `AWAKE` waiters are ahead and the line moves. Otherwise it
-        watches the resource (`_stand`).
+        The caller sleeps while at least `WATCHERS` waiters are ahead and the line moves. Otherwise
+        it watches the resource (`_watch_and_acquire`).
 
         Raises:
             Overloaded: the node is overloaded, for example by too many watches. Raised only on the
@@ -160,23 +162,25 @@ class AsyncLine(Generic[T]):
         is_new = True
         while True:
             try:
-                before = await self._before(place)
-                if len(before) >= AWAKE and before[:1] != stuck and left_until(end):
-                    near = before if len(before) < SEEN_MAX else await self._near(place) or before
-                    has_left = await self._sleep(near[-AWAKE], left_until(end))
+                before = await self._waiters_ahead(place)
+                if len(before) >= WATCHERS and before[:1] != stuck and left_until(end):
+                    near = before
+                    if len(before) >= LISTED_MAX:  # the list may end far ahead of this caller
+                        near = await self._nearest_waiters(place) or before
+                    has_left = await self._sleep(near[-WATCHERS], left_until(end))
                     stuck = [] if has_left else before[:1]
                 else:
                     stuck = []
-                    taken = await self._stand(place, before, leaving, end)
+                    taken = await self._watch_and_acquire(place, before, leaving, end)
                     if taken is not None or not left_until(end):
                         return taken
             except Overloaded:
                 if is_new or not left_until(end):
                     raise
-                await asyncio.sleep(min(GRACE_S / AWAKE, left_until(end)))
+                await asyncio.sleep(min(GRACE_S / WATCHERS, left_until(end)))
             is_new = False
 
-    async def _stand(
+    async def _watch_and_acquire(
         self, place: str, before: list[Key], leaving: list[Key], end: float
     ) -> T | None:
         """Watch the resource (such as a lock), and try to acquire it when it becomes free.
@@ -187,47 +191,49 @@ class AsyncLine(Generic[T]):
 
         Returns:
             The resource. None at the deadline ``end``, or if an attempt fails while at least
-            `AWAKE` waiters are ahead, so that this caller need not keep watching.
+            `WATCHERS` waiters are ahead, so that this caller need not keep watching.
         """
         free: set[Key] = set()
-        is_known = False  # something may have become free before the watch began
+        has_tried = False  # something may have become free before the watch began
         async with self._watch() as changes:
             while True:
                 pause = 0.0
-                if len(free) <= len(before) or len(before) == SEEN_MAX:
-                    pause = GRACE_S * min(len(before), AWAKE)
-                    pause += self._silence() if is_known and not free else 0
+                if len(free) <= len(before) or len(before) == LISTED_MAX:
+                    pause = GRACE_S * min(len(before), WATCHERS)
+                    if has_tried and not free:
+                        pause += self._poll_interval_s()
                 event = await changes.poll(min(pause, left_until(end)))
                 if event is None:
                     if (taken := await self._attempt()) is not None:
                         leaving += before
                         return taken
-                    if len(before) >= AWAKE or not left_until(end):
+                    if len(before) >= WATCHERS or not left_until(end):
                         return None
                     free.clear()
-                    is_known = True
+                    has_tried = True
                 elif self._frees(event):
                     free.add(event.key)
-                    before = before and await self._before(place)
+                    if before:
+                        before = await self._waiters_ahead(place)
                 else:
                     free.discard(event.key)
 
     async def _leave(self, places: list[Key]) -> None:
         """Leave the line: delete our key (``places[0]``) and those of dead waiters ahead of us."""
         with suppress(KVError):  # they expire
-            if len(places) > SEEN_MAX:  # it has not seen all of them
-                places = [places[0], *await self._before(str(places[0]), limit=_ALL)]
-            await self._client.delete_many(places, timeout=LEAVING_S)
+            if len(places) > LISTED_MAX:  # the list of dead waiters may be incomplete
+                places = [places[0], *await self._waiters_ahead(str(places[0]), limit=_ALL)]
+            await self._client.delete_many(places, timeout=LEAVE_TIMEOUT_S)
 
     async def _sleep(self, place: Key, timeout: float) -> bool:
         """Wait until another waiter's key, `place`, is deleted, and return True.
 
-        Return False after `ASLEEP_S` seconds or the timeout, whichever is shorter.
+        Return False after `SLEEP_S_MAX` seconds or the timeout, whichever is shorter.
         """
         async with self._client.watch(place) as changes:
             if await self._client.get(place) is None:
                 return True
-            return await changes.poll(min(ASLEEP_S, timeout)) is not None
+            return await changes.poll(min(SLEEP_S_MAX, timeout)) is not None
 
     async def _enter(self) -> str:
         """Join the end of the waiting line, and return the key that marks this caller's position.
@@ -247,20 +253,23 @@ class AsyncLine(Generic[T]):
     def _place(self, number: int) -> str:
         return f"{self._prefix}place:{number:0{_DIGITS}}"
 
-    async def _before(self, place: str, after: str = "", limit: int = SEEN_MAX) -> list[Key]:
+    async def _waiters_ahead(
+        self, place: str, after: str = "", limit: int = LISTED_MAX
+    ) -> list[Key]:
         """List the keys of up to `limit` waiters between `after` (or the front) and `place`."""
         return [other for other in await self._places(after, limit) if other < place]
 
-    async def _near(self, place: str) -> list[Key]:
+    async def _nearest_waiters(self, place: str) -> list[Key]:
         """Return the keys of the waiters directly ahead of the waiter whose key is `place`.
 
-        Search further and further back until at least `AWAKE` are found. Return an empty list if
+        Search further and further back until at least `WATCHERS` are found. Return an empty list if
         the search ends with fewer.
         """
-        number, span = int(place[-_DIGITS:]), SEEN_MAX
+        number = int(place[-_DIGITS:])
+        span = LISTED_MAX
         while span < number:  # other writes to the slot leave gaps between the numbers
-            near = await self._before(place, self._place(number - span))
-            if len(near) >= AWAKE:
+            near = await self._waiters_ahead(place, self._place(number - span))
+            if len(near) >= WATCHERS:
                 return near
             span *= 4
         return []

@@ -42,7 +42,8 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
-        self._has_failed = self._is_closed = False
+        self._has_failed = False
+        self._is_closed = False
         self._watch = await self._client.watch(self._prefix).__aenter__()  # before reading
         try:
             async for key, value in self._client.scan(self._prefix):
@@ -75,13 +76,15 @@ class AsyncLiveCopy(Mapping["Key", Any]):
                 await self._resume()
             if self._doubtful:
                 event = await self._watch.poll(_PAUSE_S)
-            elif (event := await anext(self._watch, None)) is None:  # it was closed
-                return False
+            else:
+                event = await anext(self._watch, None)
+                if event is None:  # the watch was closed
+                    return False
             while event is not None:
                 await self._apply(event)
                 event = await self._watch.poll(0)
             if self._doubtful:
-                await self._settle()
+                await self._remove_deleted()
         except ClientClosed:
             return False
         except KVError as error:
@@ -101,7 +104,7 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         await self._watch.__aenter__()
         self._has_failed = False
 
-    async def _settle(self) -> None:
+    async def _remove_deleted(self) -> None:
         """Rescan the prefix, and remove the keys that were deleted while the watch missed events.
 
         During an outage the scan fails, and the copy stays as it is.
@@ -114,7 +117,7 @@ class AsyncLiveCopy(Mapping["Key", Any]):
     async def _apply(self, event: WatchEvent) -> None:
         if event.type == "put":
             if self._set(event.key, event.value):
-                await self._tell(event.key)
+                await self._notify(event.key)
         elif event.type == "delete":
             await self._remove(event.key)
         elif event.type == "reset":
@@ -134,9 +137,9 @@ class AsyncLiveCopy(Mapping["Key", Any]):
     async def _remove(self, key: Key) -> None:
         if key in self._values:
             del self._values[key]
-            await self._tell(key)
+            await self._notify(key)
 
-    async def _tell(self, key: Key) -> None:
+    async def _notify(self, key: Key) -> None:
         if self._on_change is not None:
             await async_notify(partial(self._on_change, key), f"on_change of the key {key!r}")
 

@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 _ALL: Final = 1_000_000
 """Listing limit that means "all keys"."""
 
-_CROWD_MAX: Final = 128
+_CANDIDATES_MAX: Final = 128
 """Maximum number of free jobs from which a worker picks one at random, to avoid contention."""
 
-_LOOK_AGAIN_S: Final = 1.0
+_POLL_S: Final = 1.0
 """Polling interval in seconds for jobs whose delay is over or whose worker has died.
 
 A waiting worker polls only while some jobs are delayed or taken.
@@ -44,7 +44,7 @@ A waiting worker polls only while some jobs are delayed or taken.
 _FRONT_SHARE: Final = 20
 """A busy worker spends at most 1/20 of its time on searches from the front of the queue."""
 
-_FOR_EVER_S: Final = 3_600.0
+_IDLE_WAIT_S: Final = 3_600.0
 """Seconds that a worker waits for an event while the queue is empty. The value is arbitrary."""
 
 
@@ -100,7 +100,8 @@ class AsyncQueue(Generic[V]):
         self.attempts = attempts
         self.pause = pause
         self.convert = converter(type)
-        self._silence = _FOR_EVER_S
+        self._silence = _IDLE_WAIT_S
+        """Seconds without an event after which a waiting worker searches for jobs anyway."""
         self._crowd = 1
         """Number of free jobs from which this worker picks at random; grows with contention."""
         self._after = ""
@@ -125,11 +126,11 @@ class AsyncQueue(Generic[V]):
         return AsyncLine(
             self.client,
             f"{self.prefix}idle-",
-            attempt=self._take,
+            attempt=self._claim_first_free,
             give_back=AsyncJob.give_back,
             watch=lambda: self.client.watch(f"{self.prefix}job:"),
             frees=lambda event: event.type == "put",
-            silence=lambda: self._silence if self._former is None else _LOOK_AGAIN_S,
+            poll_interval_s=lambda: self._silence if self._former is None else _POLL_S,
         )
 
     async def put(self, value: V, *, delay: float = 0, tx: AsyncTransaction | None = None) -> None:
@@ -149,7 +150,7 @@ class AsyncQueue(Generic[V]):
         if tx is None:
             await self.append(stored, delay)
             return
-        number = await self._draw_number(attempt_of(self.client, tx).seconds_left)
+        number = await self._allocate_number(attempt_of(self.client, tx).seconds_left)
         if delay:
             tx.put(self._key("taken", number), "delayed", ttl=delay)
         tx.put(self._key("job", number), stored)
@@ -170,7 +171,7 @@ class AsyncQueue(Generic[V]):
         Raises:
             NotAcquired: there was no free job in this time.
         """
-        job = await self._take()
+        job = await self._claim_first_free()
         if job is None and timeout != 0:
             job = await self._line.wait(timeout)
         if job is None:
@@ -201,7 +202,7 @@ class AsyncQueue(Generic[V]):
         keys = [f"{self.prefix}error:{number}", f"{self.prefix}failed:{number}"]
         await self.client.delete_many(keys)
 
-    async def _draw_number(self, seconds_left: float) -> int:
+    async def _allocate_number(self, seconds_left: float) -> int:
         """Allocate the sequence number for a job that a transaction adds. Gaps are harmless.
 
         The counter is not part of the transaction, because then all producers would conflict.
@@ -216,7 +217,7 @@ class AsyncQueue(Generic[V]):
     def _key(self, kind: str, number: int) -> str:
         return f"{self.prefix}{kind}:{number:0{DIGITS}}"
 
-    async def _take(self) -> AsyncJob[V] | None:
+    async def _claim_first_free(self) -> AsyncJob[V] | None:
         """Take the first free job; None if there is none.
 
         Under contention, each worker picks one of the first free jobs at random. The more often it
@@ -224,18 +225,19 @@ class AsyncQueue(Generic[V]):
         """
         if self._former is not None:
             with suppress(AuthError):
-                if (older := await self._former._take()) is not None:
+                if (older := await self._former._claim_first_free()) is not None:
                     return older
-        while free := await self._free():
+        while free := await self._free_jobs():
             number, was_tried = random.choice(free[: self._crowd])
             job = AsyncJob(self, number)
             if await job.take(was_tried=was_tried):
-                self._crowd -= self._crowd // 8 or self._crowd > 1
+                shrink_by = max(1, self._crowd // 8)
+                self._crowd = max(1, self._crowd - shrink_by)
                 return job
-            self._crowd = min(2 * self._crowd, _CROWD_MAX)
+            self._crowd = min(2 * self._crowd, _CANDIDATES_MAX)
         return None
 
-    async def _free(self) -> list[tuple[str, bool]]:
+    async def _free_jobs(self) -> list[tuple[str, bool]]:
         """Return the first available jobs, as pairs of job number and whether it was tried before.
 
         Scanning from the front of the queue is slow: taken and delayed jobs collect there, and so
@@ -245,19 +247,20 @@ class AsyncQueue(Generic[V]):
         """
         if boot_time() >= self._front_at:
             self.begin_in_front()
-        free = await self._free_after(self._after)
+        free = await self._free_jobs_after(self._after)
         if self._after and not free:
             self.begin_in_front()
-            free = await self._free_after("")
+            free = await self._free_jobs_after("")
         if free:
-            self._after = f"{int(free[0][0]) - 1:0{DIGITS}}"
+            first_number, _ = free[0]
+            self._after = f"{int(first_number) - 1:0{DIGITS}}"
         return free
 
     def begin_in_front(self) -> None:
         """Start the next search at the front of the queue: a job may have become free there."""
         self._after = ""
 
-    async def _free_after(self, after: str) -> list[tuple[str, bool]]:
+    async def _free_jobs_after(self, after: str) -> list[tuple[str, bool]]:
         begun = boot_time()
         wanted = 2 * self._crowd
         while True:
@@ -265,14 +268,16 @@ class AsyncQueue(Generic[V]):
             jobs, taken, tried = await self._list(
                 ("job", after, limit), ("taken", after, _ALL), ("taken-tries", after, _ALL)
             )
-            self._busy, busy, again = len(taken), set(taken), set(tried)
-            free = [(number, number in again) for number in jobs if number not in busy]
+            self._busy = len(taken)
+            busy = set(taken)
+            tried_before = set(tried)
+            free = [(number, number in tried_before) for number in jobs if number not in busy]
             if free or len(jobs) < limit:
                 break
         if not after:
             now = boot_time()
-            self._front_at = now + max(_LOOK_AGAIN_S, _FRONT_SHARE * (now - begun))
-            self._silence = _LOOK_AGAIN_S if taken else _FOR_EVER_S
+            self._front_at = now + max(_POLL_S, _FRONT_SHARE * (now - begun))
+            self._silence = _POLL_S if taken else _IDLE_WAIT_S
         return free
 
     async def _list(self, *wanted: tuple[str, str, int]) -> list[list[str]]:

@@ -42,11 +42,11 @@ class AsyncSemaphore:
         return AsyncLine(
             self._client,
             line_of(self._stem),
-            attempt=self._take,
+            attempt=self._try_acquire,
             give_back=AsyncHold.release,
             watch=lambda: AsyncKeyWatch(self._client, f"{self._stem}:", self._keys),
             frees=lambda event: event.type != "put",
-            silence=lambda: self._ttl + 0.1,
+            poll_interval_s=lambda: self._ttl + 0.1,
         )
 
     async def __aenter__(self) -> Self:
@@ -82,7 +82,7 @@ class AsyncSemaphore:
             raise BadRequest("this thread or task has a place of the semaphore already")
         if last is not None:
             await last.release()
-        hold = await self._line.take(timeout)
+        hold = await self._line.acquire(timeout)
         if hold is None:
             raise NotAcquired(f"all {len(self._keys)} places are taken")
         self._holds[hold.caller] = hold
@@ -99,12 +99,12 @@ class AsyncSemaphore:
         if hold is not None:
             await hold.release()
 
-    async def _take(self) -> AsyncHold | None:
+    async def _try_acquire(self) -> AsyncHold | None:
         taken = await self._client.get_many(self._keys)
         free = [key for key in self._keys if key not in taken]
         for key in random.sample(free, len(free)):
             hold = AsyncHold(self._client, key, this_process, self._ttl)
-            if await hold.take(partial(self._write, key)):
+            if await hold.acquire(partial(self._write, key)):
                 return hold
         return None
 

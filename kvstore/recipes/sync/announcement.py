@@ -27,8 +27,8 @@ class Announcement:
         return self.__dict__ | {"_keeping": None}
 
     def __enter__(self) -> Self:
-        self._keep()
-        self._keeping = Renewal(self._keep, lambda: self._lease.ttl / 10)
+        self._ensure_held()
+        self._keeping = Renewal(self._ensure_held, lambda: self._lease.ttl / 10)
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -45,7 +45,7 @@ class Announcement:
         """Change the key's value, immediately if the cluster can be reached."""
         self._lease.change(value)
 
-    def _keep(self) -> bool:
+    def _ensure_held(self) -> bool:
         last = self._lease
         if not last.is_held:
             # A new lease, because the old one belongs to the task or thread that lost it.

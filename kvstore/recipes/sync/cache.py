@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client, Entry
     from kvstore.recipes.cache_results import Results
 
-AWAY_S: Final = 5.0
+BYPASS_S: Final = 5.0
 """Seconds for which calls bypass the cache after a store error, to avoid repeated timeouts."""
 
 _HOLD_S_MIN: Final = 2.0
@@ -89,13 +89,13 @@ class Cache:
         if self._away_until:
             if boot_time() < self._away_until:
                 return compute()
-            self._away_until = boot_time() + AWAY_S  # only this caller tries
+            self._away_until = boot_time() + BYPASS_S  # only this caller tries
         caller = Caller(self._wait_s, self._hold_s)
         hold = Hold(self._client, call.key, caller.claim, self._hold_s)
         try:
             result = self._wait(call, caller, hold)
         except KVError as error:
-            self._note_away(error)
+            self._start_bypass(error)
             result = _NO_RESULT
         if isinstance(result, Call):
             return self.get(result, compute)
@@ -141,7 +141,7 @@ class Cache:
             stored = _value(entry)
             if entry is not None and "result" in stored:
                 if call.spelling not in ("", stored.get("spelling", call.spelling)):
-                    return call.beside(entry.version)
+                    return call.fallback(entry.version)
                 with suppress(WrongType):  # of another release of the program: it is replaced
                     return self._results.load(stored, call.key)
             if "uncached" in stored:
@@ -156,7 +156,7 @@ class Cache:
             caller.begin_run(stored)
             version = None if entry is None else entry.version
             claim = partial(self._replace, call.key, version, caller.claim(), self._hold_s)
-            if hold.take(claim) or step is Step.CLAIM_AND_RUN:
+            if hold.acquire(claim) or step is Step.CLAIM_AND_RUN:
                 return _NO_RESULT
 
     def _replace(self, key: str, version: str | None, value: Any, ttl: float) -> str | None:
@@ -202,12 +202,12 @@ class Cache:
                     return
                 version = entry.version  # a second run holds the key, but this run finished first
         except KVError as error:
-            self._note_away(error)
+            self._start_bypass(error)
 
-    def _note_away(self, error: KVError) -> None:
+    def _start_bypass(self, error: KVError) -> None:
         if not self._away_until:
             log.warning("%s runs without its cache: %s", self._name, error)
-        self._away_until = boot_time() + AWAY_S
+        self._away_until = boot_time() + BYPASS_S
 
 
 def _expires_in_s(entry: Entry | None) -> float:

@@ -45,7 +45,7 @@ This allows for clock drift between the owner and the node that expires the key.
 
 
 class Hold:
-    """A key that this process owns and renews from `take` until `release`, or until it is lost.
+    """A key that this process owns and renews from `acquire` until `release`, or until it is lost.
 
     Args:
         client: Any client of the cluster.
@@ -86,8 +86,8 @@ class Hold:
     @property
     def is_held(self) -> bool:
         """Whether this process still owns the key. This is a local check, without a request."""
-        mine = bool(self.version) and boot_time() < self._valid_until
-        return mine and self._process == os.getpid()
+        is_valid = bool(self.version) and boot_time() < self._valid_until
+        return is_valid and self._process == os.getpid()
 
     def check(self, tx: Transaction | None) -> None:
         """Raise `LeaseLost` if the key is not held; otherwise make `tx` commit only while it is."""
@@ -118,7 +118,7 @@ class Hold:
         if self.expected_version() == expected and not may_be_renewed:
             raise self._lost()
 
-    def take(self, write: Callable[[], str | None]) -> bool:
+    def acquire(self, write: Callable[[], str | None]) -> bool:
         """Acquire the key and start renewing it; return False if another owner has the key.
 
         Args:
@@ -133,15 +133,15 @@ class Hold:
     def begin(self, write: Callable[[], str | None]) -> bool:
         """Acquire the key and start renewing it; return False if another owner has the key.
 
-        Unlike `take`, this does not release the key if the caller is cancelled.
+        Unlike `acquire`, this does not release the key if the caller is cancelled.
         """
         begun = boot_time()
         version = write()
         if version is None:
             return False
         self.first_version = version
-        self._keep(version, begun)
-        self._renewal = Renewal(self._renew, self._pause)
+        self._record_write(version, begun)
+        self._renewal = Renewal(self._renew, self._renewal_delay_s)
         return True
 
     def write_now(self) -> None:
@@ -153,7 +153,7 @@ class Hold:
         if renewal is not None:
             renewal.stop()
             if self._renewal is renewal and self._renew():
-                self._renewal = Renewal(self._renew, self._pause)
+                self._renewal = Renewal(self._renew, self._renewal_delay_s)
 
     def end(self) -> str:
         """Stop renewing the key without deleting it, and return its current version.
@@ -162,10 +162,12 @@ class Hold:
         """
         if self._process != os.getpid():  # a forked child has a copy, but the parent has the key
             return ""
-        renewal, self._renewal = self._renewal, None
+        renewal = self._renewal
+        self._renewal = None
         if renewal is not None:
             renewal.stop()
-        version, self.version = self.version, ""
+        version = self.version
+        self.version = ""
         return version if self._unsettled is None else ""
 
     def release(self) -> None:
@@ -203,9 +205,10 @@ class Hold:
             return self._lose()
         else:
             if self._unsettled is None:
-                self._keep(version, begun)
+                self._record_write(version, begun)
             else:  # the time of the write is unknown: keep the old expiry
-                self.version, self._unsettled = version, None
+                self.version = version
+                self._unsettled = None
         finally:
             self._is_renewing = False
         return True
@@ -213,18 +216,19 @@ class Hold:
     def _lost(self) -> LeaseLost:
         return LeaseLost(f"the lease on {self.key!r} is not held (any more)")
 
-    def _keep(self, version: str, begun: float) -> None:
+    def _record_write(self, version: str, begun: float) -> None:
         self.version = version
         self._valid_until = begun + self._ttl * (1 - CLOCK_MARGIN)
 
-    def _pause(self) -> float:
+    def _renewal_delay_s(self) -> float:
         """Return the seconds until the next renewal: fewer if the last one failed."""
         left = self._valid_until - boot_time()
         regular = left - self._ttl * (1 - CLOCK_MARGIN - 1 / RENEWALS)
         return max(regular, min(0.1, left / 2), 0.01)
 
     def _lose(self) -> bool:
-        self.version, self._valid_until = "", 0.0
+        self.version = ""
+        self._valid_until = 0.0
         self._renewal = None  # `on_lost` runs inside the renewal, so must not wait for it
         if self._on_lost is not None:
             notify(self._on_lost, f"on_lost of the lease on {self.key!r}")

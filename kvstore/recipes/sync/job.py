@@ -100,7 +100,7 @@ class Job(Generic[V]):
             JobLost: another worker has finished it.
         """
         try:
-            was_there = self._write(Delete(self._raw("job"), PRESENT), *self._traces())
+            was_there = self._write(Delete(self._raw("job"), PRESENT), *self._marker_deletes())
         except BaseException:  # if the outcome is unknown, another worker must be able to take it
             self._hold.release()
             raise
@@ -137,7 +137,7 @@ class Job(Generic[V]):
         """
         tries = self._client.get(self._key("taken-tries"), 0) if was_tried else 0
         try:
-            if not self._hold.begin(partial(self._mark, tries)):
+            if not self._hold.begin(partial(self._mark_taken, tries)):
                 return False
             if self.attempt > self._queue.attempts:
                 self._dead_letter(_DIED)
@@ -145,7 +145,7 @@ class Job(Generic[V]):
             value = self._client.get(self._key("job"), _GONE)
             if value is _GONE:  # done since it was listed
                 self._hold.end()
-                self._write(*self._traces())
+                self._write(*self._marker_deletes())
                 return False
             return self._accept(value)
         except BaseException:
@@ -167,7 +167,7 @@ class Job(Generic[V]):
             return False
         return True
 
-    def _mark(self, tries: int) -> str | None:
+    def _mark_taken(self, tries: int) -> str | None:
         """Atomically mark the job as taken and count the attempt; return the write's version.
 
         Returns None if another worker has the job or has tried it meanwhile, or if the outcome of
@@ -200,11 +200,11 @@ class Job(Generic[V]):
             self._client.put(self._key("failed"), value)
             about = {"attempts": min(self.attempt, self._queue.attempts), "error": error[:10_000]}
             job = Delete(self._raw("job"), PRESENT)
-            if not self._write(job, *self._traces(), self._put("error", about)):
+            if not self._write(job, *self._marker_deletes(), self._put("error", about)):
                 self._client.delete(self._key("failed"))  # another worker has finished it
         self._hold.release()
 
-    def _traces(self) -> list[Delete]:
+    def _marker_deletes(self) -> list[Delete]:
         return [Delete(self._raw("taken")), Delete(self._raw("taken-tries"))]
 
     def _write(self, *writes: Put | Delete) -> str | None:
@@ -219,7 +219,9 @@ class Job(Generic[V]):
         if_version: str | None = None,
         if_absent: bool = False,
     ) -> Put:
-        return put_operation(self._key(kind), value, ttl, if_version, "", if_absent=if_absent)
+        return put_operation(
+            self._key(kind), value, ttl, if_version, content_type="", if_absent=if_absent
+        )
 
     def _key(self, kind: str) -> str:
         return f"{self._queue.prefix}{kind}:{self._number}"

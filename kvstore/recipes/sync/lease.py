@@ -12,7 +12,7 @@ from kvstore.client.lowlevel import KeyWatch, put_operation, run_flow
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
-from kvstore.recipes.fence import take_with_fence
+from kvstore.recipes.fence import acquire_with_fence
 from kvstore.recipes.sync.hold import Hold, check_ttl
 from kvstore.recipes.sync.line import Line, line_of, this_process
 from kvstore.values import version_from_text
@@ -63,11 +63,11 @@ class Lease:
         return Line(
             self._client,
             line_of(self.key),
-            attempt=self._take,
+            attempt=self._try_acquire,
             give_back=Hold.release,
             watch=lambda: KeyWatch(self._client, self.key, [self.key]),
             frees=lambda event: event.type != "put",
-            silence=lambda: self.ttl + 0.1,
+            poll_interval_s=lambda: self.ttl + 0.1,
         )
 
     def __enter__(self) -> Self:
@@ -136,11 +136,12 @@ class Lease:
             if last.is_held:
                 raise BadRequest(f"the lease on {self.key!r} was acquired already")
             last.release()
-        hold = self._line.take(timeout, at_once=self._take)
+        hold = self._line.acquire(timeout, first_attempt=self._try_acquire)
         if hold is None:
             raise NotAcquired(f"{self.key!r} belongs to another owner")
         self._losers.discard(hold.caller)
-        last, self._hold = self._hold, hold
+        last = self._hold
+        self._hold = hold
         if last is not None and last.caller is not hold.caller:
             self._losers.add(last.caller)
 
@@ -149,7 +150,8 @@ class Lease:
         if caller() in self._losers:
             self._losers.discard(caller())
             return
-        hold, self._hold = self._hold, None
+        hold = self._hold
+        self._hold = None
         if hold is not None:
             hold.release()
 
@@ -162,15 +164,21 @@ class Lease:
         if self._hold is not None:
             self._hold.write_now()
 
-    def _take(self, places: str = "") -> Hold | None:
+    def _try_acquire(self, places: str = "") -> Hold | None:
         hold = Hold(self._client, self.key, lambda: self.value, self.ttl, self._on_lost)
-        return hold if hold.take(partial(self._write, hold, places)) else None
+        return hold if hold.acquire(partial(self._write, hold, places)) else None
 
     def _write(self, hold: Hold, places: str) -> str | None:
+        """Create the key and set ``hold.fence``; return the version, or None if the key is busy.
+
+        ``places`` is the key prefix of the waiters; see `acquire_with_fence`.
+        """
         now_us = time.time_ns() // 1_000
-        put = put_operation(self.key, self.value, self.ttl, None, "", if_absent=True)
+        put = put_operation(
+            self.key, self.value, self.ttl, if_version=None, content_type="", if_absent=True
+        )
         try:
-            taken = run_flow(self._client, take_with_fence, put, now_us, places.encode())
+            taken = run_flow(self._client, acquire_with_fence, put, now_us, places.encode())
         except AuthError:  # this caller may write the key, but not the fence beside it
             try:
                 version = self._client.put(self.key, self.value, ttl=self.ttl, if_absent=True)

@@ -39,28 +39,28 @@ if TYPE_CHECKING:
     from kvstore.client import Client, Key, Watch, WatchEvent
 
 
-class Taken(Protocol):
+class Resource(Protocol):
     """An acquired resource, such as a lock or a job, which is held until released or lost."""
 
     @property
     def is_held(self) -> bool: ...
 
 
-T = TypeVar("T", bound=Taken)
+T = TypeVar("T", bound=Resource)
 
-AWAKE: Final = 4
-"""Number of waiters at the front that watch the resource. If all of them die, see `ASLEEP_S`."""
+WATCHERS: Final = 4
+"""Number of waiters at the front that watch the resource. If they all die, see `SLEEP_S_MAX`."""
 
 GRACE_S: Final = 0.5
 """Seconds that a waiter allows each waiter ahead of it to acquire a free resource."""
 
-ASLEEP_S: Final = 10.0
+SLEEP_S_MAX: Final = 10.0
 """Seconds after which a sleeping waiter checks whether the waiters at the front have died."""
 
-SEEN_MAX: Final = 32
+LISTED_MAX: Final = 32
 """Maximum number of places that a waiter lists in one request."""
 
-LEAVING_S: Final = 1.0
+LEAVE_TIMEOUT_S: Final = 1.0
 """Timeout in seconds for leaving the line; short, as the acquired resource can expire meanwhile."""
 
 _DIGITS: Final = 20
@@ -81,8 +81,8 @@ class Line(Generic[T]):
         give_back: Releases the resource, if the caller was cancelled.
         watch: Opens a watch on the resource.
         frees: Whether an event says that the resource has become free.
-        silence: Returns the seconds without an event after which the first in the line tries
-            anyway: the resource's key may have expired.
+        poll_interval_s: Returns the seconds without an event after which the first in the line
+            tries anyway: the resource's key may have expired.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Line(Generic[T]):
         give_back: Callable[[T], None],
         watch: Callable[[], Watch],
         frees: Callable[[WatchEvent], bool],
-        silence: Callable[[], float],
+        poll_interval_s: Callable[[], float],
     ) -> None:
         self._client = client
         self._prefix = prefix
@@ -102,10 +102,12 @@ class Line(Generic[T]):
         self._give_back = give_back
         self._watch = watch
         self._frees = frees
-        self._silence = silence
+        self._poll_interval_s = poll_interval_s
 
-    def take(
-        self, timeout: float | None, at_once: Callable[[str], T | None] | None = None
+    def acquire(
+        self,
+        timeout: float | None,
+        first_attempt: Callable[[str], T | None] | None = None,
     ) -> T | None:
         """Acquire the resource, waiting in line if it is busy or others wait; None on timeout.
 
@@ -114,14 +116,14 @@ class Line(Generic[T]):
 
         Args:
             timeout: Seconds to wait; None for ever.
-            at_once: Makes the first attempt in fewer round trips. It is called with the key prefix
-                of the waiters, and acquires the resource only if no key has that prefix.
+            first_attempt: Makes the first attempt in fewer round trips. It is called with the key
+                prefix of the waiters, and acquires the resource only if no key has that prefix.
         """
         end = end_of(timeout)
         while True:
             taken = None
-            if timeout != 0 and at_once is not None:
-                taken = at_once(f"{self._prefix}place:")
+            if timeout != 0 and first_attempt is not None:
+                taken = first_attempt(f"{self._prefix}place:")
             elif timeout == 0 or not self._places("", 1):
                 taken = self._attempt()
             if taken is None and timeout != 0:
@@ -135,7 +137,7 @@ class Line(Generic[T]):
         place = self._enter()
         leaving: list[Key] = [place] if place else []
         try:
-            taken = self._take_turn(place, leaving, end_of(timeout))
+            taken = self._wait_for_turn(place, leaving, end_of(timeout))
         except BaseException:
             self._leave(leaving)
             raise
@@ -147,11 +149,11 @@ class Line(Generic[T]):
             raise
         return taken
 
-    def _take_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
+    def _wait_for_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
         """Wait in line until this caller acquires the resource; return None on timeout.
 
-        The caller sleeps while at least `AWAKE` waiters are ahead and the line moves. Otherwise it
-        watches the resource (`_stand`).
+        The caller sleeps while at least `WATCHERS` waiters are ahead and the line moves. Otherwise
+        it watches the resource (`_watch_and_acquire`).
 
         Raises:
             Overloaded: the node is overloaded, for example by too many watches. Raised only on the
@@ -161,23 +163,27 @@ class Line(Generic[T]):
         is_new = True
         while True:
             try:
-                before = self._before(place)
-                if len(before) >= AWAKE and before[:1] != stuck and left_until(end):
-                    near = before if len(before) < SEEN_MAX else self._near(place) or before
-                    has_left = self._sleep(near[-AWAKE], left_until(end))
+                before = self._waiters_ahead(place)
+                if len(before) >= WATCHERS and before[:1] != stuck and left_until(end):
+                    near = before
+                    if len(before) >= LISTED_MAX:  # the list may end far ahead of this caller
+                        near = self._nearest_waiters(place) or before
+                    has_left = self._sleep(near[-WATCHERS], left_until(end))
                     stuck = [] if has_left else before[:1]
                 else:
                     stuck = []
-                    taken = self._stand(place, before, leaving, end)
+                    taken = self._watch_and_acquire(place, before, leaving, end)
                     if taken is not None or not left_until(end):
                         return taken
             except Overloaded:
                 if is_new or not left_until(end):
                     raise
-                time.sleep(min(GRACE_S / AWAKE, left_until(end)))
+                time.sleep(min(GRACE_S / WATCHERS, left_until(end)))
             is_new = False
 
-    def _stand(self, place: str, before: list[Key], leaving: list[Key], end: float) -> T | None:
+    def _watch_and_acquire(
+        self, place: str, before: list[Key], leaving: list[Key], end: float
+    ) -> T | None:
         """Watch the resource (such as a lock), and try to acquire it when it becomes free.
 
         The waiters ahead in the line (``before``) get a grace period to acquire it first. If this
@@ -186,47 +192,49 @@ class Line(Generic[T]):
 
         Returns:
             The resource. None at the deadline ``end``, or if an attempt fails while at least
-            `AWAKE` waiters are ahead, so that this caller need not keep watching.
+            `WATCHERS` waiters are ahead, so that this caller need not keep watching.
         """
         free: set[Key] = set()
-        is_known = False  # something may have become free before the watch began
+        has_tried = False  # something may have become free before the watch began
         with self._watch() as changes:
             while True:
                 pause = 0.0
-                if len(free) <= len(before) or len(before) == SEEN_MAX:
-                    pause = GRACE_S * min(len(before), AWAKE)
-                    pause += self._silence() if is_known and not free else 0
+                if len(free) <= len(before) or len(before) == LISTED_MAX:
+                    pause = GRACE_S * min(len(before), WATCHERS)
+                    if has_tried and not free:
+                        pause += self._poll_interval_s()
                 event = changes.poll(min(pause, left_until(end)))
                 if event is None:
                     if (taken := self._attempt()) is not None:
                         leaving += before
                         return taken
-                    if len(before) >= AWAKE or not left_until(end):
+                    if len(before) >= WATCHERS or not left_until(end):
                         return None
                     free.clear()
-                    is_known = True
+                    has_tried = True
                 elif self._frees(event):
                     free.add(event.key)
-                    before = before and self._before(place)
+                    if before:
+                        before = self._waiters_ahead(place)
                 else:
                     free.discard(event.key)
 
     def _leave(self, places: list[Key]) -> None:
         """Leave the line: delete our key (``places[0]``) and those of dead waiters ahead of us."""
         with suppress(KVError):  # they expire
-            if len(places) > SEEN_MAX:  # it has not seen all of them
-                places = [places[0], *self._before(str(places[0]), limit=_ALL)]
-            self._client.delete_many(places, timeout=LEAVING_S)
+            if len(places) > LISTED_MAX:  # the list of dead waiters may be incomplete
+                places = [places[0], *self._waiters_ahead(str(places[0]), limit=_ALL)]
+            self._client.delete_many(places, timeout=LEAVE_TIMEOUT_S)
 
     def _sleep(self, place: Key, timeout: float) -> bool:
         """Wait until another waiter's key, `place`, is deleted, and return True.
 
-        Return False after `ASLEEP_S` seconds or the timeout, whichever is shorter.
+        Return False after `SLEEP_S_MAX` seconds or the timeout, whichever is shorter.
         """
         with self._client.watch(place) as changes:
             if self._client.get(place) is None:
                 return True
-            return changes.poll(min(ASLEEP_S, timeout)) is not None
+            return changes.poll(min(SLEEP_S_MAX, timeout)) is not None
 
     def _enter(self) -> str:
         """Join the end of the waiting line, and return the key that marks this caller's position.
@@ -246,20 +254,21 @@ class Line(Generic[T]):
     def _place(self, number: int) -> str:
         return f"{self._prefix}place:{number:0{_DIGITS}}"
 
-    def _before(self, place: str, after: str = "", limit: int = SEEN_MAX) -> list[Key]:
+    def _waiters_ahead(self, place: str, after: str = "", limit: int = LISTED_MAX) -> list[Key]:
         """List the keys of up to `limit` waiters between `after` (or the front) and `place`."""
         return [other for other in self._places(after, limit) if other < place]
 
-    def _near(self, place: str) -> list[Key]:
+    def _nearest_waiters(self, place: str) -> list[Key]:
         """Return the keys of the waiters directly ahead of the waiter whose key is `place`.
 
-        Search further and further back until at least `AWAKE` are found. Return an empty list if
+        Search further and further back until at least `WATCHERS` are found. Return an empty list if
         the search ends with fewer.
         """
-        number, span = int(place[-_DIGITS:]), SEEN_MAX
+        number = int(place[-_DIGITS:])
+        span = LISTED_MAX
         while span < number:  # other writes to the slot leave gaps between the numbers
-            near = self._before(place, self._place(number - span))
-            if len(near) >= AWAKE:
+            near = self._waiters_ahead(place, self._place(number - span))
+            if len(near) >= WATCHERS:
                 return near
             span *= 4
         return []

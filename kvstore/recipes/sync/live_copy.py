@@ -43,7 +43,8 @@ class LiveCopy(Mapping["Key", Any]):
         self._is_closed = False
 
     def __enter__(self) -> Self:
-        self._has_failed = self._is_closed = False
+        self._has_failed = False
+        self._is_closed = False
         self._watch = self._client.watch(self._prefix).__enter__()  # before reading
         try:
             for key, value in self._client.scan(self._prefix):
@@ -76,13 +77,15 @@ class LiveCopy(Mapping["Key", Any]):
                 self._resume()
             if self._doubtful:
                 event = self._watch.poll(_PAUSE_S)
-            elif (event := next(self._watch, None)) is None:  # it was closed
-                return False
+            else:
+                event = next(self._watch, None)
+                if event is None:  # the watch was closed
+                    return False
             while event is not None:
                 self._apply(event)
                 event = self._watch.poll(0)
             if self._doubtful:
-                self._settle()
+                self._remove_deleted()
         except ClientClosed:
             return False
         except KVError as error:
@@ -102,7 +105,7 @@ class LiveCopy(Mapping["Key", Any]):
         self._watch.__enter__()
         self._has_failed = False
 
-    def _settle(self) -> None:
+    def _remove_deleted(self) -> None:
         """Rescan the prefix, and remove the keys that were deleted while the watch missed events.
 
         During an outage the scan fails, and the copy stays as it is.
@@ -115,7 +118,7 @@ class LiveCopy(Mapping["Key", Any]):
     def _apply(self, event: WatchEvent) -> None:
         if event.type == "put":
             if self._set(event.key, event.value):
-                self._tell(event.key)
+                self._notify(event.key)
         elif event.type == "delete":
             self._remove(event.key)
         elif event.type == "reset":
@@ -135,9 +138,9 @@ class LiveCopy(Mapping["Key", Any]):
     def _remove(self, key: Key) -> None:
         if key in self._values:
             del self._values[key]
-            self._tell(key)
+            self._notify(key)
 
-    def _tell(self, key: Key) -> None:
+    def _notify(self, key: Key) -> None:
         if self._on_change is not None:
             notify(partial(self._on_change, key), f"on_change of the key {key!r}")
 

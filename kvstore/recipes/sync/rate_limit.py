@@ -57,10 +57,10 @@ class RateLimit:
             if amount:
                 now = self._add(keys[1], amount)
             if now <= room:
-                return Allowance(True, int(room - now), 0.0)
+                return Allowance(allowed=True, left=int(room - now), wait=0.0)
             now = self._add(keys[1], -amount)  # others were faster
         wait = seconds_to_wait(self._limit, self._seconds, before, now, share, max(amount, 1))
-        return Allowance(False, 0, max(wait, 0.0))
+        return Allowance(allowed=False, left=0, wait=max(wait, 0.0))
 
     def count(self, amount: int) -> None:
         """Record usage, even beyond the limit, in which case later callers wait longer.

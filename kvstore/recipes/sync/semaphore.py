@@ -43,11 +43,11 @@ class Semaphore:
         return Line(
             self._client,
             line_of(self._stem),
-            attempt=self._take,
+            attempt=self._try_acquire,
             give_back=Hold.release,
             watch=lambda: KeyWatch(self._client, f"{self._stem}:", self._keys),
             frees=lambda event: event.type != "put",
-            silence=lambda: self._ttl + 0.1,
+            poll_interval_s=lambda: self._ttl + 0.1,
         )
 
     def __enter__(self) -> Self:
@@ -83,7 +83,7 @@ class Semaphore:
             raise BadRequest("this thread or task has a place of the semaphore already")
         if last is not None:
             last.release()
-        hold = self._line.take(timeout)
+        hold = self._line.acquire(timeout)
         if hold is None:
             raise NotAcquired(f"all {len(self._keys)} places are taken")
         self._holds[hold.caller] = hold
@@ -100,12 +100,12 @@ class Semaphore:
         if hold is not None:
             hold.release()
 
-    def _take(self) -> Hold | None:
+    def _try_acquire(self) -> Hold | None:
         taken = self._client.get_many(self._keys)
         free = [key for key in self._keys if key not in taken]
         for key in random.sample(free, len(free)):
             hold = Hold(self._client, key, this_process, self._ttl)
-            if hold.take(partial(self._write, key)):
+            if hold.acquire(partial(self._write, key)):
                 return hold
         return None
 
