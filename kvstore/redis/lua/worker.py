@@ -165,9 +165,8 @@ class Worker:
             try:
                 answer = command.carry_out(inner, arguments)
             except Missing as missing:
-                if not self._request_missing(
-                    missing
-                ):  # the run is invalid, but continues to find more pages
+                if not self._request_missing(missing):
+                    # The run is invalid, but continues in order to find more missing pages.
                     empty = CacheView(
                         dict.fromkeys(command.keys_of(arguments)), {}, cursors=inner.cache.cursors
                     )
