@@ -152,12 +152,14 @@ def test_the_pauses_of_a_failing_job_grow(db):
     assert 0 < lefts[0] <= 0.4 < lefts[1] <= 1.6
 
 
-def test_a_pause_has_an_end(db):
-    queue = recipes.queue(db, "long", attempts=100)
+@pytest.mark.parametrize("tries", [90, 512])  # 4 ** 512 is too large for a float
+def test_a_pause_has_an_end(db, tries):
+    name = f"long-{tries}"
+    queue = recipes.queue(db, name, attempts=1_000)
     queue.put("bad")
-    db.put(f"queue:{{long}}:taken-tries:{1:020}", 90)
+    db.put(f"queue:{{{name}}}:taken-tries:{1:020}", tries)
     fail(queue)
-    assert 3_000 < left(db, "long") <= 3_600
+    assert 3_000 < left(db, name) <= 3_600
 
 
 def left(db, name):

@@ -21,6 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
+from kvstore.backoff import backoff_s
 from kvstore.client.lowlevel import V, async_run_flow, put_operation
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable, WrongType
@@ -126,7 +127,7 @@ class AsyncJob(Generic[V]):
         if self.attempt >= self._queue.attempts:
             await self._dead_letter(text)
             return
-        pause = min(self._queue.pause * PAUSE_GROWTH ** (self.attempt - 1), PAUSE_S_MAX)
+        pause = backoff_s(self.attempt - 1, self._queue.pause, PAUSE_S_MAX, factor=PAUSE_GROWTH)
         if version := await self._hold.end():
             await self._write(self._put("taken", text[:1_000], ttl=pause, if_version=version))
 

@@ -22,6 +22,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
+from kvstore.backoff import backoff_s
 from kvstore.client.lowlevel import V, put_operation, run_flow
 from kvstore.cluster.operations import PRESENT, Delete
 from kvstore.errors import OutcomeUnknown, Unavailable, WrongType
@@ -125,7 +126,7 @@ class Job(Generic[V]):
         if self.attempt >= self._queue.attempts:
             self._dead_letter(text)
             return
-        pause = min(self._queue.pause * PAUSE_GROWTH ** (self.attempt - 1), PAUSE_S_MAX)
+        pause = backoff_s(self.attempt - 1, self._queue.pause, PAUSE_S_MAX, factor=PAUSE_GROWTH)
         if version := self._hold.end():
             self._write(self._put("taken", text[:1_000], ttl=pause, if_version=version))
 
