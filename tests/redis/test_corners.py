@@ -24,6 +24,10 @@ STORIES = {
         SET a ''; INCR a; INCRBYFLOAT a 1; HSET h f ''; HINCRBY h f 1; HINCRBYFLOAT h f 1
         HINCRBY a f x; SADD s 1; SRANDMEMBER s ''; HRANDFIELD h ''; SSCAN s 0 MATCH ''
         SSCAN s 0 COUNT ''; SINTERCARD 1 s LIMIT ''; ZUNION 1 s AGGREGATE ''""",
+    "incompatible flags of ZADD": """
+        ZADD z NX XX 1 a; ZADD z NX XX GT 1 a; ZADD z NX GT 1 a; ZADD z GT LT 1 a
+        ZADD z NX XX 1""",
+    "access frequency": "OBJECT FREQ a; SET a 1; OBJECT FREQ a; OBJECT freq a",
     "a wrong argument fails alone": """
         MULTI; SET a 1; ZUNION 0 z; LMPOP x l LEFT; EVAL 'return 1' 5; XREAD COUNT x STREAMS s 0
         BLPOP l -1; LPOP l 1 2; EVALSHA ffffffffffffffffffffffffffffffffffffffff 0; INCR a; EXEC

@@ -196,8 +196,18 @@ def object_(tx: Transaction, what: bytes, *rest: bytes) -> Any:
     head = tx.find(rest[0])
     if head is None:
         return None
-    if what.upper() == b"ENCODING":
-        return b"embstr" if kind_of(head) == "string" else b"listpack"
-    if what.upper() in (b"REFCOUNT", b"IDLETIME"):
-        return int(what.upper() == b"REFCOUNT")
-    raise syntax_error()
+    match what.upper():
+        case b"ENCODING":
+            return b"embstr" if kind_of(head) == "string" else b"listpack"
+        case b"REFCOUNT":
+            return 1
+        case b"IDLETIME":
+            return 0
+        case b"FREQ":
+            raise RedisError(
+                "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please "
+                "note that when switching between policies at runtime LRU and LFU data will take "
+                "some time to adjust."
+            )
+        case _:
+            raise syntax_error()

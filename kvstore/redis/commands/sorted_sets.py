@@ -40,7 +40,9 @@ def zadd(tx: Transaction, name: bytes, *arguments: bytes) -> Any:
         flags.add(rest.pop(0).upper())
     if not rest or len(rest) % 2:
         raise syntax_error()
-    if len(flags & {b"NX", b"GT", b"LT"}) > 1 or {b"NX", b"XX"} <= flags:
+    if {b"NX", b"XX"} <= flags:
+        raise RedisError("ERR XX and NX options at the same time are not compatible")
+    if len(flags & {b"NX", b"GT", b"LT"}) > 1:
         raise RedisError("ERR GT, LT, and/or NX options at the same time are not compatible")
     increments = b"INCR" in flags
     if increments and len(rest) > 2:
