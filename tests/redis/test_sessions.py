@@ -8,7 +8,7 @@ import socket
 import pytest
 from redis.exceptions import ResponseError
 
-from kvstore.redis.commands.table import COMMANDS
+from kvstore.redis.execution.groups import Group
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -35,17 +35,21 @@ async def test_a_transaction_may_select_its_database(gateways):
     assert await db.mget("a", "b") == [None, b"1"]
 
 
+def blocked_commands(gateways):
+    sessions = gateways.servers[0].gateway.sessions.values()
+    return sum(one.blocked is not None and one.blocked.is_parked for one in sessions)
+
+
 async def test_a_push_tries_only_the_blocked_clients_that_get_something(gateways, monkeypatch):
     runs = []
-    brpop = COMMANDS["brpop"]
-    counted = brpop._replace(run=lambda *given: runs.append(given) or brpop.run(*given))
-    monkeypatch.setitem(COMMANDS, "brpop", counted)
+    run_one = Group._run_one
+    monkeypatch.setattr(Group, "_run_one", lambda *given: runs.append(given) or run_one(*given))
     port = await gateways.open()
     waiting = []
     for number in range(30):
         waiting.append(await asyncio.open_connection("127.0.0.1", port))
         waiting[-1][1].write(b"BRPOP jobs 0\r\n")
-        await until(lambda n=number: len(runs) > n, "a client waits")
+        await until(lambda n=number: blocked_commands(gateways) > n, "a client waits")
     db = await gateways.client(port)
     runs.clear()
     for item in range(3):

@@ -216,7 +216,8 @@ def xreadgroup(tx: Transaction, *arguments: bytes) -> Any:
         return answer
     if reading.seconds is None:
         return NULL_ARRAY
-    return Wait(reading.names, then=partial(_read_again, reading.names, arguments))
+    retry = partial(_read_again, reading.names, arguments)
+    return Wait(reading.names, then=retry, notices_deletion=True)
 
 
 def _read_again(names: Sequence[bytes], arguments: Sequence[bytes], tx: Transaction) -> Any:

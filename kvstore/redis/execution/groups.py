@@ -180,7 +180,7 @@ class Group:
             unit.has_restarted |= self._cache.script_restarts > restarts_before
         if isinstance(result, Wait):
             unit.waits_for = result.names
-            unit.only_takes = result.then is None
+            unit.notices_deletion = result.notices_deletion
         self._results[unit] = result
         return None
 
@@ -188,8 +188,8 @@ class Group:
         """Retry the blocked commands, such as BRPOP, whose keys have received new items.
 
         This covers the keys in `filled_before`, which received items earlier, and the keys to which
-        this commit group has added items. The command that has waited longest runs first. Once a
-        key is empty, the other commands that wait for it are skipped.
+        this commit group has added items. The command that has waited longest runs first. Once this
+        group has emptied a key, the other commands that wait for it are skipped.
 
         If a command needs records that are not cached, stop and return that cache miss. Otherwise
         return None.
@@ -200,7 +200,9 @@ class Group:
             filled = filled_before | self.tx.filled.keys()
             for unit in (*self._blocked, *self._results):
                 names = [name for name in unit.waits_for if name in filled]
-                if not names or (unit.only_takes and all(map(self._is_absent, names))):
+                if not names:
+                    continue
+                if not unit.notices_deletion and all(map(self._has_deleted, names)):
                     continue
                 if unit.answer.done() or not unit.may_wait or self._has_reply(unit):
                     continue
@@ -215,9 +217,12 @@ class Group:
                     break
         return None
 
-    def _is_absent(self, name: bytes) -> bool:
-        """Return whether the key is known to be absent."""
-        return self.tx.heads.get(name, self._cache.heads.get(name, UNKNOWN)) is None
+    def _has_deleted(self, name: bytes) -> bool:
+        """Return whether this group has deleted the key, for example by popping its last item.
+
+        A key that is only cached as absent does not count: another gateway may have filled it.
+        """
+        return self.tx.heads.get(name, UNKNOWN) is None
 
     def _has_reply(self, unit: Unit) -> bool:
         """Return whether the group's last run produced a reply for this queued command."""

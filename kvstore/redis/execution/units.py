@@ -17,13 +17,19 @@ class Wait:
     Args:
         names: The keys to wait for.
         then: The function to run when one of the keys has an item; None for the same command.
+        notices_deletion: Whether the command must also run when one of the keys is deleted.
     """
 
     def __init__(
-        self, names: Iterable[bytes], then: Callable[[Transaction], Any] | None = None
+        self,
+        names: Iterable[bytes],
+        then: Callable[[Transaction], Any] | None = None,
+        *,
+        notices_deletion: bool = False,
     ) -> None:
         self.names = frozenset(names)
         self.then = then
+        self.notices_deletion = notices_deletion
 
 
 TIMED_OUT: Final = object()
@@ -46,7 +52,7 @@ class Unit:
         "may_wait",
         "names",
         "needs_lock",
-        "only_takes",
+        "notices_deletion",
         "run",
         "timeout_answer",
         "waits_for",
@@ -69,8 +75,8 @@ class Unit:
         """The keys on which the unit is blocked."""
         self.may_wait = True
         """False if the unit must not block, because its client may have disconnected."""
-        self.only_takes = False
-        """Whether retries can be skipped while all keys in `waits_for` are absent."""
+        self.notices_deletion = False
+        """Whether the unit must also run again when a key in `waits_for` is deleted."""
         self.is_parked = False
         """Whether the unit is blocked and no group is currently running it."""
         self.timeout_answer: Any = None
