@@ -31,7 +31,7 @@ from kvstore.node.membership.founding import ClusterEntry
 from kvstore.node.membership.old_copies import OldCopy
 from kvstore.node.node import Node
 from kvstore.node.startup import Startup
-from kvstore.node.tasks import background, broken_by, report_fault
+from kvstore.node.tasks import background, fatal_error_of, report_fault
 from kvstore.security.node_security import NodeSecurity
 from kvstore.setting_values import is_loopback, split_address
 from kvstore.settings import CONTROL_VARIABLE, NotGiven
@@ -389,7 +389,7 @@ def _uncaught(
     buffered in the current event loop iteration never reach the disk, so the disk stays consistent,
     and the next start continues from there (R12).
     """
-    error = broken_by(context)
+    error = fatal_error_of(context)
     if error is None:
         loop.default_exception_handler(context)
     elif isinstance(error, EngineError):  # a write in the middle of a tick has failed

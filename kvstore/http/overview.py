@@ -19,7 +19,7 @@ from kvstore.client.exchange import Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.node.views.cluster_report import ClusterReport, combine
 from kvstore.node.views.diagnosis import diagnosed
-from kvstore.node.views.events import EVENTS_MAX, story_of
+from kvstore.node.views.events import EVENTS_MAX, merge_events
 from kvstore.node.views.history import SAMPLES_MAX
 from kvstore.node.views.report import NodeReport
 from kvstore.wire.protocol import Report, ReportQuery
@@ -82,7 +82,9 @@ class Overview:
                 name: [sample for sample in known.history if sample.at_s > since_s]
                 for name, known in self._known.items()
             },
-            "events": story_of(event for known in self._known.values() for event in known.events),
+            "events": merge_events(
+                event for known in self._known.values() for event in known.events
+            ),
         }
 
     async def close(self) -> None:

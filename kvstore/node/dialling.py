@@ -49,7 +49,7 @@ class Dialler:
     ) -> None:
         self._credentials = credentials
         self._allows_plain = allows_plain
-        self.narrow: dict[str, str] = {}
+        self.small_segments: dict[str, str] = {}
         """Addresses that need small TCP segments, each mapped to the IP address to connect to."""
 
     async def connect(self, make: Callable[[], P], address: str) -> P:
@@ -76,16 +76,17 @@ class Dialler:
                 why = f"its certificate has the common name {name!r}, not {NODE_NAME!r} as a node's"
                 refused.note(address, why)
                 raise ConnectionError(f"{address}: {why}")
-        return (await self._dial(address, make))[1]
+        _, protocol = await self._dial(address, make)
+        return protocol
 
     async def _dial(
         self, address: str, make: Callable[[], P], context: ssl.SSLContext | None = None
     ) -> tuple[asyncio.BaseTransport, P]:
-        if address not in self.narrow:
+        if address not in self.small_segments:
             return await dial_async(address, make, context)
         loop = asyncio.get_running_loop()
-        (host, port) = split_address(address)
-        ip = self.narrow[address]
+        host, port = split_address(address)
+        ip = self.small_segments[address]
         sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET)
         try:
             sock.setblocking(False)

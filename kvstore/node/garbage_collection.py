@@ -45,7 +45,7 @@ from kvstore.cluster.records import RecordError, decode_record, record_version
 from kvstore.cluster.replication.store import Damage
 from kvstore.errors import KVError
 from kvstore.log import get_logger
-from kvstore.node.tasks import going_on
+from kvstore.node.tasks import logging_errors
 from kvstore.storage.engine import EngineError, Table
 from kvstore.storage.keyspace import PART_ROW, prefix_end
 
@@ -69,7 +69,7 @@ PARTS_PER_STEP: Final = 2_000
 UPLOADS_PER_STEP: Final = 1_000
 """Number of records that are checked before the collector yields to other tasks."""
 
-EXISTS_FOR_S: Final = 60.0
+EXISTENCE_CACHE_S: Final = 60.0
 """Seconds for which the collector caches the fact that an upload record exists."""
 
 IDLE_PARTS_PER_S: Final = 10
@@ -83,9 +83,9 @@ UNREADABLE_MAX: Final = 1_000
 _UNREADABLE: Final = (RecordError, msgspec.MsgspecError, IndexError)
 """The errors of decoding damaged bytes; a record may be too short for its format."""
 
-ROWS: Final = 2_000
-ROWS_PAUSE_S: Final = 0.01
-"""Pause in the search for leftover files, after each scan of `ROWS` rows.
+SCAN_ROWS: Final = 2_000
+SCAN_PAUSE_S: Final = 0.01
+"""Pause in the search for leftover files, after each scan of `SCAN_ROWS` rows.
 
 A scan takes about a millisecond, so a million files take six seconds.
 """
@@ -95,12 +95,11 @@ RECLAIM_AFTER_S: Final = 60.0
 """Disk space is reclaimed after `RECLAIM_PARTS` deleted parts, or after this many seconds."""
 
 
-class _Checked(NamedTuple):
+class _PartsCheck(NamedTuple):
     """The result of the last check for orphaned parts of large values in one slot.
 
-    It has the slot's log position, the time of the check, and the number of parts.
-
-    The upload records of all these parts existed at the time ``at``.
+    ``parts`` is the number of parts at the slot's log ``position``. The upload records of all these
+    parts existed at the time ``at``.
     """
 
     position: Position
@@ -116,7 +115,7 @@ class GarbageCollection:
         deps: What all components of the node share.
         node: Carries out operations.
         table: The replication core: the state machine of this node's slots.
-        is_needed: Whether a backup still needs replaced content.
+        is_backup_running: Whether a backup still needs replaced content.
     """
 
     def __init__(
@@ -125,7 +124,7 @@ class GarbageCollection:
         deps: Dependencies,
         node: NodeInProcess,
         table: SlotTable,
-        is_needed: Callable[[], bool],
+        is_backup_running: Callable[[], bool],
     ) -> None:
         now = asyncio.get_running_loop().time
         self._me = me
@@ -134,19 +133,19 @@ class GarbageCollection:
         self._engine = deps.engine
         self._commit = deps.commit
         self._offload = deps.offload
-        self._is_needed = is_needed
+        self._is_backup_running = is_backup_running
         self._now = now
         self._core = ClientCore([IN_PROCESS], token_aware=False, now=now, chance=deps.rng)
         self._core.client_id = deps.rng.getrandbits(64)
         self._driver = AsyncDriver(self._core, InProcessTransport(node), TIMEOUT_S)
-        self._since: dict[bytes, tuple[bytes, float]] = {}
+        self._unused_since: dict[bytes, tuple[bytes, float]] = {}
         """Upload id -> its record's version, and the time since which its key does not use it."""
-        self._exists: dict[bytes, float] = {}
+        self._seen_at: dict[bytes, float] = {}
         """Upload id -> the time when its record was last seen to exist."""
         self._uploads_settled: dict[int, Position] = {}
         """Slot -> the log position at which all its upload records were found to be in use."""
-        self._parts_settled: dict[int, _Checked] = {}
-        self._doubted_at = now()
+        self._parts_settled: dict[int, _PartsCheck] = {}
+        self._recheck_before = now()
         """Upload records last seen before this time may have been deleted, and are rechecked."""
         self._removed = 0
         """The value of `TickStore.hidden_removed_total` when a delete was last noticed."""
@@ -161,7 +160,7 @@ class GarbageCollection:
         If this task is cancelled while the engine reclaims space, `Engine.close` aborts that work.
         """
         count = self._table.slot_count - 1  # the system slot has no large values
-        step = -(-count // STEPS)
+        step = math.ceil(count / STEPS)
         await self._remove_files(await self._left_over_files())
         while True:
             if not self._store.has_content:  # refused parts may still have left files
@@ -172,38 +171,39 @@ class GarbageCollection:
                 await asyncio.sleep(ROUND_S * step / count)
                 if self._removed != self._store.hidden_removed_total:
                     self._removed = self._store.hidden_removed_total
-                    self._doubted_at = self._now()
+                    self._recheck_before = self._now()
                 for number in range(first, min(first + step, count)):
-                    with going_on(f"garbage collection in slot {number}"):
-                        await self._look_at(number)
+                    with logging_errors(f"garbage collection in slot {number}"):
+                        await self._check_slot(number)
                 await self._remove_files()
                 await self._reclaim()
-            oldest = self._now() - 2 * ROUND_S - EXISTS_FOR_S
-            self._exists = {u: at for u, at in self._exists.items() if at > oldest}
+            oldest = self._now() - 2 * ROUND_S - EXISTENCE_CACHE_S
+            self._seen_at = {u: at for u, at in self._seen_at.items() if at > oldest}
             parts = sum(checked.parts for checked in self._parts_settled.values())
-            if self._now() - self._doubted_at >= max(EXISTS_FOR_S, parts / IDLE_PARTS_PER_S):
-                self._doubted_at = self._now()
+            recheck_interval_s = max(EXISTENCE_CACHE_S, parts / IDLE_PARTS_PER_S)
+            if self._now() - self._recheck_before >= recheck_interval_s:
+                self._recheck_before = self._now()
 
-    async def _look_at(self, number: int) -> None:
+    async def _check_slot(self, number: int) -> None:
         slot = self._table.slots[number]
         if slot is None or self._table.leader_of(number) != self._me:
             self._parts_settled.pop(number, None)
             return
         position = slot.position
         checked = self._parts_settled.get(number)
-        if self._is_needed():
+        if self._is_backup_running():
             return
         with suppress(KVError, Damage):  # the next round retries
             if self._uploads_settled.get(number) != position:
-                await self._look_at_uploads(slot)
+                await self._check_uploads(slot)
             if (
                 checked is None
                 or checked.position != position
-                or (checked.parts and checked.at < self._doubted_at)
+                or (checked.parts and checked.at < self._recheck_before)
             ):
-                await self._look_at_parts(slot)
+                await self._check_parts(slot)
 
-    async def _look_at_uploads(self, slot: Slot) -> None:
+    async def _check_uploads(self, slot: Slot) -> None:
         position = slot.position
         begin = UPLOADS
         is_settled = True
@@ -216,17 +216,17 @@ class GarbageCollection:
         if is_settled:
             self._uploads_settled[slot.number] = position
 
-    async def _look_at_parts(self, slot: Slot) -> None:
+    async def _check_parts(self, slot: Slot) -> None:
         position = slot.position
         after = b""
         count = 0
         is_settled = True
         while keys := self._store.part_keys(slot.prefix, after, PARTS_PER_STEP):
             after = keys[-1]
-            count = count + len(keys)
+            count += len(keys)
             is_settled &= await self._delete_orphans(keys)
-        at = self._doubted_at if is_settled else -math.inf
-        self._parts_settled[slot.number] = _Checked(position, at, count)
+        at = self._recheck_before if is_settled else -math.inf
+        self._parts_settled[slot.number] = _PartsCheck(position, at, count)
 
     async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> bool:
         """Delete the unused uploads of large values among the upload records in ``rows``.
@@ -243,8 +243,8 @@ class GarbageCollection:
                     delete_upload(self._core, deadline, upload_id, upload, version)
                 )
             except _UNREADABLE as error:
-                self._report(key, error)
-        return not garbage and not any(key[len(UPLOADS) :] in self._since for key, _ in rows)
+                self._log_unreadable(key, error)
+        return not garbage and not any(key[len(UPLOADS) :] in self._unused_since for key, _ in rows)
 
     def _find_garbage(
         self, slot: Slot, rows: list[tuple[bytes, bytes]]
@@ -265,21 +265,21 @@ class GarbageCollection:
                     raise RecordError(f"an upload for {upload.key[:40]!r}, which no user may have")
                 manifest = manifest_of(self._store.read(slot.prefix + upload.key))
             except _UNREADABLE as error:
-                self._report(key, error)
+                self._log_unreadable(key, error)
                 continue
             if manifest is not None and manifest.upload == upload_id:
-                self._since.pop(upload_id, None)
+                self._unused_since.pop(upload_id, None)
                 continue
-            known, since = self._since.get(upload_id, (version, now))
+            known, since = self._unused_since.get(upload_id, (version, now))
             if known != version:
                 since = now
-            self._since[upload_id] = version, since
+            self._unused_since[upload_id] = version, since
             if is_garbage(upload, refers=False, unchanged_ms=int(1_000 * (now - since))):
-                del self._since[upload_id]
+                del self._unused_since[upload_id]
                 found.append((key, upload, version))
         return found
 
-    def _report(self, key: bytes, error: Exception) -> None:
+    def _log_unreadable(self, key: bytes, error: Exception) -> None:
         """Log an unreadable record, once per key. The record is left unchanged."""
         if key not in self._unreadable and len(self._unreadable) < UNREADABLE_MAX:
             self._unreadable.add(key)
@@ -299,17 +299,19 @@ class GarbageCollection:
             try:
                 upload = upload_of(key)
             except ValueError as error:
-                self._report(key, error)
+                self._log_unreadable(key, error)
                 continue
             uploads.add(upload)
-            if now - self._exists.get(upload, -EXISTS_FOR_S) >= EXISTS_FOR_S:
+            if now - self._seen_at.get(upload, -EXISTENCE_CACHE_S) >= EXISTENCE_CACHE_S:
                 parts[upload].append(key)
         if parts:
             exist = await self._driver.run(delete_orphans(self._core, now + TIMEOUT_S, parts))
             for upload in parts:
-                self._exists.pop(upload, None)
-            self._exists.update(dict.fromkeys(exist, now))
-        return all(self._exists.get(upload, -math.inf) >= self._doubted_at for upload in uploads)
+                self._seen_at.pop(upload, None)
+            self._seen_at.update(dict.fromkeys(exist, now))
+        return all(
+            self._seen_at.get(upload, -math.inf) >= self._recheck_before for upload in uploads
+        )
 
     async def _left_over_files(self) -> set[bytes]:
         """Return the content files of earlier runs of the node that no database row refers to."""
@@ -317,10 +319,10 @@ class GarbageCollection:
         begin = PART_ROW
         end = prefix_end(PART_ROW)
         try:
-            while files and (rows := self._engine.scan(Table.META, begin, end, limit=ROWS)):
+            while files and (rows := self._engine.scan(Table.META, begin, end, limit=SCAN_ROWS)):
                 files.difference_update([number for _, number in rows])
                 begin = rows[-1][0] + b"\0"
-                await asyncio.sleep(ROWS_PAUSE_S)
+                await asyncio.sleep(SCAN_PAUSE_S)
         except EngineError:  # damaged rows may refer to any of them
             return set()
         return files
@@ -330,7 +332,7 @@ class GarbageCollection:
         files = [*self._store.take_unused_files(), *left_over]
         if files:
             durable = asyncio.get_running_loop().create_future()
-            self._commit.write(self._engine.batch(), partial(_settle, durable))
+            self._commit.write(self._engine.batch(), partial(_set_done, durable))
             await durable
             await self._offload(self._engine.files.remove, files)
 
@@ -344,6 +346,6 @@ class GarbageCollection:
                 await self._offload(self._engine.reclaim)
 
 
-def _settle(durable: asyncio.Future[None]) -> None:
+def _set_done(durable: asyncio.Future[None]) -> None:
     if not durable.done():  # it may have been cancelled
         durable.set_result(None)

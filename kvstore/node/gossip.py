@@ -80,21 +80,21 @@ class GossipDriver:
     def receive(self, sender: NodeId, message: GossipMessage) -> None:
         """Handle a message of another node, and answer at once."""
         self._send(self.swim.on_message(sender, message, self._now_ms()))
-        self._arm()
+        self._set_timer()
 
     def unreachable(self, node: NodeId) -> None:
         """Tell the failure detector that a connection to a node has failed."""
         self._send(self.swim.on_unreachable(node, self._now_ms()))
-        self._arm()
+        self._set_timer()
 
     def _tick(self) -> None:
         if self._closed:
             return
         self._timer = None
         self._send(self.swim.tick(self._now_ms()))
-        self._arm()
+        self._set_timer()
 
-    def _arm(self) -> None:
+    def _set_timer(self) -> None:
         """Set the timer to the gossip protocol's next deadline, replacing an outdated timer.
 
         An incoming message can change that deadline: for example, the answer to a probe cancels the

@@ -56,7 +56,7 @@ class IncomingParts(NamedTuple):
     """The content of each part, by the part's key."""
     then: Callable[[bool], None]
     """Callback, told whether the content is durable. The rows are written during the callback."""
-    copy_in: int | None
+    replicated_slot: int | None
     """The slot, if the parts came from a peer; None if they came from a client.
 
     Clients read such parts from that peer, and from this node only if that fails.
@@ -89,7 +89,7 @@ class IncomingContent:
         self._receive = receive
         self._has_gathered = has_gathered
         self._offered: dict[bytes, int | None] = {}
-        """Key of a part whose file the store may still use -> `IncomingParts.copy_in`."""
+        """Key of a part whose file the store may still use -> `IncomingParts.replicated_slot`."""
         self._arrived: list[IncomingParts] = []
         self._task: asyncio.Task[None] | None = None
         self.held: dict[tuple[NodeId, int], list[SlotMessage]] = {}
@@ -105,7 +105,7 @@ class IncomingContent:
         """
         if self._files is None or len(content) < FILE_BYTES_MIN:
             return False
-        self._begin(IncomingParts({key: content}, then, copy_in=None))
+        self._queue_write(IncomingParts({key: content}, then, replicated_slot=None))
         return True
 
     def receive(self, sender: NodeId, messages: list[SlotMessage]) -> None:
@@ -141,7 +141,7 @@ class IncomingContent:
         if self._task is not None:
             await asyncio.wait((self._task,))
 
-    def _begin(self, arrival: IncomingParts) -> None:
+    def _queue_write(self, arrival: IncomingParts) -> None:
         self._arrived.append(arrival)
         if self._task is None:
             self._task = background(self._write(), "content of large values", is_vital=True)
@@ -161,7 +161,7 @@ class IncomingContent:
         if self._files is None or not contents:
             return False
         then = partial(self._release, sender, message, slot)
-        self._begin(IncomingParts(contents, then, copy_in=slot))
+        self._queue_write(IncomingParts(contents, then, replicated_slot=slot))
         return True
 
     def _release(self, sender: NodeId, message: SlotMessage, slot: int, is_durable: bool) -> None:
@@ -181,7 +181,7 @@ class IncomingContent:
             self._arrived = []
             try:
                 contents = [one for arrival in arrived for one in arrival.contents.values()]
-                slots = [arrival.copy_in for arrival in arrived for _ in arrival.contents]
+                slots = [arrival.replicated_slot for arrival in arrived for _ in arrival.contents]
                 copies = {at for at, slot in enumerate(slots) if slot is not None}
                 numbers = iter(await self._offload(self._files.write, contents, copies))
             except EngineSyncError:
@@ -194,7 +194,7 @@ class IncomingContent:
             for arrival in arrived:
                 for key, content in arrival.contents.items():
                     self._store.offer_file(key, next(numbers), content)
-                    self._offered[key] = arrival.copy_in
+                    self._offered[key] = arrival.replicated_slot
                 arrival.then(True)
                 self.end_offers()
                 await asyncio.sleep(0)  # one large write in each event loop iteration

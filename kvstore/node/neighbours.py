@@ -31,8 +31,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 START_GRACE_S = 3.0
-"""After its own start a node waits this long for the other nodes to start too, before it takes over
-their slots."""
+"""Time that a starting node gives the other nodes to start, before it takes over their slots."""
 
 
 class PeerLinks(Protocol):
@@ -101,20 +100,20 @@ class Neighbours:
         self._wake = wake
         self.members: dict[NodeId, Member] = {}
         """All nodes of the topology, including this one."""
-        self.include_me = False
+        self.is_member = False
         """Whether this node is a member of its cluster."""
         self._names: dict[NodeId, str] = {}
         """Node names by id; kept after this node has left the cluster."""
         self._reachable: dict[NodeId, bool] = {}
         """The reachability last reported to the core. A peer that is still starting has no entry.
         """
-        self._expected: set[NodeId] = set()
+        self._starting: set[NodeId] = set()
         """Peers that may still be starting."""
         self._rotation = 0
         self.adopt(members)
         for other in self._others():
             table.assume_reachable(other)
-            self._expected.add(other)
+            self._starting.add(other)
         asyncio.get_running_loop().call_later(START_GRACE_S, self._end_start_grace)
 
     def knows(self, node: NodeId) -> bool:
@@ -143,7 +142,7 @@ class Neighbours:
         """
         former = self.members
         self.members = {member.id: member for member in members}
-        self.include_me = self._me in self.members
+        self.is_member = self._me in self.members
         self._names = {member.id: member.name for member in members}
         for other, before in list(former.items()):
             now = self.members.get(other)
@@ -171,7 +170,7 @@ class Neighbours:
         for other in list(self._links.names()):
             self._disconnect(other)
         self.members.clear()
-        self.include_me = False
+        self.is_member = False
 
     def _others(self) -> list[NodeId]:
         return [other for other in self.members if other != self._me]
@@ -183,11 +182,11 @@ class Neighbours:
         self._table.peer_left(other)
         self._router.peer_lost(other)
         self._reachable.pop(other, None)
-        self._expected.discard(other)
+        self._starting.discard(other)
 
     def _end_start_grace(self) -> None:
-        late = self._expected
-        self._expected = set()
+        late = self._starting
+        self._starting = set()
         for other in late:
             self._update_reachable(other)
 
@@ -202,7 +201,7 @@ class Neighbours:
                 (version). This node then sends its own topology, if newer. The peer may have nobody
                 to ask for it, if all the nodes that it knew were replaced while it was offline.
         """
-        self._expected.discard(other)
+        self._starting.discard(other)
         if epoch and (newer := self._newer_topology(epoch)) is not None:
             self._links.send(other, newer)
         self._links.send(other, pack_leads(self._table.led(), (), complete=True))
@@ -233,7 +232,7 @@ class Neighbours:
         reachable = self._links.is_up(other) and not self.is_down(other)
         if reachable == self._reachable.get(other):
             return
-        if not reachable and other in self._expected:
+        if not reachable and other in self._starting:
             return  # all nodes are starting: do not take over the slots of a slower one
         self._reachable[other] = reachable
         self._wake()

@@ -46,8 +46,12 @@ if TYPE_CHECKING:
 READS_MAX: Final = 64
 """Limit on the paused reads that are running or queued in one node."""
 
-_TOO_MANY: Final = Failed(Code.OVERLOADED, f"{READS_MAX} paused reads wait in this node", 100)
-_TOO_LATE: Final = Failed(Code.UNAVAILABLE, "the time ran out behind other paused reads", 100)
+_TOO_MANY: Final = Failed(
+    Code.OVERLOADED, f"{READS_MAX} paused reads wait in this node", retry_after_ms=100
+)
+_TOO_LATE: Final = Failed(
+    Code.UNAVAILABLE, "the time ran out behind other paused reads", retry_after_ms=100
+)
 _TOO_LARGE: Final = Failed(
     Code.TOO_LARGE, f"the records of a paused read exceed {ANSWER_BYTES_MAX:,} bytes"
 )
@@ -82,17 +86,17 @@ class PausedReads:
         self._now = asyncio.get_running_loop().time
         self._transport = _LimitedTransport(node)
         self._driver: AsyncDriver | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._reads = 0
-        self._rests_until = 0.0
+        self._next_read_at = 0.0
 
-    def take(self, caller: Caller, question: PausedRead) -> None:
+    def start(self, caller: Caller, question: PausedRead) -> None:
         """Start a read of many keys during which writes to them are paused, or refuse it at once.
 
         The read runs in a background task, which sends the response to ``caller``.
         """
         caller.expect(1)
-        failed = _fault(caller, question) or self._enable()
+        failed = _refusal_of(caller, question) or self._enable()
         if failed is None and self._reads >= READS_MAX:
             failed = _TOO_MANY
         if failed is not None:
@@ -103,28 +107,30 @@ class PausedReads:
         self._tasks.start(self._answer(caller, question, deadline), "paused read")
 
     async def _answer(self, caller: Caller, question: PausedRead, deadline: float) -> None:
-        results: list[Result] = [Failed(Code.UNAVAILABLE, "the paused read was interrupted", 100)]
+        results: list[Result] = [
+            Failed(Code.UNAVAILABLE, "the paused read was interrupted", retry_after_ms=100)
+        ]
         try:
-            results = await self._read_in_turn(caller, question.keys, deadline)
+            results = await self._read_exclusively(caller, question.keys, deadline)
         finally:  # also when the node stops
             self._reads -= 1
             caller.answer([Response(question.id, results, {})])
 
-    async def _read_in_turn(
+    async def _read_exclusively(
         self, caller: Caller, keys: list[bytes], deadline: float
     ) -> list[Result]:
         try:
             async with asyncio.timeout_at(deadline):
-                await self._turn.acquire()
+                await self._lock.acquire()
         except TimeoutError:
             return [_TOO_LATE]
         try:
-            await asyncio.sleep(min(self._rests_until, deadline) - self._now())
+            await asyncio.sleep(min(self._next_read_at, deadline) - self._now())
             if not caller.is_open or self._now() >= deadline:
                 return [_TOO_LATE]
             return await self._read(keys, min(deadline, self._now() + PAUSE_MS_MAX / 1_000))
         finally:
-            self._turn.release()
+            self._lock.release()
 
     async def _read(self, keys: list[bytes], deadline: float) -> list[Result]:
         driver = self._client()
@@ -138,11 +144,11 @@ class PausedReads:
         except _TooLarge:
             return [_TOO_LARGE]
         except KVError as error:
-            return [Failed(Code.UNAVAILABLE, str(error), 100)]
+            return [Failed(Code.UNAVAILABLE, str(error), retry_after_ms=100)]
         finally:
             self._wake()
             self._transactions.resume(number)
-            self._rests_until = self._now() + (self._now() - begun)
+            self._next_read_at = self._now() + (self._now() - begun)
         return _results(keys, records)
 
     def _client(self) -> AsyncDriver:
@@ -175,7 +181,7 @@ class _LimitedTransport(InProcessTransport):
         return replies
 
 
-def _fault(caller: Caller, question: PausedRead) -> Failed | None:
+def _refusal_of(caller: Caller, question: PausedRead) -> Failed | None:
     """Return the error for an invalid or forbidden request, or None."""
     keys = question.keys
     if not 0 < question.timeout_ms <= REQUEST_TIMEOUT_MS_MAX:

@@ -68,7 +68,8 @@ def stored_slots(engine: Engine) -> Iterator[tuple[int, SlotRow, int]]:
         if newest is None or newest >= end:
             found = log.last_below(end)
             newest = found[0] if found is not None else b""
-        yield number, row, keyspace.log_sequence(newest) if newest.startswith(prefix) else 0
+        sequence = keyspace.log_sequence(newest) if newest.startswith(prefix) else 0
+        yield number, row, sequence
     log.close()
 
 

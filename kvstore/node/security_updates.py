@@ -33,7 +33,7 @@ log = get_logger(__name__)
 
 INTERVAL_S: Final = 1.0
 READ_TIMEOUT_MS: Final = 1_000
-UNKNOWN_INTERVAL_S: Final = 0.05
+NO_TOKENS_INTERVAL_S: Final = 0.05
 """Polling interval while the node has no token list yet, and therefore admits no client."""
 
 
@@ -63,7 +63,7 @@ class SecurityUpdates:
         self._commit = deps.commit
         known = self._engine.get(Table.META, keyspace.TOKENS)
         if security.credentials and known is not None:
-            with _reported():
+            with _logging_unreadable_tokens():
                 security.guard.learn(decode_tokens(known))
 
     async def run(self) -> None:
@@ -79,10 +79,13 @@ class SecurityUpdates:
             if problem := credentials.refresh():
                 log.error("the new certificate is not used", reason=problem)
             is_known = self._security.guard.knows_tokens
-            await asyncio.sleep(INTERVAL_S if is_known else UNKNOWN_INTERVAL_S)
+            await asyncio.sleep(INTERVAL_S if is_known else NO_TOKENS_INTERVAL_S)
 
     async def _read_tokens(self) -> None:
-        with suppress(KVError), _reported():  # without a quorum the known tokens stay valid
+        with (
+            suppress(KVError),
+            _logging_unreadable_tokens(),
+        ):  # without a quorum the known tokens stay valid
             stored = await self._record.read(READ_TIMEOUT_MS)
             if stored.version != self._version:
                 self._version = stored.version
@@ -93,7 +96,7 @@ class SecurityUpdates:
 
 
 @contextmanager
-def _reported() -> Iterator[None]:
+def _logging_unreadable_tokens() -> Iterator[None]:
     """Log and suppress the error of a token list that is damaged or from a later release."""
     try:
         yield

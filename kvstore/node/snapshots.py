@@ -19,7 +19,7 @@ tries again. The same happens if a node became the primary of a slot meanwhile, 
 primary may have accepted writes.
 
 A primary may have been deposed without knowing it, and its successor may not answer. So the
-coordinator also looks at the ballots of the other copies (rule 6, `_common`).
+coordinator also looks at the ballots of the other copies (rule 6, `_merge_reports`).
 
 A snapshot has no hidden records, so it must not have the decision of a transaction whose other
 writes are still in an intent (rule 30). Each node reports such *unfinished* participants, and the
@@ -37,14 +37,15 @@ from __future__ import annotations
 import asyncio
 from itertools import count
 from math import ceil, inf
-from struct import pack, unpack
+from struct import unpack
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.client.exchange import Send
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.cluster.records import VERSION_BYTES, pack_version
+from kvstore.cluster.records import BALLOT_BYTES, VERSION_BYTES, pack_version
 from kvstore.cluster.replication.slot import Primary
 from kvstore.log import get_logger
+from kvstore.node.routing.summaries import pack_slots
 from kvstore.storage.engine import EngineError, Table
 from kvstore.storage.keyspace import BACKUP, prefix_end
 from kvstore.wire.protocol import (
@@ -81,7 +82,7 @@ log = get_logger(__name__)
 HOLD_MS: Final = 50
 """Maximum time for which a snapshot holds back writes."""
 
-NEEDED_S: Final = 60.0
+SNAPSHOT_TTL_S: Final = 60.0
 """A snapshot is released after this many seconds without a read or a renewal."""
 
 KEPT_MAX: Final = 4
@@ -90,9 +91,9 @@ KEPT_MAX: Final = 4
 PAGE_BYTES: Final = 65_536
 """Target size of one page of snapshot records; about a millisecond of work."""
 
-CONNECT_S: Final = 2.0
+REQUEST_TIMEOUT_S: Final = 2.0
 ATTEMPT_PAUSE_S: Final = 0.2
-TAKE_S: Final = 60.0
+COORDINATE_TIMEOUT_S: Final = 60.0
 """Time for which a coordinator retries taking a snapshot."""
 
 UNCONFIRMED_S: Final = 20.0
@@ -108,13 +109,10 @@ DRAIN_S: Final = 2.0
 It is also the pause before the next drain of the same backup.
 """
 
-DRAIN_ANSWER_S: Final = 0.5
+DRAIN_WAIT_S: Final = 0.5
 """A node answers a drain after this time even if it has unfinished participants."""
 
 DRAIN_POLL_S: Final = 0.005
-
-_BALLOT_BYTES: Final = 12
-"""A packed position begins with its ballot."""
 
 
 class _Hold(NamedTuple):
@@ -133,7 +131,7 @@ class _Hold(NamedTuple):
     """
 
 
-class _Common(NamedTuple):
+class _MergedReports(NamedTuple):
     """The merged snapshot reports of all nodes.
 
     ``positions`` has each slot's log position, and ``holders`` the nodes that keep the slot at that
@@ -166,13 +164,13 @@ class _Common(NamedTuple):
         return bool(self.unfinished - doubtful) and not (doubtful and has_drained)
 
 
-class _State:
+class _KeptSnapshot:
     """One snapshot on this node: a cursor over its records, and each slot's key prefix."""
 
     def __init__(self, cursor: Cursor, prefixes: dict[int, bytes]) -> None:
         self.cursor = cursor
         self.prefixes = prefixes
-        self.needed_until = 0.0
+        self.expires_at = 0.0
 
 
 class Snapshots:
@@ -207,7 +205,7 @@ class Snapshots:
         self._unix_ms = deps.clock.unix_ms
         self._rng = deps.rng
         self._loop = asyncio.get_running_loop()
-        self._kept: dict[int, _State] = {}
+        self._kept: dict[int, _KeptSnapshot] = {}
         self._content_until = 0.0
         self._hold: _Hold | None = None
         self._drains: dict[int, asyncio.TimerHandle] = {}
@@ -215,7 +213,7 @@ class Snapshots:
         self._held_ms = 0
         """The longest time that writes were held back since this node last kept a snapshot."""
         self._transport = StreamTransport(
-            connect_timeout=CONNECT_S, now=self._loop.time, dial=deps.dialler.connect
+            connect_timeout=REQUEST_TIMEOUT_S, now=self._loop.time, dial=deps.dialler.connect
         )
         self._ids = count(1)
         self._first_refusal = self._last_refusal = -inf
@@ -245,7 +243,7 @@ class Snapshots:
             case KeepSnapshot(snapshot=snapshot):
                 answer = self._keep(snapshot)
             case TakeSnapshot() as take:
-                answer = await self._take(take)
+                answer = await self._coordinate(take)
             case ReadSnapshot(snapshot=snapshot, slot=slot, after=after):
                 answer = self._read(snapshot, slot, after)
             case RenewSnapshot(snapshot=snapshot):
@@ -266,7 +264,7 @@ class Snapshots:
         """Release the snapshots that have expired."""
         now = self._loop.time()
         for snapshot, state in [*self._kept.items()]:
-            if state.needed_until < now:
+            if state.expires_at < now:
                 self._end(snapshot)
 
     # -- what one node does --------------------------------------------------------------------
@@ -277,7 +275,7 @@ class Snapshots:
         if snapshot not in self._drains:
             self._drains[snapshot] = self._loop.call_later(DRAIN_S, self._end_drain, snapshot)
             transactions.is_draining = True
-        until = self._loop.time() + DRAIN_ANSWER_S
+        until = self._loop.time() + DRAIN_WAIT_S
         # Polled, so that the core's path of a transaction has no callback for backups.
         while transactions.unfinished() and self._loop.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_S)
@@ -295,12 +293,12 @@ class Snapshots:
         roles = [None if slot is None else slot.role for slot in self._table.slots]
         if self._support.is_used:
             roles = [None if transactions.is_unreadable(n) else r for n, r in enumerate(roles)]
-        end = self._loop.call_later(HOLD_MS / 1_000, self._go_on)
+        end = self._loop.call_later(HOLD_MS / 1_000, self._resume_writes)
         self._hold = _Hold(snapshot, roles, self._loop.time(), end, transactions.unfinished())
         self._table.holds_writes = True
         return NoSnapshot()
 
-    def _go_on(self) -> None:
+    def _resume_writes(self) -> None:
         """End the write pause of a snapshot, and run the writes that were held back."""
         if self._hold is not None:
             self._hold.end.cancel()
@@ -335,20 +333,20 @@ class Snapshots:
                 slots += number.to_bytes(2, "big")
                 positions += pack_version(slot.established, slot.sequence)
                 leads.append(_copies_needed(slot.config, me) if is_primary else 0)
-        self._kept[snapshot] = _State(self._engine.cursor(Table.RECORDS), prefixes)
+        self._kept[snapshot] = _KeptSnapshot(self._engine.cursor(Table.RECORDS), prefixes)
         self._renew(snapshot)
-        self._go_on()
+        self._resume_writes()
         held_ms = self._held_ms
         self._held_ms = 0
-        unfinished = pack(f">{len(hold.unfinished)}H", *sorted(hold.unfinished))
+        unfinished = pack_slots(sorted(hold.unfinished))
         return Kept(
             bytes(slots), bytes(positions), bytes(leads), held_ms, unfinished, self._support.is_used
         )
 
     def _renew(self, snapshot: int) -> None:
-        self._content_until = self._loop.time() + NEEDED_S
+        self._content_until = self._loop.time() + SNAPSHOT_TTL_S
         if snapshot in self._kept:
-            self._kept[snapshot].needed_until = self._content_until
+            self._kept[snapshot].expires_at = self._content_until
 
     def _end(self, snapshot: int) -> None:
         self._end_drain(snapshot)
@@ -385,50 +383,54 @@ class Snapshots:
     @staticmethod
     def _page(cursor: Cursor, prefix: bytes, after: bytes) -> Rows:
         end = prefix_end(prefix)
-        cut = len(prefix)
         cursor.seek(prefix + after + b"\0" if after else prefix)
         rows: list[tuple[bytes, bytes]] = []
         size = 0
-        while (row := cursor.read()) is not None and row[0] < end:
+        while (row := cursor.read()) is not None:
+            key, record = row
+            if key >= end:
+                break
             if size >= PAGE_BYTES:
                 return Rows(rows, more=True)
-            rows.append((row[0][cut:], row[1]))
-            size += len(row[0]) + len(row[1])
+            rows.append((key[len(prefix) :], record))
+            size += len(key) + len(record)
         return Rows(rows, more=False)
 
     # -- what the coordinator does -------------------------------------------------------------
 
-    async def _take(self, take: TakeSnapshot) -> Snapshot | NoSnapshot:
-        """Coordinate a consistent snapshot on all nodes, retrying for up to `TAKE_S` seconds."""
-        until = self._loop.time() + TAKE_S
+    async def _coordinate(self, take: TakeSnapshot) -> Snapshot | NoSnapshot:
+        """Coordinate a consistent snapshot on all nodes, retrying until `COORDINATE_TIMEOUT_S`."""
+        until = self._loop.time() + COORDINATE_TIMEOUT_S
         why = "there is no cluster yet"
         drains = False
         while self._loop.time() < until:
             topology = self._topology()
             snapshot = self._rng.getrandbits(63)
             addresses = [node.address for node in topology.nodes]
-            alive = await self._ask(addresses, RenewSnapshot(snapshot), CONNECT_S)  # connects
+            # This opens the connections, so that the hold does not have to wait for them.
+            alive = await self._ask(addresses, RenewSnapshot(snapshot), REQUEST_TIMEOUT_S)
             if drains:
-                await self._ask([*alive], DrainTransactions(snapshot), 2 * DRAIN_ANSWER_S)
+                await self._ask([*alive], DrainTransactions(snapshot), 2 * DRAIN_WAIT_S)
             hold = HoldWrites(snapshot, knows_transactions=True)
             held = await self._ask([*alive], hold, HOLD_MS / 2_000)
-            kept = await self._ask([*held], KeepSnapshot(snapshot), CONNECT_S)
-            found = _common(held | kept, topology.slot_count)
+            kept = await self._ask([*held], KeepSnapshot(snapshot), REQUEST_TIMEOUT_S)
+            found = _merge_reports(held | kept, topology.slot_count)
             has_drained = drains
             drains = False
             if isinstance(found, str):
                 why = found
-            elif (missing := len(found.missing)) and not take.partial:
+            elif found.missing and not take.partial:
+                missing = len(found.missing)
                 why = f"{missing:,} of {topology.slot_count:,} slots have no leader that answers"
             elif found.needs_drain(has_drained=has_drained):
                 why = f"transactions are not finished in {len(found.unfinished):,} slots"
                 drains = True
-            elif found.unconfirmed and not missing and (why := self._refusal(found, take)):
-                await self._ask([*alive], EndSnapshot(snapshot), CONNECT_S)
+            elif found.unconfirmed and not found.missing and (why := self._refusal(found, take)):
+                await self._ask([*alive], EndSnapshot(snapshot), REQUEST_TIMEOUT_S)
                 return NoSnapshot(why)
             else:
                 return self._snapshot(snapshot, topology, kept, found)
-            await self._ask([*alive], EndSnapshot(snapshot), CONNECT_S)
+            await self._ask([*alive], EndSnapshot(snapshot), REQUEST_TIMEOUT_S)
             if has_drained:
                 await asyncio.sleep(DRAIN_S)  # so that transactions go on most of the time
             elif not drains:
@@ -440,25 +442,25 @@ class Snapshots:
         snapshot: int,
         topology: Topology,
         kept: Mapping[str, Kept | NoSnapshot],
-        found: _Common,
+        found: _MergedReports,
     ) -> Snapshot:
         """Build the description of an accepted snapshot, and record that a backup has begun."""
         self.begun_ms = self._unix_ms()
         return Snapshot(
-            snapshot,
-            self.begun_ms,
-            topology.cluster_id,
-            topology.cluster_name,
-            [*kept],
-            found.positions,
-            found.holders,
+            snapshot=snapshot,
+            taken_ms=self.begun_ms,
+            cluster_id=topology.cluster_id,
+            cluster_name=topology.cluster_name,
+            nodes=[*kept],
+            positions=found.positions,
+            holders=found.holders,
             held_ms=max(one.held_ms for one in kept.values() if isinstance(one, Kept)),
             may_split_transactions=(
                 found.uses_transactions and bool(found.missing or found.unconfirmed)
             ),
         )
 
-    def _refusal(self, found: _Common, take: TakeSnapshot) -> str:
+    def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
         """Return the reason to refuse a snapshot with unconfirmed primaries, or "" to accept it.
 
         Called when the snapshot has all slots, but for some of them too few replicas have answered
@@ -498,11 +500,11 @@ class Snapshots:
         self,
         addresses: Sequence[str],
         ask: DrainTransactions | HoldWrites | KeepSnapshot | RenewSnapshot | EndSnapshot,
-        seconds: float,
+        timeout_s: float,
     ) -> dict[str, Kept | NoSnapshot]:
         """Send a request to these nodes; return the answers that arrive in time, by address."""
         sends = [Send(address, SnapshotQuery(next(self._ids), ask)) for address in addresses]
-        replies = await self._transport.exchange(sends, self._loop.time() + seconds)
+        replies = await self._transport.exchange(sends, self._loop.time() + timeout_s)
         return {
             address: reply.answer
             for address, reply in zip(addresses, replies, strict=True)
@@ -521,10 +523,10 @@ def _is_deposed(position: bytes, copies: Mapping[int, bytes]) -> bool:
 
     That is so if the position of any replica in ``copies`` has a higher ballot (leadership term).
     """
-    return any(other[:_BALLOT_BYTES] > position[:_BALLOT_BYTES] for other in copies.values())
+    return any(other[:BALLOT_BYTES] > position[:BALLOT_BYTES] for other in copies.values())
 
 
-def _common(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _Common | str:
+def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _MergedReports | str:
     """Combine the nodes' snapshot reports into one result, or return why there is no snapshot.
 
     The result has, for each slot, its position (ballot and sequence) and the nodes that hold it.
@@ -563,7 +565,7 @@ def _common(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _Common |
             continue
         positions[slot] = position
         holders[slot] = [place for place, other in copies[slot].items() if other == position]
-        ballot = position[:_BALLOT_BYTES]
+        ballot = position[:BALLOT_BYTES]
         if sum(other.startswith(ballot) for other in copies[slot].values()) < needed:
             unconfirmed.add(slot)
-    return _Common(b"".join(positions), holders, unconfirmed, unfinished, uses_transactions)
+    return _MergedReports(b"".join(positions), holders, unconfirmed, unfinished, uses_transactions)

@@ -127,12 +127,13 @@ class Startup:
         me = self.me
         entry = self.entry
         dialler = self.deps.dialler
-        who = entry.cluster_name, me.id, me.name
         hello = Hello(
-            PROTOCOL_VERSION,
-            "node",
-            "",
-            *who,
+            version=PROTOCOL_VERSION,
+            role="node",
+            cluster_id="",
+            cluster_name=entry.cluster_name,
+            node=me.id,
+            name=me.name,
             knows_primary_zone=True,
             knows_long_logs=True,
             knows_transactions=True,
@@ -181,9 +182,17 @@ class Startup:
 
         This node has no topology yet, so the cluster id is empty and the topology epoch is 0.
         """
-        who = self.entry.cluster_name, self.me.id, self.me.name
-        memory = self.old_copies.remembered(guest), self.old_copies.given_up
-        return Welcome(PROTOCOL_VERSION, "", *who, 0, *memory, knows_transactions=True)
+        return Welcome(
+            version=PROTOCOL_VERSION,
+            cluster_id="",
+            cluster_name=self.entry.cluster_name,
+            node=self.me.id,
+            name=self.me.name,
+            epoch=0,
+            remembered=self.old_copies.remembered(guest),
+            given_up=self.old_copies.given_up,
+            knows_transactions=True,
+        )
 
     def admit(self, connection: Connection, hello: Hello) -> None:
         """Do nothing: no state is kept per connection during startup."""
@@ -209,9 +218,19 @@ class Startup:
             case TopologyQuery():
                 connection.send(TopologyDocument(b""))
             case RouteQuery():
-                connection.send(Routes(frame.id, "", self.entry.cluster_name, 0, 0, [], b"", b""))
+                no_routes = Routes(
+                    id=frame.id,
+                    cluster_id="",
+                    cluster_name=self.entry.cluster_name,
+                    epoch=0,
+                    slot_count=0,
+                    nodes=[],
+                    primaries=b"",
+                    positions=b"",
+                )
+                connection.send(no_routes)
             case ReportQuery():
-                report = NodeReport(self.status(), [], [])
+                report = NodeReport(self.status(), history=[], events=[])
                 connection.send(Report(frame.id, msgspec.json.encode(report)))
             case Request():
                 connection.send(Response(frame.id, [not_yet] * len(frame.ops), {}))

@@ -2,7 +2,7 @@
 
 An exception in an asyncio task stays unnoticed until the task is awaited. Here it goes to the event
 loop's exception handler at once. Only an error that left the core or the disk in an unknown state
-stops the node (`broken_by`). Any other error is logged, and the node keeps running.
+stops the node (`fatal_error_of`). Any other error is logged, and the node keeps running.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Offload = Callable[..., Awaitable[Any]]
 """``await offload(function, *arguments)`` runs a slow computation without blocking the event loop:
 in a thread (`asyncio.to_thread`), or as a plain call in a simulation."""
 
-AGAIN_S: Final = 1.0
+RESTART_DELAY_S: Final = 1.0
 """Delay before `endless` restarts a task that has failed."""
 
 
@@ -38,7 +38,7 @@ def background(
         is_vital: Whether a failure of the task must stop the node.
     """
     task = asyncio.get_running_loop().create_task(work, name=name)
-    task.add_done_callback(partial(_ended, is_vital=is_vital))
+    task.add_done_callback(partial(_on_task_done, is_vital=is_vital))
     return task
 
 
@@ -48,14 +48,14 @@ async def endless(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> N
         try:
             return await work()
         except Exception as error:
-            if broken_by({"exception": error}) is not None:
+            if fatal_error_of({"exception": error}) is not None:
                 raise
             _report(error, f"{name} has failed, and begins again")
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RESTART_DELAY_S)
 
 
 @contextmanager
-def going_on(what: str) -> Iterator[None]:
+def logging_errors(what: str) -> Iterator[None]:
     """Log and suppress an exception in the ``with`` block.
 
     Use this only for work that does not modify the replication core or the disk. Failed assertions
@@ -89,11 +89,11 @@ class Tasks:
         await asyncio.gather(*running, return_exceptions=True)
 
 
-def _ended(task: asyncio.Task[None], *, is_vital: bool) -> None:
+def _on_task_done(task: asyncio.Task[None], *, is_vital: bool) -> None:
     error = None if task.cancelled() else task.exception()
     if not isinstance(error, Exception):
         return
-    if broken_by({"exception": error}) is not None:
+    if fatal_error_of({"exception": error}) is not None:
         report_fault(error)
     elif is_vital:
         broken = AssertionError(f"{task.get_name()} has ended")
@@ -118,7 +118,7 @@ def report_fault(error: Exception) -> None:
     asyncio.get_running_loop().call_exception_handler(context)
 
 
-def broken_by(context: dict[str, Any]) -> Exception | None:
+def fatal_error_of(context: dict[str, Any]) -> Exception | None:
     """Return the error from an event loop exception context if it is fatal for the node.
 
     An error is fatal if it left the replication core or the disk in an unknown state: a broken
@@ -131,11 +131,11 @@ def broken_by(context: dict[str, Any]) -> Exception | None:
     if isinstance(error, AssertionError):
         return error
     if isinstance(error, Exception) and not is_forgotten:
-        return error if isinstance(error, EngineError) or _is_of_core(error) else None
+        return error if isinstance(error, EngineError) or _passed_through_core(error) else None
     return None
 
 
-def _is_of_core(error: Exception) -> bool:
+def _passed_through_core(error: Exception) -> bool:
     frames = walk_tb(error.__traceback__)
     return any(
         frame.f_globals.get("__name__", "").startswith("kvstore.cluster.") for frame, _ in frames

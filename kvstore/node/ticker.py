@@ -20,8 +20,8 @@ class Ticker:
     """A periodic timer that slows down while the node is idle.
 
     Args:
-        tick: The function.
-        is_busy: Whether work is in progress.
+        tick: Called each time the timer fires.
+        is_busy: Returns whether work is in progress.
     """
 
     def __init__(self, tick: Callable[[], None], is_busy: Callable[[], bool]) -> None:
@@ -29,7 +29,7 @@ class Ticker:
         self._is_busy = is_busy
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._due = self._rest_until = self._loop.time()
+        self._due = self._idle_tick_at = self._loop.time()
         self.is_resting = False
         """Whether the timer is waiting for its long, idle interval; see `hurry`."""
 
@@ -48,11 +48,11 @@ class Ticker:
         now = self._loop.time()
         if not self.is_running:  # the first call is not late, however long the node has waited
             self._due = now
-        self._rest_until = now + REST_INTERVAL_S
+        self._idle_tick_at = now + REST_INTERVAL_S
         try:
             self._tick()
         finally:  # without the timer no request would ever time out
-            self._go_on()
+            self._schedule_next()
 
     def hurry(self) -> None:
         """Wake the timer after `TICK_INTERVAL_S`, because the idle node has received work.
@@ -62,23 +62,23 @@ class Ticker:
         assert self._timer is not None
         self._timer.cancel()
         self.is_resting = False
-        self._call_at(self._loop.time() + TICK_INTERVAL_S, self._look)
+        self._call_at(self._loop.time() + TICK_INTERVAL_S, self._tick_if_needed)
 
-    def _look(self) -> None:
+    def _tick_if_needed(self) -> None:
         """Run the tick callback if the node is busy or its idle tick is due; else reschedule it.
 
         This runs shortly after an idle node has received work (`hurry`). Usually that work has
         finished by then, and needs no tick.
         """
-        if self._is_busy() or self._loop.time() >= self._rest_until:
+        if self._is_busy() or self._loop.time() >= self._idle_tick_at:
             self.run()
         else:
-            self._go_on()
+            self._schedule_next()
 
-    def _go_on(self) -> None:
+    def _schedule_next(self) -> None:
         self.is_resting = not self._is_busy()
         soon = self._loop.time() + TICK_INTERVAL_S
-        self._call_at(max(self._rest_until, soon) if self.is_resting else soon, self.run)
+        self._call_at(max(self._idle_tick_at, soon) if self.is_resting else soon, self.run)
 
     def _call_at(self, due: float, function: Callable[[], None]) -> None:
         self._due = due

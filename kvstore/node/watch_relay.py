@@ -16,7 +16,7 @@ from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.client.watch.session import SILENCE_S
 from kvstore.cluster.replication.outputs import WatchState
-from kvstore.node.watching import SENT_BYTES_MAX
+from kvstore.node.watching import SEND_BUFFER_BYTES_MAX
 from kvstore.security.access import visible
 from kvstore.wire.protocol import SlotChanged, SlotTold, Watch, Watched
 
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 RELAYS_MAX: Final = 1_000
 """Limit on the relayed watch requests of all clients together."""
 
-CONNECT_S: Final = 2.0
-_FULL_PAUSE_S: Final = 0.05
+CONNECT_TIMEOUT_S: Final = 2.0
+_BACKPRESSURE_PAUSE_S: Final = 0.05
 _LISTEN_S: Final = 1.0
 """Interval between checks for upstream nodes that have stopped sending."""
 
@@ -46,17 +46,17 @@ class WatchRelay:
 
     def __init__(self, address_of: Callable[[int], str | None], dial: Dial) -> None:
         self._address_of = address_of
-        self._transport = StreamTransport(connect_timeout=CONNECT_S, dial=dial)
+        self._transport = StreamTransport(connect_timeout=CONNECT_TIMEOUT_S, dial=dial)
         self._tasks: dict[asyncio.Task[None], Connection] = {}
 
-    def take(self, client: Connection, watch: Watch) -> Watch | None:
+    def subscribe(self, client: Connection, watch: Watch) -> Watch | None:
         """Split a watch request by slot leader, and forward the parts that other nodes lead.
 
         Return the part that this node must handle itself. Return None if there is no such part, or
         if the client was refused because this node relays too many watches.
         """
         if len(watch.after) != len(watch.slots):
-            return watch  # `Watching.take` refuses it
+            return watch  # `Watching.subscribe` refuses it
         groups: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
         for slot, after in zip(watch.slots, watch.after, strict=True):
             groups[self._address_of(slot) or ""].append((slot, after))
@@ -99,8 +99,8 @@ class WatchRelay:
         try:
             while slots:
                 # meanwhile the upstream nodes buffer the events
-                if client.unsent_bytes > SENT_BYTES_MAX:
-                    await asyncio.sleep(_FULL_PAUSE_S)
+                if client.unsent_bytes > SEND_BUFFER_BYTES_MAX:
+                    await asyncio.sleep(_BACKPRESSURE_PAUSE_S)
                     heard_at = dict.fromkeys(slots, now())
                     continue
                 arrivals = await links.listen(Listen(silent, sends, now() + _LISTEN_S))
@@ -110,20 +110,27 @@ class WatchRelay:
                 arrivals += [(one, LinkLost("", "it is silent", silent=True)) for one in silent]
                 for address, item in arrivals:
                     if isinstance(item, Watched):
-                        slots[address] -= _ended(item)
+                        slots[address] -= _ended_slots(item)
                         client.send(_readable(item, prefixes))
                     elif isinstance(item, LinkLost):
                         if item.reason:
                             client.refuse(item.reason, item.detail)
                             return
                         moved = slots.pop(address, set())
-                        client.send(Watched([SlotTold(s, WatchState.MOVED, 0, 0) for s in moved]))
+                        client.send(
+                            Watched(
+                                [
+                                    SlotTold(slot, WatchState.MOVED, sequence=0, leader=0)
+                                    for slot in moved
+                                ]
+                            )
+                        )
                 slots = {address: left for address, left in slots.items() if left}
         finally:
             links.close()
 
 
-def _ended(frame: Watched) -> set[int]:
+def _ended_slots(frame: Watched) -> set[int]:
     """Return the slots whose watch has ended at the node that sent this frame."""
     notices = (item for item in frame.items if isinstance(item, SlotTold))
     return {item.slot for item in notices if item.state is not WatchState.STARTED}

@@ -48,7 +48,7 @@ Each write in a watched slot is compared with the prefix of every watch: about 5
 UNREAD_BYTES_MAX: Final = 4 * 1_048_576
 """Limit on the changes queued for one listener, beyond those in its connection's buffer."""
 
-SENT_BYTES_MAX: Final = 1_048_576
+SEND_BUFFER_BYTES_MAX: Final = 1_048_576
 """Limit on a connection's send buffer; above it, further changes are queued in this module.
 
 No more slots are started then either, so that a replay never gets a listener disconnected as too
@@ -155,10 +155,10 @@ class Watching:
         """The number of open watches."""
         return len(self._watchers)
 
-    def take(self, listener: Listener, watch: Watch, access: Access = EVERYTHING) -> None:
+    def subscribe(self, listener: Listener, watch: Watch, access: Access = EVERYTHING) -> None:
         """Begin a watch, or add slots to it; a malformed request ends the watch."""
         watcher = self._watchers.get(listener)
-        fault = self._fault(watcher, watch)
+        fault = self._why_invalid(watcher, watch)
         if fault is not None:
             self.leave(listener)
             listener.refuse("frame", fault, kind="request")
@@ -201,7 +201,7 @@ class Watching:
         starts = STARTS_PER_TICK
         replay_bytes = 0
         for watcher in list(self.starting):
-            if watcher.frames or watcher.listener.unsent_bytes > SENT_BYTES_MAX:
+            if watcher.frames or watcher.listener.unsent_bytes > SEND_BUFFER_BYTES_MAX:
                 continue  # a later tick tries again; the timer makes sure that there is one
             while watcher.waiting and starts > 0 and replay_bytes < FRAME_BYTES:
                 slot, after = watcher.waiting.popleft()
@@ -233,7 +233,7 @@ class Watching:
         now_ms = self._now_ms()
         for watcher in self._watchers.values():
             if watcher.frames:
-                self._pump(watcher)
+                self._send_queued(watcher)
             elif now_ms - watcher.sent_ms >= HEARTBEAT_MS:
                 watcher.sent_ms = now_ms
                 watcher.listener.send(Watched([]))
@@ -241,7 +241,7 @@ class Watching:
             del self._disconnected[listener]
             listener.abort("a slow watcher that did not read the reason")
 
-    def _fault(self, watcher: Watcher | None, watch: Watch) -> str | None:
+    def _why_invalid(self, watcher: Watcher | None, watch: Watch) -> str | None:
         """Return why a watch request is invalid, or None if it is valid."""
         slots = watch.slots
         count = self._slot_count
@@ -262,10 +262,10 @@ class Watching:
     def _on_changed(self, changed: CommittedChange, touched: dict[Watcher, None]) -> None:
         changes = changed.changes
         whole = SlotChanged(changed.slot, changed.version, changes)
-        is_step = not changed.version[-1] % PROGRESS_STEP
+        reports_progress = changed.version[-1] % PROGRESS_STEP == 0
         for watcher in changed.watchers:
             mine = [change for change in changes if change[0].startswith(watcher.visible)]
-            if not (mine or is_step) or watcher.listener not in self._watchers:
+            if not (mine or reports_progress) or watcher.listener not in self._watchers:
                 continue
             all_mine = len(mine) == len(changes)
             item = whole if all_mine else SlotChanged(changed.slot, changed.version, mine)
@@ -300,14 +300,14 @@ class Watching:
             watcher.frames_bytes += watcher.items_bytes
             watcher.items = []
             watcher.items_bytes = 0
-            self._pump(watcher)
+            self._send_queued(watcher)
             if watcher.frames_bytes > UNREAD_BYTES_MAX:
                 self._disconnect(watcher.listener, watcher.frames_bytes)
 
-    def _pump(self, watcher: Watcher) -> None:
-        """Send queued frames until the connection's send buffer exceeds `SENT_BYTES_MAX`."""
+    def _send_queued(self, watcher: Watcher) -> None:
+        """Send queued frames until the connection's send buffer exceeds `SEND_BUFFER_BYTES_MAX`."""
         listener = watcher.listener
-        while watcher.frames and listener.unsent_bytes <= SENT_BYTES_MAX:
+        while watcher.frames and listener.unsent_bytes <= SEND_BUFFER_BYTES_MAX:
             frame, size = watcher.frames.popleft()
             watcher.frames_bytes -= size
             watcher.sent_ms = self._now_ms()

@@ -37,6 +37,7 @@ SAMPLE_BYTES: Final = 16_384
 """Size of the sample that is test-compressed; if it hardly shrinks, the frame is sent as it is."""
 
 SHRINKS_BY_MIN: Final = 0.1
+"""The fraction of the sample that compression must save."""
 
 _LEVEL: Final = 1
 

@@ -12,7 +12,7 @@ from kvstore.cli import doctor, quorums
 from kvstore.cluster.topology.changes import ByMachine, apply_change
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import BadRequest
-from kvstore.node.views.operator import _imagined
+from kvstore.node.views.operator import _placeholder_node
 from kvstore.node.views.operator_status import ConfigStatus, MovesReport, Newcomer
 from tests.cli.test_quorums import config, report_quorums
 from tests.cluster.placement.test_machines import cluster, old_cluster
@@ -123,4 +123,4 @@ def test_a_command_takes_a_node_or_a_machine(command):
     [("aaa", "", "a"), ("abc", "", "plan.invalid"), ("abc", "B", "b")],
 )
 def test_a_planned_node_is_on_its_machine(hosts, given, expected):
-    assert _imagined(Newcomer("new", machine=given), cluster(hosts)).machine == expected
+    assert _placeholder_node(Newcomer("new", machine=given), cluster(hosts)).machine == expected

@@ -169,7 +169,7 @@ def test_a_reader_that_goes_on_keeps_its_version(
     """Another reader does not go on: it loses its version, and learns why."""
     monkeypatch.setattr(large_values, "READERS_MS", 500)
     monkeypatch.setattr(garbage_collection, "ROUND_S", 0.2)
-    monkeypatch.setattr(garbage_collection, "EXISTS_FOR_S", 0.1)
+    monkeypatch.setattr(garbage_collection, "EXISTENCE_CACHE_S", 0.1)
     monkeypatch.setattr("kvstore.client.large_values.downloads.KEEP_AFTER_S", 0.05)
     data = os.urandom(3 * PART_BYTES)
     with kvstore.open(tmp_path, durability="os", timeout=60) as db:

@@ -79,13 +79,13 @@ async def test_several_frames_are_written_together_at_the_end_of_the_iteration(
 ) -> None:
     connection, socket = opened
     for frame in FRAMES[:3]:
-        connection.send_soon(frame)
+        connection.send_bytes_soon(encode_frame(frame))
     assert not socket.writes
     assert connection.unsent_bytes == sum(map(len, BYTES[:3]))
     await turn()
     assert socket.writes == [b"".join(BYTES[:3])]
     assert connection.unsent_bytes == 0
-    connection.send_soon(FRAMES[3])
+    connection.send_bytes_soon(encode_frame(FRAMES[3]))
     await turn()
     assert socket.writes[1:] == [BYTES[3]]
     assert connection.sent_bytes == sum(map(len, BYTES[:4]))
@@ -93,18 +93,18 @@ async def test_several_frames_are_written_together_at_the_end_of_the_iteration(
 
 async def test_frames_keep_their_order(opened: tuple[Connection, Socket]) -> None:
     connection, socket = opened
-    connection.send_soon(FRAMES[0])
+    connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.send(FRAMES[1])
-    connection.send_soon(FRAMES[2])
+    connection.send_bytes_soon(encode_frame(FRAMES[2]))
     await turn()
     assert b"".join(socket.writes) == b"".join(BYTES[:3])
 
 
 async def test_a_large_frame_keeps_its_place(opened: tuple[Connection, Socket]) -> None:
     connection, socket = opened
-    connection.send_soon(FRAMES[0])
+    connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.send_pieces([BYTES[1][:7], BYTES[1][7:]])
-    connection.send_soon(FRAMES[2])
+    connection.send_bytes_soon(encode_frame(FRAMES[2]))
     await turn()
     assert b"".join(socket.writes) == b"".join(BYTES[:3])
     assert connection.sent_bytes == sum(map(len, BYTES[:3]))
@@ -112,7 +112,7 @@ async def test_a_large_frame_keeps_its_place(opened: tuple[Connection, Socket]) 
 
 async def test_frames_over_a_size_are_written_at_once(opened: tuple[Connection, Socket]) -> None:
     connection, socket = opened
-    connection.send_soon(TopologyDocument(bytes(COLLECTED_BYTES_MAX)))
+    connection.send_bytes_soon(encode_frame(TopologyDocument(bytes(COLLECTED_BYTES_MAX))))
     assert len(socket.writes) == 1
     await turn()
     assert len(socket.writes) == 1
@@ -122,11 +122,11 @@ async def test_gathered_frames_are_written_before_a_close(
     opened: tuple[Connection, Socket],
 ) -> None:
     connection, socket = opened
-    connection.send_soon(FRAMES[0])
+    connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.refuse("frame", "number 1")
     assert b"".join(socket.writes) == b"".join(BYTES[:2])
     assert socket.end == "closed"
-    connection.send_soon(FRAMES[2])
+    connection.send_bytes_soon(encode_frame(FRAMES[2]))
     await turn()
     assert len(socket.writes) <= 2
 
@@ -135,7 +135,7 @@ async def test_gathered_frames_are_dropped_with_a_broken_connection(
     opened: tuple[Connection, Socket],
 ) -> None:
     connection, socket = opened
-    connection.send_soon(FRAMES[0])
+    connection.send_bytes_soon(encode_frame(FRAMES[0]))
     connection.abort("it broke")
     connection.connection_lost(None)
     await turn()
@@ -161,13 +161,13 @@ async def test_two_nodes_that_send_each_other_much_do_not_deadlock() -> None:
 
     loop = asyncio.get_running_loop()
     server = await loop.create_server(
-        lambda: Connection(answer, Connection.welcome_frames, lambda _, __: None, listening=True),
+        lambda: Connection(answer, Connection.finish_handshake, lambda _, __: None, listening=True),
         HOST,
     )
     async with server:
         _, asking = await loop.create_connection(
             lambda: Connection(
-                count, Connection.welcome_frames, lambda _, __: None, listening=False
+                count, Connection.finish_handshake, lambda _, __: None, listening=False
             ),
             *server.sockets[0].getsockname(),
         )

@@ -33,7 +33,7 @@ DATA = os.urandom(12 * MIB)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_values, "READERS_MS", 100)
     monkeypatch.setattr(garbage_collection, "ROUND_S", 0.2)
-    monkeypatch.setattr(garbage_collection, "EXISTS_FOR_S", 0.1)
+    monkeypatch.setattr(garbage_collection, "EXISTENCE_CACHE_S", 0.1)
     monkeypatch.setattr(garbage_collection, "RECLAIM_PARTS", 1)
 
 
@@ -135,13 +135,13 @@ def test_an_idle_node_reads_nothing_again_and_still_finds_orphans(
 ) -> None:
     monkeypatch.setattr(garbage_collection, "IDLE_PARTS_PER_S", 1e-9)
     collection, looks, reads = garbage_collection.GarbageCollection, [], []
-    look_at = collection._look_at
-    monkeypatch.setattr(collection, "_look_at", lambda me, n: looks.append(n) or look_at(me, n))
+    look_at = collection._check_slot
+    monkeypatch.setattr(collection, "_check_slot", lambda me, n: looks.append(n) or look_at(me, n))
     with kvstore.open(tmp_path, timeout=60, durability="os") as db:
         for key in ("kept", "deleted"):
             db.put(key, DATA[: 2 * MIB])
         node = db._driver.transport._node
-        for name in ("_look_at_uploads", "_look_at_parts"):
+        for name in ("_check_uploads", "_check_parts"):
             read = getattr(collection, name)
             monkeypatch.setattr(
                 collection, name, lambda me, slot, read=read: reads.append(1) or read(me, slot)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.node.views.events import Event, story_of
-from kvstore.node.views.history import EVENTS_MS, SAMPLE_MS, START_MS, History, Totals
+from kvstore.node.views.events import Event, merge_events
+from kvstore.node.views.history import CHECK_INTERVAL_MS, SAMPLE_MS, START_GRACE_MS, History, Totals
 from kvstore.node.views.node_status import MemberStatus
 from kvstore.traffic import Traffic
 
@@ -35,32 +35,32 @@ class Cluster:
         ]
 
     def pass_time(self, ms: int) -> None:
-        for _ in range(0, ms, EVENTS_MS):
-            self.time_ms += EVENTS_MS
+        for _ in range(0, ms, CHECK_INTERVAL_MS):
+            self.time_ms += CHECK_INTERVAL_MS
             self.history.tick()
 
 
 def test_a_death_is_one_event_with_its_length() -> None:
     cluster = Cluster()
-    cluster.pass_time(START_MS + EVENTS_MS)
-    died_ms = cluster.time_ms + EVENTS_MS
+    cluster.pass_time(START_GRACE_MS + CHECK_INTERVAL_MS)
+    died_ms = cluster.time_ms + CHECK_INTERVAL_MS
     for state in ("suspect", "dead", "dead", "alive"):
         cluster.state = state
-        cluster.pass_time(EVENTS_MS)
+        cluster.pass_time(CHECK_INTERVAL_MS)
     (event,) = cluster.history.events
     assert (event.text, event.at_ms, event.until_ms) == (
         "n2 is dead",
-        died_ms + EVENTS_MS,
-        died_ms + 3 * EVENTS_MS,
+        died_ms + CHECK_INTERVAL_MS,
+        died_ms + 3 * CHECK_INTERVAL_MS,
     )
 
 
 def test_a_node_that_is_late_for_a_moment_is_no_event() -> None:
     cluster = Cluster()
-    cluster.pass_time(START_MS + EVENTS_MS)
+    cluster.pass_time(START_GRACE_MS + CHECK_INTERVAL_MS)
     for state in ("suspect", "alive") * 3:
         cluster.state = state
-        cluster.pass_time(EVENTS_MS)
+        cluster.pass_time(CHECK_INTERVAL_MS)
     assert not cluster.history.events
 
 
@@ -73,7 +73,7 @@ def test_nodes_that_fail_together_are_one_event() -> None:
     seen_by_n1 = [absence("n3", 100, 160), absence("n2", 101, 220), absence("n2", 900)]
     joined = [Event(at_ms, "good", "n5 has joined") for at_ms in (500_000, 501_000)]
     seen_by_n4 = [absence("n3", 102), absence("n2", 102, 221), *joined]
-    story = story_of([*seen_by_n1, *seen_by_n4])
+    story = merge_events([*seen_by_n1, *seen_by_n4])
     assert [(event.at_ms, event.text, event.until_ms) for event in story] == [
         (900_000, "n2 is dead", None),
         (500_000, "n5 has joined", None),
@@ -93,7 +93,7 @@ def test_polls_of_a_node_that_starts_are_no_errors_of_callers() -> None:
 
 def test_nothing_is_looked_up_while_all_is_well() -> None:
     cluster = Cluster()
-    cluster.pass_time(START_MS + EVENTS_MS)
+    cluster.pass_time(START_GRACE_MS + CHECK_INTERVAL_MS)
     cluster.counted = 0
     cluster.pass_time(10 * SAMPLE_MS)
     assert cluster.counted == 0

@@ -8,11 +8,11 @@ import pytest
 
 from kvstore.cluster.replication.slot import Slot
 from kvstore.cluster.scheduling.digest import STRETCH_BYTES
-from kvstore.node.views.key_count import SAMPLE, KeyCount
+from kvstore.node.views.key_count import SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
 
-SLOTS, KEYS = 4 * SAMPLE, 5
+SLOTS, KEYS = 4 * SAMPLE_SLOTS, 5
 WRONG = 1_000_000
 """An estimate of the engine that is far off."""
 
@@ -68,8 +68,8 @@ def test_a_few_changed_slots_are_counted_at_once(counted: CountedSlots) -> None:
 
 def test_a_small_store_is_counted_at_once_after_a_start() -> None:
     """Most of its slots were never written to."""
-    counted = CountedSlots(written=SAMPLE // 2)
-    assert counted.estimate() == (SAMPLE // 2 * KEYS, True)
+    counted = CountedSlots(written=SAMPLE_SLOTS // 2)
+    assert counted.estimate() == (SAMPLE_SLOTS // 2 * KEYS, True)
 
 
 def test_the_counted_slots_stand_for_all(counted: CountedSlots) -> None:

@@ -67,7 +67,7 @@ async def test_a_full_node_refuses_requests_without_decoding_them(
         node.admission.limit = 1
         decoded: list[int] = []
         monkeypatch.setattr(
-            "kvstore.node.ports.dispatcher.Dispatcher.take", lambda *_: decoded.append(1)
+            "kvstore.node.ports.dispatcher.Dispatcher.dispatch", lambda *_: decoded.append(1)
         )
         requests = [
             Request(n, 0xC, n, False, 2_000, 0, [Put(b"k", RAW)] * (n + 1), []) for n in range(3)

@@ -134,7 +134,7 @@ class Site:
             self.accept(sequence)
             await asyncio.sleep(0)
             assert self.unsent_bytes <= PEER_UNSENT_BYTES_MAX + 2 * MIB
-        assert not self.peers._data[PEER].takes_more
+        assert not self.peers._data[PEER].is_writable
         return sequence + 1
 
 
@@ -179,7 +179,7 @@ async def test_forwarded_requests_leave_space_for_replication_messages(site: Sit
     while site.peers.forward(PEER, request):
         assert site.unsent_bytes < PEER_UNSENT_BYTES_MAX
     site.accept(1)
-    assert site.peers._data[PEER].takes_more
+    assert site.peers._data[PEER].is_writable
 
 
 async def test_answers_to_a_peer_that_does_not_read_are_bounded(site: Site) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.node import tasks
-from kvstore.node.tasks import background, broken_by
+from kvstore.node.tasks import background, fatal_error_of
 
 pytestmark = pytest.mark.virtual_time
 
@@ -33,7 +33,7 @@ async def test_an_error_in_the_background_is_reported_and_does_not_end_the_node(
     (context,) = await reported_errors(fail)
     assert context["message"] == "topology has failed"
     assert isinstance(context["exception"], ValueError)
-    assert broken_by(context) is None
+    assert fatal_error_of(context) is None
 
 
 async def test_a_failed_assertion_in_the_background_ends_the_node() -> None:
@@ -41,12 +41,12 @@ async def test_a_failed_assertion_in_the_background_ends_the_node() -> None:
         raise AssertionError("promised")
 
     (context,) = await reported_errors(break_promise)
-    assert broken_by(context) is context["exception"]
+    assert fatal_error_of(context) is context["exception"]
 
 
 async def test_a_node_ends_without_its_vital_work() -> None:
     (context,) = await reported_errors(fail, is_vital=True)
-    broken = broken_by(context)
+    broken = fatal_error_of(context)
     assert str(broken) == "topology has ended"
     assert broken is not None
     assert isinstance(broken.__cause__, ValueError)
@@ -54,7 +54,7 @@ async def test_a_node_ends_without_its_vital_work() -> None:
 
 async def test_endless_work_begins_again_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: a node that failed to compute its owners stopped following the topology."""
-    monkeypatch.setattr(tasks, "AGAIN_S", 0)
+    monkeypatch.setattr(tasks, "RESTART_DELAY_S", 0)
     heard: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context))
     begun = 0

@@ -9,7 +9,7 @@ from kvstore.cluster.operations import Code, Done, Get
 from kvstore.cluster.records import VERSION_BYTES, decode_record, encode_record
 from kvstore.cluster.replication.transaction_records import DECISIONS
 from kvstore.cluster.transactions.participant import Participant
-from kvstore.node.snapshots import DRAIN_S, UNCONFIRMED_S, Snapshots, _Common
+from kvstore.node.snapshots import DRAIN_S, UNCONFIRMED_S, Snapshots, _MergedReports
 from kvstore.wire.protocol import (
     DrainTransactions,
     EndSnapshot,
@@ -114,7 +114,7 @@ async def test_unconfirmed_primaries_are_only_for_a_caller_that_reads_the_warnin
 async def test_only_a_partial_snapshot_accepts_unfinished_participants(
     holders, unconfirmed, unfinished, drains
 ):
-    found = _Common(b"", holders, unconfirmed, unfinished, uses_transactions=True)
+    found = _MergedReports(b"", holders, unconfirmed, unfinished, uses_transactions=True)
     assert [found.needs_drain(has_drained=each) for each in (False, True)] == drains
 
 

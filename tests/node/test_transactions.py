@@ -31,7 +31,7 @@ from kvstore.node.membership.membership import Membership
 from kvstore.node.membership.transaction_support import TransactionSupport
 from kvstore.node.ports.checks import check_operations
 from kvstore.node.routing.update_turns import TURN_MS_MAX
-from kvstore.node.tasks import broken_by
+from kvstore.node.tasks import fatal_error_of
 from kvstore.security.access import Access, refusal
 from kvstore.storage import keyspace
 from kvstore.storage.datadir import DataDir
@@ -136,7 +136,7 @@ def test_no_intent_is_stored_if_the_directory_cannot_be_marked(tmp_path):
         (tmp_path / "IDENTITY.new").mkdir()
         with pytest.raises(EngineError, match="cannot be used") as raised:
             store.write(store.prefix(1, 0) + INTENT, b"intent")
-        assert broken_by({"exception": raised.value}), "the node ends"
+        assert fatal_error_of({"exception": raised.value}), "the node ends"
         assert not isinstance(raised.value, EngineSyncError), "its disk may be used again"
         store.flush()
         assert store.read(store.prefix(1, 0) + INTENT) is None

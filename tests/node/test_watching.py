@@ -126,7 +126,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 100_000)
-    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 100_000)
+    monkeypatch.setattr(watching, "SEND_BUFFER_BYTES_MAX", 100_000)
     async with working() as site:
         node = site.harness.node
         async with watching_connection(site.harness) as wire:
@@ -151,7 +151,7 @@ async def test_a_watcher_that_does_not_read_the_reason_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 10_000)
-    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 10_000)
+    monkeypatch.setattr(watching, "SEND_BUFFER_BYTES_MAX", 10_000)
     monkeypatch.setattr(watching, "LINGER_MS", 20)
     async with working() as site, watching_connection(site.harness):
         while site.harness.node.watching.count:
@@ -166,7 +166,7 @@ async def test_a_long_replay_does_not_disconnect_the_watcher(
 ) -> None:
     """The node sends missed changes as fast as the watcher reads them."""
     monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 400_000)
-    monkeypatch.setattr(watching, "SENT_BYTES_MAX", 20_000)
+    monkeypatch.setattr(watching, "SEND_BUFFER_BYTES_MAX", 20_000)
     monkeypatch.setattr(watching, "FRAME_BYTES", 20_000)
     async with working() as site, site.harness.client() as wire:
         for _ in range(30):

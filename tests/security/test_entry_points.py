@@ -192,7 +192,7 @@ async def test_broken_records_of_the_store_never_end_a_node(
     """Earlier releases took them from every caller, so they are on disks."""
     monkeypatch.setattr(garbage_collection, "ROUND_S", 0.2)
     monkeypatch.setattr(large_values, "READERS_MS", 10)
-    monkeypatch.setattr(checks, "_check_own_key", lambda _: None)
+    monkeypatch.setattr(checks, "_check_internal_key", lambda _: None)
     async with working() as site:
         garbage = Put(upload_key(b"{0}a-1"), packed(Upload(b"k", State.PUBLISHED)))
         odd = [broken_upload(b""), Put(UPLOADS, RAW), Put(PARTS + b"odd", RAW)]
@@ -220,7 +220,7 @@ async def test_the_collection_goes_on_after_an_error_in_one_slot(
         if number == 3:
             raise ValueError("odd")
 
-    monkeypatch.setattr(garbage_collection.GarbageCollection, "_look_at", look_at)
+    monkeypatch.setattr(garbage_collection.GarbageCollection, "_check_slot", look_at)
     async with working() as site:
         await site.good.ask([Put(PARTS + b"0.a.00000000", RAW)])
         await until(lambda: len(looked) == SLOT_COUNT, "all slots were looked at")

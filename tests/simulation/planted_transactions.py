@@ -484,7 +484,7 @@ def attempts_begin_after_drain(patch):
 def backup_counts_deposed_primary(patch):
     """R30: a backup that claims to be whole takes primaries that no quorum confirms."""
 
-    @wrap(patch, snapshots, "_common")
+    @wrap(patch, snapshots, "_merge_reports")
     def _(common, *arguments):
         found = common(*arguments)
         return found if isinstance(found, str) else found._replace(uses_transactions=False)

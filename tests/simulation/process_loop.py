@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.client.transport import dialling
 from kvstore.client.transport.names import resolve_async
-from kvstore.node.tasks import broken_by
+from kvstore.node.tasks import fatal_error_of
 from kvstore.storage.engine import EngineError
 from tests.simulation.network import Listener
 
@@ -333,7 +333,7 @@ class Process:
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Note an uncaught exception; only those that end a node are expected."""
-        if isinstance(broken_by(context), EngineError) and self.on_disk_error is not None:
+        if isinstance(fatal_error_of(context), EngineError) and self.on_disk_error is not None:
             self.on_disk_error(context["exception"])
             return
         if self.alive and self.universe.failure is None:

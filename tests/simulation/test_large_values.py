@@ -52,7 +52,7 @@ SMALLER = (
     (large_values, "ABANDONED_AFTER_MS", 4_000),
     (large_values, "READERS_MS", 1_000),
     (garbage_collection, "ROUND_S", 1.0),
-    (garbage_collection, "EXISTS_FOR_S", 2.0),
+    (garbage_collection, "EXISTENCE_CACHE_S", 2.0),
     (incoming_content, "FILE_BYTES_MIN", PART // 2),
     (router, "LARGE_BYTES", PART // 2),
     (frames, "LARGE_BYTES", PART // 2),

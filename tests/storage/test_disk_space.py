@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.slot_table import SlotTable
 from kvstore.node.clock import SystemClock
-from kvstore.node.views.health import LOOK_INTERVAL_MS, Health
+from kvstore.node.views.health import CHECK_INTERVAL_MS, Health
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import Table
 from kvstore.storage.memory import MemoryEngine
@@ -32,7 +32,7 @@ class Clock(SystemClock):
     time_ms = 0
 
     def now_ms(self) -> int:
-        self.time_ms += LOOK_INTERVAL_MS
+        self.time_ms += CHECK_INTERVAL_MS
         return self.time_ms
 
 

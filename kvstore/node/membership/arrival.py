@@ -97,7 +97,7 @@ class Arrival:
         if self._entry.join and self._entry.rejoin and topology.node(self._me.id) is None:
             self._former_cluster = topology.cluster_id
             return None
-        return self._at_its_addresses(topology)
+        return self._with_own_addresses(topology)
 
     def ignored(self, listed: Member) -> dict[str, object]:
         """Return this node's startup options that are ignored because the topology differs.
@@ -129,10 +129,12 @@ class Arrival:
             self._before_storing(topology)
             store_arrival(self._engine, topology)
             return topology, False
-        way = (hello, self._rng, self._dialler)
-        return await found(self._me, self._entry, *way, self._wait_for), True
+        topology = await found(
+            self._me, self._entry, hello, self._rng, self._dialler, self._note_missing_founders
+        )
+        return topology, True
 
-    def _wait_for(self, missing: dict[str, str]) -> None:
+    def _note_missing_founders(self, missing: dict[str, str]) -> None:
         """Record which founding nodes of a new cluster this node is still waiting for.
 
         ``missing`` maps each node's address to the reason. It is logged only if the set of
@@ -146,7 +148,7 @@ class Arrival:
     async def _join_cluster(self, hello: Hello) -> Topology:
         # With this id, another cluster of the same name refuses the node and its old data.
         hello = msgspec.structs.replace(hello, cluster_id=self._former_cluster)
-        question = ChangeTopology(1, Join(self._me, self._entry.replaces))
+        question = ChangeTopology(id=1, change=Join(self._me, self._entry.replaces))
         logged = ""
         while True:
             reasons = []
@@ -192,7 +194,7 @@ class Arrival:
         others = (address for address in listed if address != self._me.address)
         return tuple(others) if self._entry.restored or self.moved else ()
 
-    def _at_its_addresses(self, topology: Topology) -> Topology:
+    def _with_own_addresses(self, topology: Topology) -> Topology:
         """Return the topology with this node listed at the addresses it was started with."""
         listed = topology.node(self._me.id)
         if listed is None:
@@ -202,8 +204,8 @@ class Arrival:
                 "start it once with --join HOST:PORT of a member and --rejoin; to start afresh, "
                 "empty the data directory"
             )
-        mine = self.addresses
-        if mine == (listed.address, listed.http_address):
+        address, http_address = self.addresses
+        if (address, http_address) == (listed.address, listed.http_address):
             return topology
         if any(node.name == self._me.name and node.id != listed.id for node in topology.nodes):
             raise SetupError(
@@ -212,8 +214,8 @@ class Arrival:
                 "--data-dir"
             )
         self.moved = True
-        if mine[0] != listed.address and len(topology.nodes) > 1:
+        if address != listed.address and len(topology.nodes) > 1:
             self.former_address = listed.address
-        here = msgspec.structs.replace(listed, address=mine[0], http_address=mine[1])
+        here = msgspec.structs.replace(listed, address=address, http_address=http_address)
         nodes = tuple(here if node.id == here.id else node for node in topology.nodes)
         return msgspec.structs.replace(topology, nodes=nodes)

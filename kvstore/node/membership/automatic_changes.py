@@ -77,7 +77,7 @@ class AutomaticChanges:
         """Check periodically for due topology changes, while this node is a member."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if not self._neighbours.include_me:
+            if not self._neighbours.is_member:
                 return
             change = self._due() or await self._removal_confirmed_twice()
             if change is None:
@@ -133,7 +133,10 @@ class AutomaticChanges:
             return None
         up = [m for m in topology.nodes if not self._neighbours.is_down(m.id)]
         gone = [m for m in topology.nodes if m.state == LEAVING and m not in up]
-        if not gone or not (expected := self._membership.report()).arrived:
+        if not gone:
+            return None
+        expected = self._membership.report()
+        if not expected.arrived:
             return None
         for member in up:
             if member.id == self._me:

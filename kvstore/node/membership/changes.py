@@ -39,7 +39,7 @@ CHANGES_MAX: Final = 16
 TIMEOUT_MS: Final = 10_000
 """Timeout of a topology change that was requested over the peer port."""
 
-PAUSE_S: Final = 0.05
+CONFLICT_PAUSE_S: Final = 0.05
 """Pause after a conflict, with jitter, so that the same two changes do not collide again."""
 
 
@@ -101,14 +101,13 @@ class TopologyChanges:
             if isinstance(change, Join) and newest.transactions and not knows_transactions:
                 raise TopologyError(must_upgrade(change.node.name))
             changed: Topology = await self._offload(apply_change, newest, change)
-            if changed is newest or await self._record.replace(
-                changed, stored.version, max(until_ms - self._clock.now_ms(), 1)
-            ):
+            left_ms = max(until_ms - self._clock.now_ms(), 1)
+            if changed is newest or await self._record.replace(changed, stored.version, left_ms):
                 log.info("topology changed", epoch=changed.epoch, change=repr(change))
                 self._on_committed(changed)
                 return changed
             conflicts += 1
-            await asyncio.sleep(PAUSE_S * self._rng.uniform(0.2, 1.0))
+            await asyncio.sleep(CONFLICT_PAUSE_S * self._rng.uniform(0.2, 1.0))
         detail = f"{conflicts} other changes came first" if conflicts else "the time was over"
         raise Unavailable(f"the topology was not changed: {detail}; try again")
 

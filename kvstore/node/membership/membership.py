@@ -157,13 +157,13 @@ class Membership:
 
     def hello(self, role: str) -> Hello:
         """Make the first frame of a connection to another node."""
-        cluster = self.topology.cluster_id, self.topology.cluster_name
-        me = self._me, self.name
         return Hello(
-            PROTOCOL_VERSION,
-            role,
-            *cluster,
-            *me,
+            version=PROTOCOL_VERSION,
+            role=role,
+            cluster_id=self.topology.cluster_id,
+            cluster_name=self.topology.cluster_name,
+            node=self._me,
+            name=self.name,
             takes_answers=True,
             knows_primary_zone=True,
             knows_long_logs=True,
@@ -183,11 +183,16 @@ class Membership:
         If the topology does not list the guest, the answer names the topology's epoch, because the
         guest may have a newer topology.
         """
-        epoch = 0 if self._neighbours.knows(guest) else self.epoch()
-        memory = self.old_copies.remembered(guest), self.old_copies.given_up
-        cluster = self.topology.cluster_id, self.topology.cluster_name
         return Welcome(
-            PROTOCOL_VERSION, *cluster, self._me, self.name, epoch, *memory, knows_transactions=True
+            version=PROTOCOL_VERSION,
+            cluster_id=self.topology.cluster_id,
+            cluster_name=self.topology.cluster_name,
+            node=self._me,
+            name=self.name,
+            epoch=0 if self._neighbours.knows(guest) else self.epoch(),
+            remembered=self.old_copies.remembered(guest),
+            given_up=self.old_copies.given_up,
+            knows_transactions=True,
         )
 
     def may_take_part(self, welcome: Welcome) -> bool:

@@ -50,12 +50,12 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-LOOK_INTERVAL_S: Final = 0.5
+SEARCH_INTERVAL_S: Final = 0.5
 
-GREETING_TIMEOUT_S: Final = 0.5
+HANDSHAKE_TIMEOUT_S: Final = 0.5
 """Timeout of a handshake; a running node answers within milliseconds."""
 
-TELL_TIMEOUT_S: Final = 2.0
+ANNOUNCE_TIMEOUT_S: Final = 2.0
 """Timeout for telling a member this node's new address.
 
 The member learns the address even if it cannot change the topology in time.
@@ -68,9 +68,10 @@ async def check_moved(former_address: str, me: Member, hello: Hello, dialler: Di
     Raises:
         SetupError: this disk is a copy of that of a running node, or another node has the address.
     """
-    way = (hello, dialler, GREETING_TIMEOUT_S)
     there, here = await asyncio.gather(
-        greet(former_address, *way), greet(me.address, *way), return_exceptions=True
+        greet(former_address, hello, dialler, HANDSHAKE_TIMEOUT_S),
+        greet(me.address, hello, dialler, HANDSHAKE_TIMEOUT_S),
+        return_exceptions=True,
     )
     if isinstance(there, Welcome) and there.node == me.id:
         raise SetupError(
@@ -89,7 +90,7 @@ async def tell_members(topology: Topology, me: Member, hello: Hello, dialler: Di
     deciding = voters(topology)
     others = [node for node in topology.nodes if node.id in deciding and node.id != me.id]
     answers = await asyncio.gather(
-        *(ask(node.address, hello, _readdress(me), dialler, TELL_TIMEOUT_S) for node in others),
+        *(ask(node.address, hello, _readdress(me), dialler, ANNOUNCE_TIMEOUT_S) for node in others),
         return_exceptions=True,
     )
     if not any(isinstance(answer, TopologyChanged) for answer in answers):
@@ -125,14 +126,18 @@ async def find_moved_nodes(me: Member, addresses: Iterable[str], links: PeerLink
     found: dict[str, NodeId] = dict.fromkeys(addresses, 0)
     while not all(links.names().values()):
         missing = [address for address, node in found.items() if not links.names().get(node)]
-        met = await asyncio.gather(*(_meet(address, me, links) for address in missing))
+        met = await asyncio.gather(
+            *(_exchange_addresses(address, me, links) for address in missing)
+        )
         for address, (node, others) in zip(missing, met, strict=True):
             found[address] = node
             found |= dict.fromkeys(others.difference(found), 0)
-        await asyncio.sleep(LOOK_INTERVAL_S)
+        await asyncio.sleep(SEARCH_INTERVAL_S)
 
 
-async def _meet(address: str, me: Member, links: PeerLinks) -> tuple[NodeId, set[str]]:
+async def _exchange_addresses(
+    address: str, me: Member, links: PeerLinks
+) -> tuple[NodeId, set[str]]:
     """Exchange addresses with the node at ``address``, and connect to it.
 
     Return its id, and the addresses that it has for the nodes which this node cannot reach. The id
@@ -146,7 +151,7 @@ async def _meet(address: str, me: Member, links: PeerLinks) -> tuple[NodeId, set
             log.info("found a node at a new address", peer=welcome.name, address=address)
             links.redirect(welcome.node, address)
         with suppress(TimeoutError):  # the change may need nodes that are still missing
-            await ask(address, hello, _readdress(me), dialler, GREETING_TIMEOUT_S)
+            await ask(address, hello, _readdress(me), dialler, HANDSHAKE_TIMEOUT_S)
         answer = await ask(address, hello, TopologyQuery(), dialler)
         document = answer.topology if isinstance(answer, TopologyDocument) else b""
         known = decode_topology(document)
@@ -157,4 +162,4 @@ async def _meet(address: str, me: Member, links: PeerLinks) -> tuple[NodeId, set
 
 
 def _readdress(me: Member) -> ChangeTopology:
-    return ChangeTopology(1, Readdress(f"{me.id:012x}", me.address, me.http_address))
+    return ChangeTopology(id=1, change=Readdress(f"{me.id:012x}", me.address, me.http_address))

@@ -52,7 +52,7 @@ IDLE_INTERVAL_MS: Final = 10_000
 These marks matter if another node goes down: it cannot remember later ones.
 """
 
-GREETING_TIMEOUT_S: Final = 0.5
+HANDSHAKE_TIMEOUT_S: Final = 0.5
 """Time that a starting node waits for the other nodes' handshakes, to check its data.
 
 A running node answers within milliseconds. Nodes that do not are checked when they connect.
@@ -116,7 +116,7 @@ class OldCopies:
         """Other nodes that said that their own data is an old copy."""
         self.reason = (engine.get(Table.META, keyspace.OLD_COPY) or b"").decode()
         """The error message if this node's data is an old copy; otherwise empty."""
-        self.is_found_out = asyncio.Event()
+        self.is_detected = asyncio.Event()
         """Set when another node has shown that this node's data is an old copy."""
         self.given_up = [node for node, start in self._remembered.items() if start == GIVEN_UP]
         """The nodes whose loss an operator has accepted."""
@@ -162,9 +162,8 @@ class OldCopies:
         self.present = self._starts[-1]
 
     async def _compare(self, addresses: Iterable[str], hello: Hello, dialler: Dialler) -> None:
-        way = (dialler, GREETING_TIMEOUT_S)
         answers = await asyncio.gather(
-            *(greet(address, hello, *way) for address in addresses),
+            *(greet(address, hello, dialler, HANDSHAKE_TIMEOUT_S) for address in addresses),
             return_exceptions=True,
         )
         for answer in answers:
@@ -172,9 +171,9 @@ class OldCopies:
                 self.check(answer)
         if not self.reason:
             return
-        word = Refused(OLD_COPY, self.reason)
+        refusal = Refused(OLD_COPY, self.reason)
         await asyncio.gather(
-            *(ask(address, hello, word, *way) for address in addresses),
+            *(ask(address, hello, refusal, dialler, HANDSHAKE_TIMEOUT_S) for address in addresses),
             return_exceptions=True,
         )
         raise OldCopy(self.reason)
@@ -197,7 +196,7 @@ class OldCopies:
         self._engine.write(batch)
         self._engine.sync()
         log.error("old copy of the data directory", remembered_by=welcome.name)
-        self.is_found_out.set()
+        self.is_detected.set()
         return False
 
     def tick(self) -> None:
@@ -212,7 +211,8 @@ class OldCopies:
             self.store_remembered()
         writes = self._commit.batches - self._own_batches
         has_written = writes != self._marked_batches
-        if now_ms - self._marked_ms >= (WRITING_INTERVAL_MS if has_written else IDLE_INTERVAL_MS):
+        interval_ms = WRITING_INTERVAL_MS if has_written else IDLE_INTERVAL_MS
+        if now_ms - self._marked_ms >= interval_ms:
             self._marked_ms = now_ms
             self._marked_batches = writes
             *before, newest = self._starts

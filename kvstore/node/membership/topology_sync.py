@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-LOOK_INTERVAL_S: Final = 0.5
+CHECK_INTERVAL_S: Final = 0.5
 """Interval at which a voter checks the version of its local copy of the topology record."""
 
-ASK_AGAIN_MS: Final = 1_000
+QUERY_TIMEOUT_MS: Final = 1_000
 """Timeout of a topology request; then the next peer that gossips a newer epoch is asked."""
 
 READ_TIMEOUT_MS: Final = 2_000
@@ -86,7 +86,7 @@ class TopologySync:
         self._clock = clock
         self._wake = asyncio.Event()
         self._document: bytes | None = None
-        self._asked_ms = -ASK_AGAIN_MS
+        self._asked_ms = -QUERY_TIMEOUT_MS
         self._checked_version = b""
         """Version of the local record that was checked last."""
         self._failed = False
@@ -97,7 +97,7 @@ class TopologySync:
         now_ms = self._clock.now_ms()
         if (
             epoch > self._host.topology.epoch
-            and now_ms - self._asked_ms >= ASK_AGAIN_MS
+            and now_ms - self._asked_ms >= QUERY_TIMEOUT_MS
             and self._host.ask_for_topology(sender)
         ):
             self._asked_ms = now_ms
@@ -111,7 +111,7 @@ class TopologySync:
         """Wait for newer topologies and adopt them, forever."""
         while True:
             try:
-                async with asyncio.timeout(LOOK_INTERVAL_S):
+                async with asyncio.timeout(CHECK_INTERVAL_S):
                     await self._wake.wait()
             except TimeoutError:
                 await self._check_local_record()
@@ -119,16 +119,16 @@ class TopologySync:
             document = self._document
             self._document = None
             if document is not None:
-                await self._take(document)
+                await self._adopt_encoded(document)
 
-    async def _take(self, document: bytes) -> None:
+    async def _adopt_encoded(self, document: bytes) -> None:
         """Decode the topology that a peer has sent, and adopt it if it is newer."""
         try:
             topology = await self._offload(decode_topology, document)
         except TopologyError as error:
             log.error("a peer sent an invalid topology", error=str(error))
             return
-        self._asked_ms = -ASK_AGAIN_MS
+        self._asked_ms = -QUERY_TIMEOUT_MS
         self.adopt(topology)
 
     def adopt(self, topology: Topology) -> None:

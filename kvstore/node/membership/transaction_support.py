@@ -42,8 +42,8 @@ FAILURE_KEPT_MS: Final = 1_000
 _IN_PROGRESS: Final = Failed(
     Code.UNAVAILABLE,
     "the cluster is preparing for its first transaction across slots; nothing was written",
-    10,
-    ENABLING,
+    retry_after_ms=10,
+    reason=ENABLING,
 )
 
 
@@ -187,4 +187,6 @@ class Enabling:
         else:
             silent = min(node.name for node in error.nodes)
             detail = f"{needs}, and {silent!r} has not connected. Start it or remove it"
-        return Failed(Code.UNAVAILABLE, f"{detail}; nothing was written", 100, ENABLING)
+        return Failed(
+            Code.UNAVAILABLE, f"{detail}; nothing was written", retry_after_ms=100, reason=ENABLING
+        )

@@ -94,7 +94,7 @@ def check_request(request: Request) -> str | None:
     return _check_seen(request.seen, len(request.ops)) if request.seen else None
 
 
-def are_sound(requests: Sequence[Request], slot_count: int) -> bool:
+def are_valid(requests: Sequence[Request], slot_count: int) -> bool:
     """Return whether these single-operation requests are all valid, checked in bulk for speed."""
     seen: list[bytes] = []
     for request in requests:
@@ -189,7 +189,7 @@ def check_operation(op: Operation | Check, slot_count: int) -> Failed | None:
     else:
         fault = f"{type(op).__name__} is not an operation"
     if fault is None and not isinstance(op, Scan) and is_hidden(op.key):
-        fault = _check_own_key(op)
+        fault = _check_internal_key(op)
     if fault is None:
         return None
     if isinstance(fault, Failed):
@@ -206,9 +206,9 @@ def check_system_operation(op: Operation) -> Failed | None:
     what, size_max, may_be_new = _SYSTEM_KEYS[op.key]
     size = memoryview(op.value).nbytes
     fault = ""
-    if op.expect is None or (
-        len(op.expect) != VERSION_BYTES and not (may_be_new and not op.expect)
-    ):
+    names_version = op.expect is not None and len(op.expect) == VERSION_BYTES
+    creates_key = may_be_new and op.expect == b""
+    if not (names_version or creates_key):
         fault = f"{what} must name the version that it replaces"
     elif not 0 < size <= size_max or op.ttl_ms or op.content_type:
         fault = f"{what} of {size} bytes; the limit is {size_max}"
@@ -220,7 +220,7 @@ def check_system_operation(op: Operation) -> Failed | None:
     return Failed(Code.BAD_REQUEST, fault) if fault else None
 
 
-def _check_own_key(op: Get | Put | Delete | Incr | Touch | Check) -> str | None:
+def _check_internal_key(op: Get | Put | Delete | Incr | Touch | Check) -> str | None:
     """Return why an operation on an internal (hidden) key is not allowed, or None.
 
     Clients keep the content of large values under such keys (`cluster.large_values`), so they may
@@ -354,7 +354,7 @@ def have_records(responses: Sequence[Response]) -> bool:
     return not _WITH_RECORDS.isdisjoint(map(type, results))
 
 
-def fitting(response: Response) -> Response:
+def fit_into_frame(response: Response) -> Response:
     """Return the response shortened to one frame: results that do not fit become `NO_ROOM`."""
     left = ANSWER_BYTES_MAX
     results: list[Result] = []

@@ -16,7 +16,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.operations import Code, Failed, Get
-from kvstore.node.ports.checks import are_sound, check_request, faults_of
+from kvstore.node.ports.checks import are_valid, check_request, faults_of
 from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.request_metrics import OPERATIONS, outcome_of
 from kvstore.node.routing.pending_request import PendingRequest
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from kvstore.traffic import Traffic
     from kvstore.wire.protocol import Request
 
-ITERATIONS: Final = 3
+BATCH_ITERATIONS: Final = 3
 """Number of event loop iterations over which in-process calls are batched.
 
 On an idle node that takes microseconds.
@@ -78,7 +78,7 @@ class Dispatcher:
         self._loop = asyncio.get_running_loop()
         self._gathered: list[tuple[LocalCall, Request]] = []
 
-    def take(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
+    def dispatch(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
         """Start the requests that one caller has sent together. Some may be answered at once.
 
         Returns:
@@ -101,10 +101,10 @@ class Dispatcher:
             self.carry_out([(caller, others)])
         return gets if gets and not self.gets.try_serve(caller, gets) else []
 
-    def take_soon(self, caller: LocalCall, request: Request) -> None:
+    def dispatch_soon(self, caller: LocalCall, request: Request) -> None:
         """Queue an in-process request briefly, to start it in a batch with other requests."""
         if not self._gathered:
-            self._loop.call_soon(self._gather, ITERATIONS - 1)
+            self._loop.call_soon(self._gather, BATCH_ITERATIONS - 1)
         self._gathered.append((caller, request))
 
     def _gather(self, iterations: int) -> None:
@@ -114,10 +114,14 @@ class Dispatcher:
             return
         gathered = self._gathered
         self._gathered = []
-        gets = [asked for asked in gathered if type(asked[1].ops[0]) is Get]
+        gets = [(caller, request) for caller, request in gathered if type(request.ops[0]) is Get]
         if len(gets) < len(gathered):
-            others = [asked for asked in gathered if type(asked[1].ops[0]) is not Get]
-            self.carry_out([(caller, [request]) for caller, request in others])
+            others = [
+                (caller, [request])
+                for caller, request in gathered
+                if type(request.ops[0]) is not Get
+            ]
+            self.carry_out(others)
         if gets:
             self.gets.serve_local(gets)
 
@@ -145,13 +149,15 @@ class Dispatcher:
         if (
             len(requests) > 1
             and not is_limited
-            and self._neighbours.include_me
+            and self._neighbours.is_member
             and self._admission.admits_small(
                 len(accepted), min([request.timeout_ms for request in requests])
             )
-            and are_sound(requests, self._slot_count)
+            and are_valid(requests, self._slot_count)
         ):  # fast path: accept all requests in one step
-            accepted += [PendingRequest(one, caller, begun, [None], 1) for one in requests]
+            accepted += [
+                PendingRequest(one, caller, begun, results=[None], missing=1) for one in requests
+            ]
             return
         refusals: list[Response] = []
         complete: list[PendingRequest] = []
@@ -169,9 +175,9 @@ class Dispatcher:
                 failed = Failed(Code.BAD_REQUEST, fault)
                 refusals.append(Response(request.id, [failed] * len(request.ops), {}))
                 continue
-            if not self._neighbours.include_me:
+            if not self._neighbours.is_member:
                 results: list[Result | None] = [self._membership.not_serving()] * len(request.ops)
-                complete.append(PendingRequest(request, caller, begun, results, 0))
+                complete.append(PendingRequest(request, caller, begun, results, missing=0))
                 continue
             gate = None
             faults = faults_of(request, self._slot_count)

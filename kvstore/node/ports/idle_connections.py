@@ -44,15 +44,15 @@ class IdleConnections:
     Args:
         connections: Each connection, and the event loop time since which it is silent; the owner
             adds and removes entries.
-        stays: Says whether a connection is exempt from the idle timeout.
+        is_exempt: Says whether a connection is exempt from the idle timeout.
     """
 
     def __init__(
-        self, connections: dict[Connection, float], stays: Callable[[Connection], bool]
+        self, connections: dict[Connection, float], is_exempt: Callable[[Connection], bool]
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._connections = connections
-        self._stays = stays
+        self._is_exempt = is_exempt
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -74,7 +74,7 @@ class IdleConnections:
                 and now - connection.partial_since > FRAME_TIMEOUT_S
             ):
                 connection.refuse("slow", f"a frame took over {FRAME_TIMEOUT_S:g} s to arrive")
-            elif now - since > IDLE_TIMEOUT_S and not self._stays(connection):
+            elif now - since > IDLE_TIMEOUT_S and not self._is_exempt(connection):
                 connection.abort(f"no request for {IDLE_TIMEOUT_S:g} s")
         self._limit_partial_frames()
         self._timer = self._loop.call_later(CHECK_INTERVAL_S, self.start)

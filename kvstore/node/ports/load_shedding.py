@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX
 from kvstore.wire.frames import LENGTH_BYTES
-from kvstore.wire.protocol import Request, Response
+from kvstore.wire.protocol import Request, Response, tag_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.node.ports.connection import Connection
     from kvstore.node.routing.admission import Admission
 
-_TAG_AT: Final = 1
+_TAG_INDEX: Final = 1
 """Position of the tag in a frame's body, after the array header."""
 
 
@@ -39,14 +39,14 @@ class RequestHead(Request, frozen=True, gc=False):
 
 _heads: Final = msgspec.msgpack.Decoder(RequestHead)
 _encoder: Final = msgspec.msgpack.Encoder()
-_REQUEST: Final = _encoder.encode(Request(0, 0, 0, False, 1, 0, [], []))[_TAG_AT]
-_RESPONSE: Final = _encoder.encode(Response(0, [], {}))[: _TAG_AT + 1]
+_REQUEST_TAG: Final = tag_of(Request)
+_RESPONSE_PREFIX: Final = _encoder.encode(Response(id=0, results=[], leads={}))[: _TAG_INDEX + 1]
 _NO_LEADS: Final = _encoder.encode({})
 
 
 def head_of(body: bytes) -> RequestHead | None:
     """Decode the head of a request; None if the body is not a request."""
-    if len(body) <= _TAG_AT or body[_TAG_AT] != _REQUEST:
+    if len(body) <= _TAG_INDEX or body[_TAG_INDEX] != _REQUEST_TAG:
         return None
     try:
         return _heads.decode(body)
@@ -66,7 +66,7 @@ class LoadShedder:
         self._admission = admission
         self._on_refusal = on_refusal
         self._refusal: Failed | None = None
-        self._end = b""
+        self._suffix = b""
         """The encoded response after its id, cached for requests with one operation."""
 
     def refuse(self, connection: Connection, body: bytes) -> bool:
@@ -88,12 +88,12 @@ class LoadShedder:
         """
         if refusal is not self._refusal:
             self._refusal = refusal
-            self._end = _end([refusal])
-        end = self._end if operations == 1 else _end([refusal] * operations)
-        begin = _encoder.encode(request_id)
-        size = len(_RESPONSE) + len(begin) + len(end)
-        return b"".join((size.to_bytes(LENGTH_BYTES, "big"), _RESPONSE, begin, end))
+            self._suffix = _suffix_of([refusal])
+        suffix = self._suffix if operations == 1 else _suffix_of([refusal] * operations)
+        encoded_id = _encoder.encode(request_id)
+        size = len(_RESPONSE_PREFIX) + len(encoded_id) + len(suffix)
+        return b"".join((size.to_bytes(LENGTH_BYTES, "big"), _RESPONSE_PREFIX, encoded_id, suffix))
 
 
-def _end(results: list[Failed]) -> bytes:
+def _suffix_of(results: list[Failed]) -> bytes:
     return _encoder.encode(results) + _NO_LEADS

@@ -23,6 +23,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from kvstore.backoff import backoff_s
 from kvstore.cluster.limits import PEER_UNSENT_BYTES_MAX
 from kvstore.cluster.replication.messages import Ack, Acks, Malformed
 from kvstore.errors import system_reason
@@ -106,8 +107,8 @@ class PeerLink:
         self.address = address
         self.role = role
         self.send_bytes: Callable[[bytes], None]
-        """Sends an encoded frame; call it only if `takes_more`."""
-        self.takes_more = False
+        """Sends an encoded frame; call it only if `is_writable`."""
+        self.is_writable = False
         """Whether slot messages and requests may be sent now: the link is up, and the peer is not
         behind."""
         self.epoch = 0
@@ -125,7 +126,7 @@ class PeerLink:
         self._sent_before = 0
         self._connection: Connection | None = None
         self._lost = asyncio.Event()
-        self._hurry = asyncio.Event()
+        self._skip_backoff = asyncio.Event()
         self._welcomed: asyncio.Future[None] | None = None
         self.task = background(endless(self._run, f"link to {name}"), f"link to {name}")
 
@@ -147,7 +148,7 @@ class PeerLink:
         return self._connection.unsent_bytes if self._connection is not None else 0
 
     def _set_behind(self, behind: bool) -> None:
-        self.takes_more = not behind
+        self.is_writable = not behind
         if behind:
             log.warning("peer does not read, sending it nothing more", peer=self.name)
         else:
@@ -174,7 +175,7 @@ class PeerLink:
             self._peers.send_slots(self.node, half)
 
     async def _run(self) -> None:
-        pause_s = PAUSE_S_MIN
+        retries = 0
         now = asyncio.get_running_loop().time
         while True:
             try:
@@ -183,37 +184,38 @@ class PeerLink:
                 self._peers.failed(self, error)
                 self._note_end(is_stall=False)
             else:
-                pause_s = PAUSE_S_MIN
+                retries = 0
                 opened_at = now()
                 await self._lost.wait()
                 self._note_end(is_stall=self._has_timed_out and now() - opened_at < STALL_S)
                 self._sent_before = self.sent_bytes
                 self._connection = None
-                self.takes_more = False
+                self.is_writable = False
                 self._peers.lost(self)
+            pause_s = backoff_s(retries, PAUSE_S_MIN, PAUSE_S_MAX)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._peers.rng.uniform(0.3, 1.0) * pause_s):
-                    await self._hurry.wait()
-            self._hurry.clear()
-            pause_s = min(pause_s * 2, PAUSE_S_MAX)
+                    await self._skip_backoff.wait()
+            self._skip_backoff.clear()
+            retries += 1
 
     def _note_end(self, *, is_stall: bool) -> None:
         """Record how a connection ended, and use small TCP segments after repeated stalls."""
         if self.role != "node":
             return
         self._stalls = self._stalls + 1 if is_stall else 0
-        narrow = self._peers.dialler.narrow
+        small_segments = self._peers.dialler.small_segments
         if self._stalls < STALLS_MAX:
-            narrow.pop(self.address, None)
-        elif self.address not in narrow:
+            small_segments.pop(self.address, None)
+        elif self.address not in small_segments:
             assert self._connection is not None
-            narrow[self.address] = self._connection.remote.rpartition(":")[0].strip("[]")
+            small_segments[self.address] = self._connection.remote.rpartition(":")[0].strip("[]")
             log.warning("large packets to a peer get lost, using small ones", peer=self.name)
 
     def hurry(self) -> None:
         """Skip the rest of the reconnect backoff, because the peer is known to be running."""
         if not self.up:
-            self._hurry.set()
+            self._skip_backoff.set()
 
     async def _connect(self) -> None:
         self._lost.clear()
@@ -226,7 +228,7 @@ class PeerLink:
         if self.role == "node":
             connection.watch_unsent(PEER_UNSENT_BYTES_MAX, CAUGHT_UP_BYTES, self._set_behind)
         self._connection = connection
-        self.takes_more = True
+        self.is_writable = True
         self.send_bytes = connection.send_bytes
         self._peers.opened(self)
 
@@ -282,7 +284,7 @@ class PeerLink:
                         connection.close(f"the node there is {self._unexpected_name!r}")
 
     def _on_welcome(self, connection: Connection, welcome: Welcome) -> None:
-        connection.welcome_frames()
+        connection.finish_handshake()
         if welcome.node != self.node:  # a new disk or a new address: this topology may be old
             self._unexpected_name = welcome.name
             connection.send(TopologyQuery())
@@ -315,7 +317,7 @@ class PeerLink:
         self.task.cancel()
         if self._connection is None:
             return
-        if not self.takes_more:  # its unsent bytes may never leave
+        if not self.is_writable:  # its unsent bytes may never leave
             self._connection.abort(reason)
         else:
             self._connection.close(reason)
@@ -433,7 +435,7 @@ class Peers:
             f"large packets to {link.name} get lost, so small ones are used. Correct the MTU on "
             f"the way to {link.address}; a restart of one of the two nodes then ends this"
             for link in self._data.values()
-            if link.address in self.dialler.narrow
+            if link.address in self.dialler.small_segments
         ]
 
     def is_up(self, node: NodeId) -> bool:
@@ -449,7 +451,7 @@ class Peers:
     def send_bytes(self, node: NodeId, data: bytes) -> bool:
         """Send encoded slot messages; False if the link is down or the peer is behind."""
         link = self._data.get(node)
-        if link is None or not link.takes_more:
+        if link is None or not link.is_writable:
             return False
         link.send_bytes(data)
         return True
@@ -492,7 +494,7 @@ class Peers:
         frame = b""
         for node, messages in out.items():
             link = self._data.get(node)
-            if link is not None and link.takes_more:
+            if link is not None and link.is_writable:
                 if messages != before:  # quick: equal lists hold the same objects
                     try:
                         frame = encode_slots(messages)
@@ -516,7 +518,7 @@ class Peers:
         link = self._data.get(node)
         if link is None or link.unsent_bytes > FORWARDED_BYTES_MAX:
             return False
-        return link.takes_more and link.send(request)
+        return link.is_writable and link.send(request)
 
     def caught_up(self, link: PeerLink) -> None:
         """Report that a peer that had fallen behind has caught up."""

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-CLOSE_S: Final = 0.01
+CLOSE_GRACE_S: Final = 0.01
 """Grace period at shutdown, for queued frames to be sent and pending accepts to complete."""
 CONNECTIONS_MAX: Final = 10_000
 """Limit on open connections, above which clients are refused.
@@ -144,7 +144,7 @@ class Port:
             if credentials is None:
                 everywhere = address == "::"  # asyncio would listen on IPv6 only
                 self._server = await self._loop.create_server(
-                    self._make,
+                    self._new_connection,
                     None if everywhere else address,
                     port,
                     backlog=BACKLOG,
@@ -153,7 +153,7 @@ class Port:
             else:
                 self._tls = TlsListener(
                     open_sockets(address, port),
-                    self._make,
+                    self._new_connection,
                     credentials.server,
                     allows_plain=self._security.allows_plain,
                     refusal=encode_frame(Refused("auth", NO_TLS)),
@@ -186,9 +186,9 @@ class Port:
 
     async def adopt(self, sock: socket.socket) -> None:
         """Serve a connection that was accepted elsewhere."""
-        await self._loop.connect_accepted_socket(self._make, sock)
+        await self._loop.connect_accepted_socket(self._new_connection, sock)
 
-    def _make(self) -> Connection:
+    def _new_connection(self) -> Connection:
         return Connection(self._on_first_frames, self._on_open, self._on_close, listening=True)
 
     async def close(self) -> None:
@@ -206,7 +206,7 @@ class Port:
             self._server.close()
         for connection in list(self._connections):
             connection.close("this node stops")
-        await asyncio.sleep(CLOSE_S)
+        await asyncio.sleep(CLOSE_GRACE_S)
         for connection in list(self._connections):
             connection.abort("this node stops")
         await asyncio.sleep(0)
@@ -292,7 +292,7 @@ class Port:
             connection.node = 0 if connection.is_client else hello.node  # a client may claim any id
             connection.entry_point = "client" if connection.is_client else "peer"
             self.traffic.connection_opened(connection.entry_point)
-            connection.welcome_frames()
+            connection.finish_handshake()
             if not connection.is_client:
                 connection.break_when_vanished()
             connection.send(mine)

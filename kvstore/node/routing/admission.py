@@ -17,8 +17,6 @@ copy, so that time does not count as a wait.
 A request whose timeout is shorter than the current wait is refused too. A refusal says when to
 retry: the delay grows with the ratio of refused to served requests. `docs/benchmarks/overload.md`
 has the figures.
-
-`docs/benchmarks/overload.md` has the figures.
 """
 
 from __future__ import annotations
@@ -68,15 +66,18 @@ INTERVAL_MS: Final = 100
 BAD_INTERVALS_MAX: Final = 2
 """Number of consecutive intervals with a wait above `TARGET_MS` before the limit is reduced."""
 
-CUT: Final = 0.7
-GROWTH: Final = 1.1
+DECREASE_FACTOR: Final = 0.7
+INCREASE_FACTOR: Final = 1.1
+"""Factors by which the limit on requests shrinks or grows after an interval."""
 
 RETRY_MS_MIN: Final = 50
 RETRY_MS_MAX: Final = 2_000
 
 
 _DISK_TOO_SLOW: Final = Failed(
-    Code.OVERLOADED, "the disk of this node is too slow for the writes it gets; try again", 250
+    Code.OVERLOADED,
+    "the disk of this node is too slow for the writes it gets; try again",
+    retry_after_ms=250,
 )
 
 
@@ -106,18 +107,13 @@ class Admission:
         self._refused = 0
         self._bad_intervals = 0
         self._retry_ms = RETRY_MS_MIN
-        self._full: Failed | None = None
+        self._overload_error: Failed | None = None
         """The overload error of this interval, built for its first refused request and reused."""
 
     @property
     def stops_writes(self) -> bool:
         """Whether the disk is so far behind that all writes are refused."""
         return self._disk is not None and self._disk.stops_writes
-
-    @property
-    def is_full(self) -> bool:
-        """Whether the limit on concurrent requests is reached, so most new ones are refused."""
-        return self.requests >= self.limit
 
     def refusal(self, request: Request, ahead: int = 0) -> Failed | None:
         """Return the overload error for a request, or None to admit it.
@@ -136,8 +132,8 @@ class Admission:
         if request.system:  # R17: they are rare, and nodes need them to repair a cluster
             return None
         self._refused += 1
-        self._full = self._full or self._refusal()
-        return self._full
+        self._overload_error = self._overload_error or self._new_overload_error()
+        return self._overload_error
 
     def admits_small(self, ahead: int, timeout_ms: int) -> bool:
         """Return whether a batch of small requests can be admitted without checking each request.
@@ -208,20 +204,22 @@ class Admission:
         if shortest_ms is not None and shortest_ms > TARGET_MS:
             self._bad_intervals += 1
             if self._bad_intervals >= BAD_INTERVALS_MAX:
-                self.limit = max(REQUESTS_MIN, int(min(self.limit, self._most_requests) * CUT))
+                self.limit = max(
+                    REQUESTS_MIN, int(min(self.limit, self._most_requests) * DECREASE_FACTOR)
+                )
         elif shortest_ms is not None or not self.requests:
             self._bad_intervals = 0
             if self._refused or self.limit < REQUESTS_DEFAULT:
-                self.limit = min(REQUESTS_MAX, int(self.limit * GROWTH) + 1)
+                self.limit = min(REQUESTS_MAX, int(self.limit * INCREASE_FACTOR) + 1)
         ratio = self._refused / max(self._served, 1)
         if self._refused:
             self._retry_ms = int(min(RETRY_MS_MIN * (1 + ratio), RETRY_MS_MAX))
-        self._full = None
+        self._overload_error = None
         self._begun_ms = now_ms
         self._most_requests = self.requests
         self._served = self._refused = 0
 
-    def _refusal(self) -> Failed:
+    def _new_overload_error(self) -> Failed:
         detail = (
             f"this node is overloaded: {self.requests:,} requests with {self.operations:,} "
             f"operations are in progress and wait {self.wait_ms:,} ms or more"

@@ -48,7 +48,7 @@ Small writes wait in the same queues.
 TARGET_ALONE_MS: Final = 150
 """Replaces `TARGET_MS` while there are no small requests. The first to arrive may wait as long."""
 
-FASTEST_MS: Final = 10_000
+BASELINE_WINDOW_MS: Final = 10_000
 """Minimum time for which the fastest write's duration is kept as the baseline."""
 
 WINDOW_BYTES_MIN: Final = LARGE_BYTES
@@ -57,7 +57,7 @@ WINDOW_BYTES_MIN: Final = LARGE_BYTES
 PAUSE_MS_MAX: Final = 500
 """After a slow write, large writes pause for as long as it took, but not longer than this."""
 
-PAUSE_FOR_MS: Final = 1_000
+SMALL_PRIORITY_MS: Final = 1_000
 """Large writes give way to small requests for this long after a small request was served."""
 
 WINDOW_BYTES_DEFAULT: Final = 1_048_576
@@ -72,14 +72,17 @@ LATE_SLICES: Final = 16
 Each event loop iteration still runs one slice.
 """
 
-CUT: Final = 0.8
+DECREASE_FACTOR: Final = 0.8
 """Factor by which the write window shrinks after each slow write."""
 
-GROWTH: Final = 0.25
+INCREASE_SHARE: Final = 0.25
 """Fraction of a fast write's size by which the write window grows while small requests run.
 
 Without small requests it grows by the whole size.
 """
+
+_NOT_MEASURED_MS: Final = 1 << 30
+"""The duration of the fastest write while there has been none; longer than any real write."""
 
 
 class WriteWindow:
@@ -110,7 +113,7 @@ class WriteWindow:
         """Each write in progress, with its start and size."""
         self._bytes = 0
         self.limit_bytes = float(WINDOW_BYTES_DEFAULT)
-        self._fastest_ms = self._fastest_before_ms = 1 << 30
+        self._fastest_ms = self._fastest_before_ms = _NOT_MEASURED_MS
         self._since_ms = now_ms()
         self._pause_until_ms = 0
         self._small_until_ms = 0
@@ -122,7 +125,7 @@ class WriteWindow:
 
     def note_small(self, now_ms: int) -> None:
         """Record that a small request was served, so that large writes give way for a while."""
-        self._small_until_ms = now_ms + PAUSE_FOR_MS
+        self._small_until_ms = now_ms + SMALL_PRIORITY_MS
 
     def begin(self, ticket: Ticket, size: int) -> None:
         """Add a write that was sent to a primary to the bytes in progress."""
@@ -130,7 +133,7 @@ class WriteWindow:
             self._writes[ticket] = self._now_ms(), size
             self._bytes += size
 
-    def take_back(self, ticket: Ticket) -> int:
+    def cancel(self, ticket: Ticket) -> int:
         """Remove a large write that was not carried out from the total of bytes in flight.
 
         Returns the write's size, or 0 if the write was not part of the total.
@@ -156,20 +159,20 @@ class WriteWindow:
         began_ms, size = write
         self._bytes -= size
         now_ms = self._now_ms()
-        if now_ms - self._since_ms > FASTEST_MS:
+        if now_ms - self._since_ms > BASELINE_WINDOW_MS:
             self._since_ms = now_ms
             self._fastest_before_ms = self._fastest_ms
-            self._fastest_ms = 1 << 30
+            self._fastest_ms = _NOT_MEASURED_MS
         self._fastest_ms = min(self._fastest_ms, now_ms - began_ms)
         fastest_ms = min(self._fastest_ms, self._fastest_before_ms)
         gives_way = now_ms < self._small_until_ms
         target_ms = TARGET_MS if gives_way else TARGET_ALONE_MS
         if now_ms - began_ms > fastest_ms + target_ms and not is_late:
-            self.limit_bytes = max(self.limit_bytes * CUT, WINDOW_BYTES_MIN)
+            self.limit_bytes = max(self.limit_bytes * DECREASE_FACTOR, WINDOW_BYTES_MIN)
             if gives_way:
                 self._pause_until_ms = now_ms + min(now_ms - began_ms, PAUSE_MS_MAX)
         else:
-            growth = GROWTH * size if gives_way else size
+            growth = INCREASE_SHARE * size if gives_way else size
             self.limit_bytes = min(self.limit_bytes + growth, WINDOW_BYTES_MAX)
 
 

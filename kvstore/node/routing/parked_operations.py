@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
     from kvstore.node.routing.pending_request import PendingRequest, Ticket
 
-SHARE: Final = 2
-"""Divisor of the request limit: at most 1/`SHARE` of it may be requests waiting for a primary."""
+LIMIT_DIVISOR: Final = 2
+"""Requests that wait for a primary may use at most 1/`LIMIT_DIVISOR` of the request limit."""
 
 NO_PRIMARY: Final = Failed(
     Code.OVERLOADED,
     "the slot has no primary now, and too many requests already wait for one",
-    50,
+    retry_after_ms=50,
 )
 
 
@@ -50,10 +50,10 @@ class ParkedOperations:
         ``limit`` is the node's limit on admitted requests.
         """
         pending, index = ticket
-        full = len(self.requests) * SHARE >= limit
+        full = len(self.requests) * LIMIT_DIVISOR >= limit
         return full and not pending.has_waited and not pending.is_started(index)
 
-    def take(self, slot: int) -> list[Ticket]:
+    def pop(self, slot: int) -> list[Ticket]:
         """Remove and return the operations of a slot."""
         tickets = self._waiting.pop(slot, [])
         for ticket in tickets:
@@ -69,7 +69,7 @@ class ParkedOperations:
     def withdraw(self, is_over: Callable[[Ticket], bool]) -> Iterator[Ticket]:
         """Remove and yield the waiting operations for which ``is_over`` returns True."""
         for slot in self.slots():
-            tickets = self.take(slot)
+            tickets = self.pop(slot)
             for ticket in tickets:
                 if is_over(ticket):
                     yield ticket
@@ -77,8 +77,9 @@ class ParkedOperations:
                     self.add(ticket)
 
     def _count_down(self, ticket: Ticket) -> None:
-        left = self.requests[ticket[0]] - 1
+        pending, _ = ticket
+        left = self.requests[pending] - 1
         if left:
-            self.requests[ticket[0]] = left
+            self.requests[pending] = left
         else:
-            del self.requests[ticket[0]]
+            del self.requests[pending]

@@ -23,7 +23,9 @@ ANSWER_BYTES_MAX: Final = FRAME_BYTES_MAX // 2
 LARGE_BYTES: Final = 262_144
 """A request that writes more bytes than this gives way to small ones (`routing.bulk_traffic`)."""
 
-NO_ROOM: Final = Failed(Code.OVERLOADED, "the answer is full; ask for less at once", 1)
+NO_ROOM: Final = Failed(
+    Code.OVERLOADED, "the answer is full; ask for less at once", retry_after_ms=1
+)
 """The result of a read that would exceed `ANSWER_BYTES_MAX`.
 
 Such reads are not carried out: clients ask again, and a large request would otherwise read the same
@@ -128,7 +130,9 @@ class PendingRequest(msgspec.Struct, eq=False):
 Ticket = tuple[PendingRequest, int]
 """Identifies one operation: its request, and its index in that request."""
 
-ANSWERED: Final = Request(0, 0, 0, False, 1, 0, [], [])
+ANSWERED: Final = Request(
+    id=0, client=0, number=0, retry=False, timeout_ms=1, hops=0, ops=[], seen=[]
+)
 """An empty request that replaces an answered one, so that its values can be freed.
 
 The core may keep the request's tickets for longer.

@@ -9,7 +9,7 @@ another process (`source`), if a node has been removed since, or if most slots h
 
 Comparing every slot takes 20 ms, which blocks the node, and many clients ask while many slots move.
 So `refresh` compares only the slots that peers have announced since the last refresh
-(`Leaders.changed`), and at most once every `ROUTES_MS`; clients can cope with old entries. No
+(`Leaders.changed`), and at most once every `CACHE_MS`; clients can cope with old entries. No
 announcement covers the slots that this node leads itself; `check_positions` checks their positions,
 a few slots at a time. A new position alone counts as a change only once the old one may soon be
 older than the slot's key log (rule 5), not after each write.
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.leaders import Leaders
     from kvstore.cluster.topology.document import Topology
 
-ROUTES_MS: Final = 250
+CACHE_MS: Final = 250
 """Time for which the routing table is cached before it is refreshed."""
 
 POSITION_CHECK_SLOTS: Final = 32
@@ -91,7 +91,7 @@ class RouteTable:
         self._node_changed_at: dict[NodeId, int] = {}
         self._usable: frozenset[NodeId] = frozenset()
         """The nodes that are not dead."""
-        self._whole: Routes | None = None
+        self._cached_full_table: Routes | None = None
         self._differences: dict[int, Routes] = {}
         self._refreshed_ms = 0
         self._check_from = 0
@@ -118,7 +118,7 @@ class RouteTable:
 
     def is_fresh(self, now_ms: int) -> bool:
         """Whether the table is recent enough to be sent without a `refresh`."""
-        return self._topology is not None and now_ms - self._refreshed_ms < ROUTES_MS
+        return self._topology is not None and now_ms - self._refreshed_ms < CACHE_MS
 
     def refresh(self, topology: Topology, states: dict[NodeId, str], now_ms: int) -> None:
         """Update the routing table from what the leaders of the slots have announced.
@@ -133,7 +133,12 @@ class RouteTable:
         self._refreshed_ms = now_ms
         nodes = {
             n.id: RouteNode(
-                *(n.id, n.name, n.address, n.http_address, n.zone), states.get(n.id, "alive")
+                id=n.id,
+                name=n.name,
+                address=n.address,
+                http_address=n.http_address,
+                zone=n.zone,
+                state=states.get(n.id, "alive"),
             )
             for n in topology.nodes
         }
@@ -155,7 +160,7 @@ class RouteTable:
         if changed or nodes != self._nodes or is_newer:
             self._version += 1
             self._record(nodes, changed)
-            self._whole = None
+            self._cached_full_table = None
             self._differences.clear()
 
     def check_positions(self, batches: int) -> None:
@@ -229,13 +234,13 @@ class RouteTable:
 
     def _full_table(self) -> Routes:
         """Return the full table. It is encoded once per version, which takes a millisecond."""
-        if self._whole is None:
+        if self._cached_full_table is None:
             index = {node: at for at, node in enumerate(self._nodes)}
             primaries = [UNKNOWN if node is None else index[node] for node in self._leaders]
-            self._whole = self._encode(
+            self._cached_full_table = self._encode(
                 list(self._nodes.values()), primaries, bytes(self._positions)
             )
-        return self._whole
+        return self._cached_full_table
 
     def _encode(
         self,
@@ -248,18 +253,18 @@ class RouteTable:
         topology = self._topology
         assert topology is not None, "`refresh` comes first"
         return Routes(
-            0,
-            topology.cluster_id,
-            topology.cluster_name,
-            topology.epoch,
-            topology.slot_count,
-            nodes,
-            pack_slots(primaries),
-            positions,
-            self._source,
-            self._version,
-            since,
-            pack_slots(slots),
+            id=0,
+            cluster_id=topology.cluster_id,
+            cluster_name=topology.cluster_name,
+            epoch=topology.epoch,
+            slot_count=topology.slot_count,
+            nodes=nodes,
+            primaries=pack_slots(primaries),
+            positions=positions,
+            source=self._source,
+            version=self._version,
+            since=since,
+            slots=pack_slots(slots),
         )
 
     def _difference(self, since: int) -> Routes:

@@ -74,8 +74,8 @@ TIMEOUTS_DIFFER_MS_MAX = 100
 
 Requests for the same node can then be forwarded together.
 """
-BACK_MS_MIN = 50
-BACK_MS_MAX = 250
+RESPONSE_MARGIN_MS_MIN = 50
+RESPONSE_MARGIN_MS_MAX = 250
 """Bounds of the time reserved for the response when several operations are forwarded together."""
 
 _NO_DISK_SPACE = Failed(
@@ -83,7 +83,7 @@ _NO_DISK_SPACE = Failed(
 )
 _TOO_LARGE = Failed(Code.TOO_LARGE, "the operation does not fit into one frame to its primary")
 _NOT_WRITTEN = "; nothing was written"
-_OF_TRANSACTIONS = frozenset((LOCKED, PARTICIPANT, ENABLING))
+_TRANSACTION_REASONS = frozenset((LOCKED, PARTICIPANT, ENABLING))
 """Refusal reasons that come from transactions, and that any other primary would repeat.
 
 They are passed on to the caller, who has to learn the cause.
@@ -138,10 +138,10 @@ class Router:
         self._admission = admission
         self._detour = detour
         self._disk = disk
-        self._numbers = count(1)
+        self._frame_ids = count(1)
         self.pending: dict[PendingRequest, None] = {}
         """The unanswered requests, as an ordered set."""
-        self._bulk = BulkQueue(self._carry_out, self._is_blocked, wake)
+        self._bulk = BulkQueue(self._run_slice, self._is_blocked, wake)
         self.bulk_waiting = self._bulk.waiting
         """Requests that `end_tick` has to continue."""
         self._window = WriteWindow(now_ms)
@@ -272,7 +272,7 @@ class Router:
         ):
             self._route((ticket,))
 
-    def _carry_out(self, pending: PendingRequest) -> bool:
+    def _run_slice(self, pending: PendingRequest) -> bool:
         """Carry out the next batch of a request's operations; return whether it was the last."""
         ops = pending.request.ops
         reads = self._table.reads
@@ -290,7 +290,7 @@ class Router:
             left.clear()
         while left:
             index = left[0]
-            op = ops[left[0]]
+            op = ops[index]
             ticket = pending, index
             read_bytes = reads.taken_bytes - begin_bytes
             if isinstance(op, Get | Scan):
@@ -318,13 +318,12 @@ class Router:
     def _writes_content_first(self, ticket: Ticket, op: Operation) -> bool:
         """Start writing a large value's part to a file, if this node leads the part's slot.
 
-        Return whether the write was started.
-
-        The operation is routed once the file is durable.
+        Return whether the write was started. The operation is routed once the file is durable.
         """
         if type(op) is not Put or not op.key.startswith(PARTS):
             return False
-        if self._table.leader_of(ticket[0].slots[ticket[1]]) != self._me:
+        pending, index = ticket
+        if self._table.leader_of(pending.slots[index]) != self._me:
             return False
         content = cast("bytes", memoryview(op.value))
         return self.write_first(op.key, content, partial(self._on_content, ticket))
@@ -353,7 +352,8 @@ class Router:
     def _route(self, tickets: Sequence[Ticket]) -> None:
         """Give operations to the replication core, or to the nodes that lead their slots."""
         calls: list[Call] = []
-        last = tickets[0][0]
+        # This runs for every operation, so the fields of a request are read only once for all.
+        last, _ = tickets[0]
         request = last.request
         slots = last.slots
         started = last.started
@@ -387,9 +387,9 @@ class Router:
             )
         left = self._table.submit(calls)
         if left:
-            self._send_on(left)
+            self._forward_or_park(left)
 
-    def _send_on(self, calls: list[Call]) -> None:
+    def _forward_or_park(self, calls: list[Call]) -> None:
         """Forward operations that this node cannot carry out, or let them wait for a leader."""
         leaders = self._table.leaders_of([call.slot for call in calls])
         for call, known in zip(calls, leaders, strict=True):
@@ -406,10 +406,10 @@ class Router:
                     continue
             if pending.request.hops >= REQUEST_HOPS_MAX:
                 why = f"slot {number} is changing its primary"
-                self.answer(ticket, Failed(Code.UNAVAILABLE, why, 50))
+                self.answer(ticket, Failed(Code.UNAVAILABLE, why, retry_after_ms=50))
                 continue
             pending.leads[number] = leader
-            if pending.is_large and (size := self._window.take_back(ticket)):
+            if pending.is_large and (size := self._window.cancel(ticket)):
                 self._forwarding.begin(ticket, size)
             self.outgoing[leader, call.retry, pending.deadline_ms].append(ticket)
 
@@ -417,8 +417,9 @@ class Router:
         """Forward the operations queued in this tick, batched by node and kind of request."""
         if self.outgoing:
             self._forward_outgoing()
-        if self._bulk.waiting and (self._late_slices > 0 or not self._is_late):
-            self._late_slices -= self._bulk.advance()
+        may_run_slice = self._late_slices > 0 or not self._is_late
+        if self._bulk.waiting and may_run_slice and self._bulk.advance():
+            self._late_slices -= 1
 
     def _forward_outgoing(self) -> None:
         outgoing = self.outgoing
@@ -433,7 +434,7 @@ class Router:
         for (leader, retry, deadline_ms, client, _), tickets in batches.items():
             left_ms = deadline_ms - now_ms
             if len(tickets) > 1:  # the finished results must get back before the caller's timeout
-                left_ms -= max(BACK_MS_MIN, min(left_ms // 10, BACK_MS_MAX))
+                left_ms -= max(RESPONSE_MARGIN_MS_MIN, min(left_ms // 10, RESPONSE_MARGIN_MS_MAX))
             self._forward(leader, tickets, client, retry=retry, left_ms=left_ms)
 
     def _forward(
@@ -444,7 +445,7 @@ class Router:
                 part = tickets[at : at + REQUEST_OPERATIONS_MAX]
                 self._forward(leader, part, client, retry=retry, left_ms=left_ms)
             return
-        frame_id = next(self._numbers)
+        frame_id = next(self._frame_ids)
         ops: list[Operation] = []
         seen: list[bytes] = []
         numbers: list[int] = []
@@ -500,15 +501,16 @@ class Router:
             self.answer_many(zip(tickets, response.results, strict=True))
             return
         for ticket, result in zip(tickets, response.results, strict=True):
-            ticket[0].leads.update(response.leads)
-            if result == NO_ROOM and len(ticket[0].slots) == 1:
+            pending, index = ticket
+            pending.leads.update(response.leads)
+            if result == NO_ROOM and len(pending.slots) == 1:
                 self._route_again(ticket)  # other requests in the same frame used up the limit
             elif (
                 isinstance(result, Failed)
                 and result.code is Code.UNAVAILABLE
-                and result.reason not in _OF_TRANSACTIONS
+                and result.reason not in _TRANSACTION_REASONS
             ):
-                if ticket[0].results[ticket[1]] is None:
+                if pending.results[index] is None:
                     self._park(ticket)  # R4: it was refused before it had a sequence
             else:
                 self.answer(ticket, result)
@@ -525,7 +527,7 @@ class Router:
             for ticket in self._forwarded.pop(key)[1]:
                 self._mark_started(ticket)
                 self._park(ticket)
-        self._route_parked()
+        self.retry_waiting()
         for ticket in unsent:
             self._route_again(ticket)
 
@@ -539,7 +541,7 @@ class Router:
         if not self._parked.requests:
             return
         for number in slots:
-            for ticket in self._parked.take(number):
+            for ticket in self._parked.pop(number):
                 self._route_again(ticket)
         self._wake()
 
@@ -564,20 +566,20 @@ class Router:
     def _park(self, ticket: Ticket) -> None:
         """Queue an operation until its slot has a leader, or refuse it if too many wait."""
         if ticket[0].is_large:
-            self._window.take_back(ticket)
-            self._forwarding.take_back(ticket)
+            self._window.cancel(ticket)
+            self._forwarding.cancel(ticket)
         if self._parked.is_full_for(ticket, self._admission.limit):
             self.answer(ticket, NO_PRIMARY)
         else:
             self._parked.add(ticket)
 
-    def _route_parked(self) -> None:
-        """Retry the waiting operations, slot by slot.
+    def retry_waiting(self) -> None:
+        """Retry the operations that wait for a leader, or for a snapshot's write pause to end.
 
         If an operation has to wait again, the later ones of its slot stay queued without a retry.
         """
         for number in self._parked.slots():
-            tickets = self._parked.take(number)
+            tickets = self._parked.pop(number)
             for place, ticket in enumerate(tickets):
                 self._route_again(ticket)
                 if self._parked.waits(number):
@@ -585,10 +587,6 @@ class Router:
                         self._parked.add(other)
                     break
             self._wake()
-
-    def retry_waiting(self) -> None:
-        """Retry the operations that wait for a leader, or for a snapshot's write pause to end."""
-        self._route_parked()
 
     def _route_again(self, ticket: Ticket) -> None:
         pending, index = ticket
@@ -630,7 +628,7 @@ class Router:
             and pending.is_started(index)
             and not isinstance(pending.request.ops[index], Get | Scan)
         ):
-            is_of_transaction = result.reason in _OF_TRANSACTIONS
+            is_of_transaction = result.reason in _TRANSACTION_REASONS
             if is_of_transaction:
                 pending.note_cause(index, result)
             if result.code is Code.OVERLOADED or (
@@ -674,7 +672,7 @@ class Router:
                 results: list[Result] = pending.results  # type: ignore[assignment]
                 self._begin_turns(self._turns.after(request.ops, results))
         self._admission.end(operations, size_bytes, self.now_ms - begun_ms, len(done), served)
-        if small is not None and not _is_of_upload(small.ops[0]):
+        if small is not None and not _belongs_to_upload(small.ops[0]):
             self._window.note_small(self.now_ms)
 
     def on_waited(self, tickets: Iterable[Ticket]) -> None:
@@ -698,10 +696,14 @@ class Router:
     def tick(self, late_ms: float = 0.0) -> None:
         """Fail requests that timed out or lost their caller, and retry waiting operations."""
         now_ms = self.now_ms
-        over = [g for g in self.pending if g.deadline_ms <= now_ms or not g.caller.is_open]
+        over = [
+            pending
+            for pending in self.pending
+            if pending.deadline_ms <= now_ms or not pending.caller.is_open
+        ]
         if over:
-            self._give_up(dict.fromkeys(over))
-        self._route_parked()
+            self._fail_unfinished(dict.fromkeys(over))
+        self.retry_waiting()
         if self._turns.open:
             self._begin_turns(self._turns.overdue())
         self._is_late = late_ms > LATE_MS
@@ -710,7 +712,7 @@ class Router:
     def stop(self) -> None:
         """Fail all pending requests, because this node has stopped serving."""
         if self.pending:
-            self._give_up(dict.fromkeys(self.pending))
+            self._fail_unfinished(dict.fromkeys(self.pending))
 
     def _withdraw_outgoing(self, over: Collection[PendingRequest]) -> set[Ticket]:
         """Remove and return the operations of these requests that are queued for forwarding."""
@@ -722,7 +724,7 @@ class Router:
                 self.outgoing[key] = [ticket for ticket in tickets if ticket not in taken]
         return found
 
-    def _give_up(self, over: Collection[PendingRequest]) -> None:
+    def _fail_unfinished(self, over: Collection[PendingRequest]) -> None:
         """Fail the unfinished operations of these requests, and answer the requests (R4).
 
         A write fails as "unknown" if a primary may have received it; everything else fails as
@@ -772,10 +774,10 @@ class Router:
             )
             if members == 1:
                 why = "the only node that holds this key is down or cannot be reached"
-        return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, 100)
+        return Failed(Code.UNAVAILABLE, why if is_read else why + _NOT_WRITTEN, retry_after_ms=100)
 
 
-def _is_of_upload(op: Operation) -> bool:
+def _belongs_to_upload(op: Operation) -> bool:
     """Return whether an operation begins, renews or publishes the upload of a large value.
 
     Large writes are throttled while small requests are being served. These operations must not

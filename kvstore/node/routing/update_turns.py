@@ -68,11 +68,12 @@ class UpdateTurns:
         turn = self.open.get(read.key)
         caller = _caller(ticket)
         if turn is None or (not turn.waiting and turn.until_ms <= self._now_ms()):
-            self.open[read.key] = _Turn(caller, self._end_of(read))
+            self.open[read.key] = _Turn(caller, self._turn_end_ms(read))
             return False
         if caller == turn.caller:
             return False
-        ticket[0].has_waited = True
+        pending, _ = ticket
+        pending.has_waited = True
         turn.waiting[caller] = ticket
         return True
 
@@ -89,7 +90,7 @@ class UpdateTurns:
             elif type(result) in (Done, Deleted, Number):
                 for write in op.writes if isinstance(op, Atomic) else (op,):
                     if write.key in self.open:  # type: ignore[union-attr]
-                        following += self._next(write.key)  # type: ignore[union-attr]
+                        following += self._pass_turn(write.key)  # type: ignore[union-attr]
         return following
 
     def _keys_of_home(self, op: Atomic) -> list[bytes]:
@@ -107,7 +108,7 @@ class UpdateTurns:
 
         Return the tickets of the reads that may now run.
         """
-        return [ticket for key in keys if key in self.open for ticket in self._next(key)]
+        return [ticket for key in keys if key in self.open for ticket in self._pass_turn(key)]
 
     def overdue(self) -> list[Ticket]:
         """Skip each `Client.update` caller that has read a key but has not written it in time.
@@ -118,7 +119,7 @@ class UpdateTurns:
         over = [key for key, turn in self.open.items() if turn.until_ms <= now_ms]
         return self.end(over)
 
-    def _next(self, key: bytes) -> list[Ticket]:
+    def _pass_turn(self, key: bytes) -> list[Ticket]:
         turn = self.open[key]
         while turn.waiting:
             turn.caller = next(iter(turn.waiting))
@@ -126,18 +127,18 @@ class UpdateTurns:
             if pending.results[index] is None and pending.caller.is_open:
                 read = pending.request.ops[index]
                 assert isinstance(read, Get)
-                turn.until_ms = self._end_of(read)
+                turn.until_ms = self._turn_end_ms(read)
                 if pending.deadline_ms >= self._now_ms() + min(read.turn_ms, TURN_MS_MAX) // 4:
                     # otherwise the read would time out before it could use its turn
                     return [(pending, index)]
         del self.open[key]
         return []
 
-    def _end_of(self, read: Get) -> int:
+    def _turn_end_ms(self, read: Get) -> int:
         return self._now_ms() + min(read.turn_ms, TURN_MS_MAX)
 
 
 def _caller(ticket: Ticket) -> Caller:
-    request = ticket[0].request
-    index = ticket[1]
+    pending, index = ticket
+    request = pending.request
     return request.client, request.number + (request.offsets[index] if request.offsets else index)

@@ -35,10 +35,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.topology.document import Topology
     from kvstore.node.views.census import Census
-    from kvstore.node.views.held_slots import WaitingSlots
+    from kvstore.node.views.held_slots import MemberSets, WaitingSlots
     from kvstore.node.views.report import NodeReport
-
-MemberSets = tuple[tuple[int, ...], ...]
 
 SILENT = "silent"
 """The state of a node that does not answer, although the others still believe it alive."""
@@ -210,7 +208,7 @@ def combine(
         else:
             stopped[sets] += 1
     census = _census(members, reports, changing)
-    stops = _stops(members, reports, census)
+    stops = _slots_stopped_without(members, reports, census)
     rows = [
         _row(member, states[member.name], led[member.name], stops, reports, clock_offsets_ms)
         for member in sorted(members, key=lambda member: name_order(member.name))
@@ -233,10 +231,12 @@ def combine(
         # If a node does not answer, some slots have fewer counted replicas than others.
         keys_exact=all(one.keys_exact for one in figures) and held % topology.slot_count == 0,
         slots=SlotCounts(
-            stopped.total(),
-            changing.total(),
-            sum(report.slots.short for report in reports.values() if report.slots is not None),
-            sum(report.moves.slots for report in reports.values()),
+            stopped=stopped.total(),
+            changing=changing.total(),
+            short=sum(
+                report.slots.short for report in reports.values() if report.slots is not None
+            ),
+            moving=sum(report.moves.slots for report in reports.values()),
         ),
         stopped=[
             StoppedSlots([[names.get(n, f"{n:012x}") for n in members] for members in sets], count)
@@ -283,7 +283,7 @@ def _states(
     states = {}
     for member in members:
         name = member.name
-        if name in reports or _is_behind_a_cut(name, asked, reports):
+        if name in reports or _is_reached_only_by_others(name, asked, reports):
             states[name] = "alive"
             continue
         views = Counter(report.down.get(name, SILENT) for report in reports.values())
@@ -291,7 +291,7 @@ def _states(
     return states
 
 
-def _is_behind_a_cut(name: str, asked: str, reports: Mapping[str, NodeReport]) -> bool:
+def _is_reached_only_by_others(name: str, asked: str, reports: Mapping[str, NodeReport]) -> bool:
     """Return whether node ``asked`` has no link to ``name``, which another node still reaches."""
     return name in reports[asked].unlinked and any(
         report.slots is not None and name not in report.unlinked and name not in report.down
@@ -407,7 +407,7 @@ def _census(
     )
 
 
-def _stops(
+def _slots_stopped_without(
     members: Sequence[MemberStatus], reports: Mapping[str, NodeReport], census: Census
 ) -> dict[str, int]:
     """Count for each node the slots that would stop without it."""

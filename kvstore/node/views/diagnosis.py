@@ -33,23 +33,40 @@ if TYPE_CHECKING:
     from kvstore.node.views.node_status import BlockedKeys, NodeStatus
 
 KINDS: Final = (
-    *("dead-nodes", "away-nodes", "silent-nodes", "cut-links", "not-ready", "no-quorum"),
-    *("few-copies", "full-disk", "slow-disks", "clocks", "releases", "node"),
-    *("catching-up", "damaged-slots", "blocked-keys"),
+    "dead-nodes",
+    "away-nodes",
+    "silent-nodes",
+    "cut-links",
+    "not-ready",
+    "no-quorum",
+    "few-copies",
+    "full-disk",
+    "slow-disks",
+    "clocks",
+    "releases",
+    "node",
+    "catching-up",
+    "damaged-slots",
+    "blocked-keys",
 )
 """All kinds of problems. Each has a metric, also while there is none."""
 
 FEWER_COPIES: Final = (
-    *("dead-nodes", "silent-nodes", "cut-links", "not-ready", "full-disk"),
-    *("catching-up", "damaged-slots"),
+    "dead-nodes",
+    "silent-nodes",
+    "cut-links",
+    "not-ready",
+    "full-disk",
+    "catching-up",
+    "damaged-slots",
 )
 """Kinds of problems because of which fewer nodes than usual can serve a slot."""
 
-SYNC_MS_SLOW: Final = 20.0
+SLOW_SYNC_MS: Final = 20.0
 """Threshold for a slow disk, on the mean sync time since the node's start. Each write waits for a
 sync on two nodes."""
 
-CLOCK_MS_APART: Final = 2_000
+CLOCK_SKEW_MS_MAX: Final = 2_000
 """Threshold for a warning about a node's clock. Only the expiry of keys depends on the clock. The
 measurement is accurate within the node's response time, which is less than a second."""
 
@@ -78,7 +95,7 @@ def diagnosed(report: ClusterReport) -> ClusterReport:
     """Return the report with its problems, its advice and its headline."""
     diagnosis = find_problems(report)
     level = "good"
-    headline = _healthy(report)
+    headline = _healthy_headline(report)
     if diagnosis:
         level = diagnosis[0].level
         headline = diagnosis[0].cause
@@ -90,7 +107,7 @@ def diagnosed(report: ClusterReport) -> ClusterReport:
             )
             for node in report.nodes
         ],
-        machines=[_judged(machine, report, diagnosis) for machine in report.machines],
+        machines=[_with_must_stay(machine, report, diagnosis) for machine in report.machines],
         level=level,
         headline=headline,
         diagnosis=diagnosis,
@@ -107,7 +124,7 @@ def with_advice_apart(report: ClusterReport) -> ClusterReport:
     return diagnosed(report) if any(map(_ADVICE_OF_0_5.search, report.problems)) else report
 
 
-def _judged(
+def _with_must_stay(
     machine: MachineRow, report: ClusterReport, diagnosis: Sequence[Diagnosis]
 ) -> MachineRow:
     """Return the machine's row with ``must_stay``, the reason not to stop it, if that is known."""
@@ -136,7 +153,7 @@ def must_stay(
         return ""
     lost = "no key could be used"
     if stops_slots < report.slot_count:
-        share = _part(stops_slots, report.slot_count)
+        share = _share_of_keys(stops_slots, report.slot_count)
         lost = f"{share[0].lower()}{share[1:]} could not be used"
     return ". ".join([f"without {name}, {lost}", *causes])
 
@@ -151,7 +168,7 @@ def find_problems(report: ClusterReport) -> list[Diagnosis]:
     damaged = _damaged(report)
     found = [*damaged, *_without_copy(report), *_absent(report), *_silent(report), *_links(report)]
     if not found:  # otherwise the next three are only consequences of the problems above
-        found += [*_not_ready(report), *_stopped(report), *_short(report)]
+        found += [*_not_ready(report), *_stopped(report), *_under_replicated(report)]
     if not damaged:
         found += _catching_up(report)
     found += [*_blocked_keys(report), *_full_disks(report), *_slow_disks(report), *_clocks(report)]
@@ -177,13 +194,16 @@ def _one_copy(report: ClusterReport) -> list[Diagnosis]:
     nodes = sum(not node.leaving for node in report.nodes)
     if report.replicas != 1 or nodes < 2:
         return []
+    remedy = f"run {_MORE_COPIES}"
+    if nodes < COPIES_MIN:
+        remedy = f"add a third node, then {remedy}"
     return [
         Diagnosis(
             "one-copy",
             "advice",
             f"The {nodes} nodes keep only one copy of each key",
             "A node that is down stops its keys, and a lost disk loses them",
-            "add a third node, then " * (nodes < COPIES_MIN) + f"run {_MORE_COPIES}",
+            remedy,
         )
     ]
 
@@ -211,7 +231,7 @@ def _one_machine(report: ClusterReport) -> list[Diagnosis]:
         Diagnosis(
             "one-machine",
             "advice",
-            f"{_part(slots, report.slot_count)} can be stopped by the loss of one machine",
+            f"{_share_of_keys(slots, report.slot_count)} can be stopped by the loss of one machine",
             "Too many of their copies are on that machine",
             remedy,
         )
@@ -222,7 +242,7 @@ def _damaged(report: ClusterReport) -> list[Diagnosis]:
     """Report the slots whose copies are all damaged, which the nodes cannot repair."""
     if not report.damaged:
         return []
-    numbers = join_names([str(one.slot) for one in report.damaged])
+    slots = _slots([one.slot for one in report.damaged])
     names = sorted({name for one in report.damaged for name in one.nodes}, key=name_order)
     remedy = "follow docs/operate/disaster-recovery.md#all-copies-of-a-slot-are-damaged"
     if report.replicas == 1:
@@ -233,8 +253,7 @@ def _damaged(report: ClusterReport) -> list[Diagnosis]:
         Diagnosis(
             "damaged-slots",
             "problem" if report.replicas > 1 else "warning",
-            f"All remaining copies of slot{'s' * (len(report.damaged) > 1)} {numbers} are damaged, "
-            f"on {join_names(names)}",
+            f"All remaining copies of {slots} are damaged, on {join_names(names)}",
             "The nodes cannot repair that, and some keys cannot be used",
             remedy,
             names,
@@ -251,8 +270,8 @@ def _without_copy(report: ClusterReport) -> list[Diagnosis]:
         Diagnosis(
             "no-quorum",
             "problem",
-            f"No node has a copy of slot{'s' * (len(slots) > 1)} {join_names([*map(str, slots)])}",
-            f"{_part(len(slots), report.slot_count)} cannot be used",
+            f"No node has a copy of {_slots(slots)}",
+            f"{_share_of_keys(len(slots), report.slot_count)} cannot be used",
             "`kvstore accept-loss` lets such slots begin empty",
         )
     ]
@@ -279,13 +298,13 @@ def _blocked_keys(report: ClusterReport) -> list[Diagnosis]:
 
 def _blocked(blocked: Sequence[BlockedKeys], why: str, remedy: str, names: list[str]) -> Diagnosis:
     keys = sum(each.keys for each in blocked)
-    slots = _slots({slot for each in blocked for slot in each.slots})
-    homes = _slots({each.home for each in blocked})
+    slots = _slots(sorted({slot for each in blocked for slot in each.slots}))
+    homes = _slots(sorted({each.home for each in blocked}))
+    verb = "waits" if keys == 1 else "wait"
     return Diagnosis(
         "blocked-keys",
         "problem",
-        f"{keys:,} key{'s' * (keys != 1)} in {slots} wait{'s' * (keys == 1)} for a transaction of "
-        f"{homes}, {why}",
+        f"{_counted(keys, 'key')} in {slots} {verb} for a transaction of {homes}, {why}",
         "Calls for these keys fail, and so do scans that cover them",
         remedy,
         names,
@@ -293,8 +312,13 @@ def _blocked(blocked: Sequence[BlockedKeys], why: str, remedy: str, names: list[
     )
 
 
-def _slots(numbers: set[int]) -> str:
-    return f"slot{'s' * (len(numbers) > 1)} {join_names([*map(str, sorted(numbers))])}"
+def _slots(numbers: Sequence[int]) -> str:
+    noun = "slots" if len(numbers) > 1 else "slot"
+    return f"{noun} {join_names([*map(str, numbers)])}"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def _catching_up(report: ClusterReport) -> list[Diagnosis]:
@@ -303,7 +327,7 @@ def _catching_up(report: ClusterReport) -> list[Diagnosis]:
         Diagnosis(
             "catching-up",
             "warning",
-            f"{node.name} is behind in {node.slots_behind:,} slot{'s' * (node.slots_behind > 1)}",
+            f"{node.name} is behind in {_counted(node.slots_behind, 'slot')}",
             "These copies do not count until they have caught up",
             "wait before you stop another node; if the number does not fall, check the disk and "
             f"the network of {node.name}",
@@ -368,6 +392,7 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
     found = []
     if missing:
         needed = returns_needed(report.stopped, {node.name for node in missing})
+        names = [node.name for node in missing]
         one = len(missing) == 1
         if report.slots.stopped:
             back = "it is back" if one else "they are back"
@@ -381,14 +406,14 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
             effect = "The other nodes serve all keys" + ("" if spare else ", but none may fail now")
         disk = f" (disk lost? `{_replacement(missing[0], report)}`)" if one else ""
         if report.slots.stopped:
-            disk = f" (lost for good? `kvstore accept-loss {' '.join(n.name for n in missing)}`)"
+            disk = f" (lost for good? `kvstore accept-loss {' '.join(names)}`)"
         cause = _states(missing, report) + _or_cut_off(report)
-        remedy = _start(missing, report) + disk
+        remedy = _start_remedy(missing, report) + disk
         if all(any(_refuses(other, node) for other in report.nodes) for node in missing):
-            cause = f"{_are([node.name for node in missing])} refused because of certificates"
+            cause = f"{_names_with_is_or_are(names)} refused because of certificates"
             remedy = SEE_CERTIFICATES
-        elif _must_upgrade(report).issuperset(names := [node.name for node in missing]):
-            cause = f"{_are(names)} refused because of an earlier release"
+        elif _must_upgrade(report).issuperset(names):
+            cause = f"{_names_with_is_or_are(names)} refused because of an earlier release"
             remedy = f"upgrade {join_names(names)}"
         found.append(
             Diagnosis(
@@ -397,7 +422,7 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
                 cause,
                 effect,
                 remedy,
-                [node.name for node in missing],
+                names,
                 max(node.since_ms for node in missing),
             )
         )
@@ -410,7 +435,7 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
                 "warning",
                 _states(away, report),
                 f"Other nodes have taken over {'its' if one else 'their'} copies",
-                f"{_start(away, report)} (gone for good? `kvstore leave {away[0].name}`)",
+                f"{_start_remedy(away, report)} (gone for good? `kvstore leave {away[0].name}`)",
                 [node.name for node in away],
                 max(node.since_ms for node in away),
             )
@@ -428,7 +453,7 @@ def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
     return Diagnosis(
         "dead-nodes",
         "warning",
-        f"{_are(names)} given up",
+        f"{_names_with_is_or_are(names)} given up",
         "All keys are served, but some may have only one copy until each such node is replaced",
         f"keep {join_names(names)} switched off, and run `{_replacement(nodes[0], report)}` "
         f"(no machine for it? `kvstore leave {names[0]}{force}`)",
@@ -437,7 +462,7 @@ def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
     )
 
 
-def _start(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
+def _start_remedy(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
     """Return the remedy for dead nodes: start them, or check their network and certificates.
 
     Peers cannot tell a dead node from one that is cut off, or that refuses their certificates.
@@ -445,8 +470,10 @@ def _start(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
     figures = [node.figures for node in report.nodes if node.figures is not None]
     has_tls = any(one.certificate_days is not None for one in figures)
     if len(nodes) == 1:
-        return f"start it, or check its network{' and certificate' * has_tls} if it runs"
-    return f"start them, or check their network{' and certificates' * has_tls} if they run"
+        suspects = "network and certificate" if has_tls else "network"
+        return f"start it, or check its {suspects} if it runs"
+    suspects = "network and certificates" if has_tls else "network"
+    return f"start them, or check their {suspects} if they run"
 
 
 def _replacement(lost: NodeRow, report: ClusterReport) -> str:
@@ -581,7 +608,7 @@ def _not_ready(report: ClusterReport) -> list[Diagnosis]:
         Diagnosis(
             "not-ready",
             "problem",
-            f"{_are(names)} not ready: {reason}",
+            f"{_names_with_is_or_are(names)} not ready: {reason}",
             remedy=f"if it lasts, see {'its log' if len(names) == 1 else 'their logs'}",
             nodes=names,
         )
@@ -609,10 +636,10 @@ def _stopped(report: ClusterReport) -> list[Diagnosis]:
     ]
 
 
-def _short(report: ClusterReport) -> list[Diagnosis]:
+def _under_replicated(report: ClusterReport) -> list[Diagnosis]:
     if not report.slots.short:
         return []
-    share = _part(report.slots.short, report.slot_count)
+    share = _share_of_keys(report.slots.short, report.slot_count)
     cause = f"{share} have fewer than {report.replicas} copies"
     effect = ""
     remedy = "`kvstore rebalance` shows what they wait for"
@@ -657,7 +684,7 @@ def _full_disks(report: ClusterReport) -> Iterator[Diagnosis]:
 
 def _slow_disks(report: ClusterReport) -> list[Diagnosis]:
     syncs_ms = {n.name: n.figures.sync_ms_mean for n in report.nodes if n.figures is not None}
-    slow = [name for name, sync_ms in syncs_ms.items() if sync_ms > SYNC_MS_SLOW]
+    slow = [name for name, sync_ms in syncs_ms.items() if sync_ms > SLOW_SYNC_MS]
     if not slow:
         return []
     whose = "The disk of" if len(slow) == 1 else "The disks of"
@@ -680,7 +707,7 @@ def _clocks(report: ClusterReport) -> list[Diagnosis]:
     if not clocks:
         return []
     median = median_low(clocks.values())
-    wrong = {n: ms - median for n, ms in clocks.items() if abs(ms - median) > CLOCK_MS_APART}
+    wrong = {n: ms - median for n, ms in clocks.items() if abs(ms - median) > CLOCK_SKEW_MS_MAX}
     if not wrong:
         return []
     if 2 * len(wrong) < len(clocks):
@@ -765,25 +792,26 @@ def _merged(
     ]
 
 
-def _healthy(report: ClusterReport) -> str:
-    nodes = len(report.nodes)
-    copies = min(report.replicas, len(report.nodes))
-    keys = f"{'' if report.keys_exact else 'about '}{report.keys:,}"
-    return f"Healthy: {nodes} node{'s' * (nodes != 1)}, {keys} key{'s' * (report.keys != 1)}, " + (
-        f"{copies} copies of each" if copies != 1 else "one copy of each"
-    )
+def _healthy_headline(report: ClusterReport) -> str:
+    nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
+    keys = _counted(report.keys, "key")
+    if not report.keys_exact:
+        keys = f"about {keys}"
+    replicas = min(report.replicas, len(report.nodes))
+    copies = "one copy" if replicas == 1 else f"{replicas} copies"
+    return f"Healthy: {nodes}, {keys}, {copies} of each"
 
 
 def _unusable(report: ClusterReport) -> str:
     if report.slots.stopped >= report.slot_count:
         return "No key can be used"
-    return f"{_part(report.slots.stopped, report.slot_count)} cannot be used"
+    return f"{_share_of_keys(report.slots.stopped, report.slot_count)} cannot be used"
 
 
-def _part(slots: int, slot_count: int) -> str:
+def _share_of_keys(slots: int, slot_count: int) -> str:
     """Describe the share of keys in this number of slots, as the start of a sentence.
 
-    >>> [_part(slots, 4_096) for slots in (4_096, 1_229, 7)]
+    >>> [_share_of_keys(slots, 4_096) for slots in (4_096, 1_229, 7)]
     ['All keys', '30 % of the keys', 'Less than 1 % of the keys']
     """
     if slots >= slot_count:
@@ -804,7 +832,7 @@ def _states(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
     return f"{len(nodes)} of {len(report.nodes)} nodes are down: {names}"
 
 
-def _are(names: Sequence[str]) -> str:
+def _names_with_is_or_are(names: Sequence[str]) -> str:
     return f"{join_names(names)} {'is' if len(names) == 1 else 'are'}"
 
 

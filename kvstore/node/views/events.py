@@ -14,7 +14,7 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-SAME_MS: Final = 10_000
+MERGE_WITHIN_MS: Final = 10_000
 """Failures within this time are merged into one event. All nodes notice a failure within it."""
 
 EVENTS_MAX: Final = 100
@@ -34,39 +34,39 @@ class Event(msgspec.Struct, frozen=True):
     until_ms: int | None = None
 
 
-def story_of(events: Iterable[Event]) -> list[Event]:
+def merge_events(events: Iterable[Event]) -> list[Event]:
     """Merge the events of all nodes, newest first."""
     absences: list[dict[str, Event]] = []
     told: dict[str, Event] = {}
     others: list[Event] = []
     for event in sorted(events, key=lambda event: event.at_ms):
         if event.state:
-            _join(absences, event)
-        elif event.text not in told or event.at_ms - told[event.text].at_ms > SAME_MS:
+            _add_absence(absences, event)
+        elif event.text not in told or event.at_ms - told[event.text].at_ms > MERGE_WITHIN_MS:
             told[event.text] = event
             others.append(event)
     found = [*others, *map(_absence, absences)]
     return sorted(found, key=lambda event: -event.at_ms)[:EVENTS_MAX]
 
 
-def _join(absences: list[dict[str, Event]], event: Event) -> None:
+def _add_absence(absences: list[dict[str, Event]], event: Event) -> None:
     """Add a node's downtime event to ``absences``, a list of groups of nodes that failed together.
 
     Each group maps node names to events. If ``event`` reports a downtime that is already listed,
     the two events are merged. Otherwise it joins a group that entered the same state at most
-    `SAME_MS` earlier, or starts a new group.
+    `MERGE_WITHIN_MS` earlier, or starts a new group.
     """
     for group in reversed(absences):
         known = group.get(event.node)
         if known is not None:
             end = known.until_ms if known.until_ms is not None else event.at_ms
-            if event.at_ms <= end + SAME_MS:
+            if event.at_ms <= end + MERGE_WITHIN_MS:
                 ends = [one.until_ms for one in (known, event) if one.until_ms is not None]
                 group[event.node] = msgspec.structs.replace(known, until_ms=max(ends, default=None))
                 return
             break
         first = next(iter(group.values()))
-        if first.state == event.state and event.at_ms - first.at_ms <= SAME_MS:
+        if first.state == event.state and event.at_ms - first.at_ms <= MERGE_WITHIN_MS:
             group[event.node] = event
             return
     absences.append({event.node: event})
@@ -78,8 +78,12 @@ def _absence(group: dict[str, Event]) -> Event:
     ends = [event.until_ms for event in events]
     is_over = None not in ends
     names = sorted(group)
-    verb = ("was" if len(names) == 1 else "were") if is_over else "is" if len(names) == 1 else "are"
-    listed = " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)
+    if len(names) == 1:
+        listed = names[0]
+        verb = "was" if is_over else "is"
+    else:
+        listed = f"{', '.join(names[:-1])} and {names[-1]}"
+        verb = "were" if is_over else "are"
     until_ms = max(end for end in ends if end is not None) if is_over else None
     first = events[0]
     return msgspec.structs.replace(

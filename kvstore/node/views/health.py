@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-LOOK_INTERVAL_MS: Final = 1_000
+CHECK_INTERVAL_MS: Final = 1_000
 """Interval between two checks of the free space. Even at half a gigabyte a second, the largest
 default reserve lasts that long. While the disk is full, or with a smaller reserve, every tick
 checks."""
@@ -76,7 +76,7 @@ class Health:
         self._engine = engine
         self._name_of = name_of
         self._clock = clock
-        self._checked_ms = -LOOK_INTERVAL_MS
+        self._checked_ms = -CHECK_INTERVAL_MS
         self._flushed_ms = clock.now_ms()
         self._repaired = 0
         self._repaired_ms = 0
@@ -89,12 +89,17 @@ class Health:
         total_bytes = 0
         with suppress(OSError):
             total_bytes = disk_usage(space.path).total
+        state = ""
+        if space.spent:
+            state = SPENT
+        elif space.full:
+            state = FULL
         return msgspec.structs.replace(
             figures,
             disk_free_bytes=space.free_bytes,
             disk_total_bytes=total_bytes,
             disk_path=str(space.path),
-            disk_state=SPENT if space.spent else FULL if space.full else "",
+            disk_state=state,
         )
 
     def tick(self, offered_bytes: int = 0) -> None:
@@ -113,7 +118,7 @@ class Health:
         if space is None:
             return
         is_small = space.reserve_bytes < DISK_RESERVE_BYTES_MAX
-        if now_ms - self._checked_ms < LOOK_INTERVAL_MS and not (space.full or is_small):
+        if now_ms - self._checked_ms < CHECK_INTERVAL_MS and not (space.full or is_small):
             return
         self._checked_ms = now_ms
         before = (space.full, space.spent)
@@ -127,7 +132,8 @@ class Health:
             detail=space.describe() if space.full else "",
         )
         is_short = space.free_bytes < 2 * space.reserve_bytes
-        if now_ms - self._flushed_ms >= (FLUSH_FULL_MS if is_short else FLUSH_MS):
+        flush_interval_ms = FLUSH_FULL_MS if is_short else FLUSH_MS
+        if now_ms - self._flushed_ms >= flush_interval_ms:
             self._flushed_ms = now_ms
             self._engine.flush()
         if (space.full, space.spent) != before:

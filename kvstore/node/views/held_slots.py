@@ -12,6 +12,9 @@ import msgspec
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
+MemberSets = tuple[tuple[int, ...], ...]
+"""The member sets of a slot's config: the slot is served by a majority of each set."""
+
 
 class WaitingSlots(msgspec.Struct, frozen=True):
     """Slots of which the node has a replica, but for which it knows no serving primary.

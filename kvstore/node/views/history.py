@@ -2,8 +2,8 @@
 
 Every few seconds the counters of the ports are compared with their values at the last sample.
 Events are found in the same way, once a second, by comparing the states of all nodes with those of
-the last look. So no other part of the node has to report events, and an idle node spends only a few
-calls a second on this.
+the last check. So no other part of the node has to report events, and an idle node spends only a
+few calls a second on this.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ SAMPLE_MS: Final = 5_000
 SAMPLES_MAX: Final = 720
 """Number of samples that are kept: one hour."""
 
-START_MS: Final = 10_000
+START_GRACE_MS: Final = 10_000
 """Time after its start in which a node records no events of members, which may be starting too."""
 
-EVENTS_MS: Final = 1_000
+CHECK_INTERVAL_MS: Final = 1_000
 """Interval between two checks of the members' states."""
 
 _ERRORS: Final = frozenset(("error", "overloaded", "unavailable", "unknown"))
-_OF_CALLERS: Final = frozenset(
+_DATA_OPERATIONS: Final = frozenset(
     ("atomic", "batch", "delete", "get", "incr", "list", "put", "scan", "touch")
 )
 """The operations on data, which the samples count. Other requests, such as those for the status
@@ -100,12 +100,13 @@ class History:
         """The ports whose requests are counted."""
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self._last = _Counters(clock.now_ms(), 0, 0, 0, (0,) * (len(LATENCY_BOUNDS_S) + 1))
+        empty_buckets = (0,) * (len(LATENCY_BOUNDS_S) + 1)
+        self._last = _Counters(clock.now_ms(), reads=0, writes=0, errors=0, buckets=empty_buckets)
         self._known: dict[str, str] = {}
         """The state of each member by its name."""
         self._known_states: dict[NodeId, str] = {}
         self._repaired = 0
-        self._began_ms = self._looked_ms = clock.now_ms()
+        self._began_ms = self._checked_ms = clock.now_ms()
 
     def unix_ms(self) -> int:
         """Return this node's Unix time in milliseconds, for comparing the clocks of the nodes."""
@@ -114,14 +115,14 @@ class History:
     def tick(self) -> None:
         """Sample the traffic counters and record state changes of members, when each is due."""
         now_ms = self._clock.now_ms()
-        is_up = now_ms - self._began_ms >= START_MS
-        if is_up and now_ms - self._looked_ms >= EVENTS_MS:
-            self._looked_ms = now_ms
+        is_up = now_ms - self._began_ms >= START_GRACE_MS
+        if is_up and now_ms - self._checked_ms >= CHECK_INTERVAL_MS:
+            self._checked_ms = now_ms
             states = self._states()
             before = self._known_states
             self._known_states = states
             if states != before:
-                self._look()
+                self._record_state_changes()
         if now_ms - self._last.at_ms >= SAMPLE_MS:
             self._sample(now_ms)
 
@@ -130,7 +131,7 @@ class History:
             tally
             for traffic in self.traffic
             for (entry_point, operation), tally in traffic.tallies.items()
-            if entry_point != _FROM_OTHER_NODES and operation in _OF_CALLERS
+            if entry_point != _FROM_OTHER_NODES and operation in _DATA_OPERATIONS
         ]
         totals = self._totals()
         errors = sum(tally.outcomes[outcome] for tally in tallies for outcome in _ERRORS)
@@ -155,7 +156,7 @@ class History:
             self._add("good", f"{count} damaged copies were replaced")
             self._repaired = totals.repaired
 
-    def _look(self) -> None:
+    def _record_state_changes(self) -> None:
         """Record an event for each member whose state has changed since the last check."""
         members = {member.name: member for member in self._members()}
         is_first = not self._known

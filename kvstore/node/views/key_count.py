@@ -51,7 +51,7 @@ REPORT_MS_MAX: Final = 300
 WATCHED_MS: Final = 60_000
 """A busy node counts keys only for this time after the last request for their number."""
 
-SAMPLE: Final = 128
+SAMPLE_SLOTS: Final = 128
 """The number of recently counted slots from which the growth of the others is estimated."""
 
 
@@ -83,14 +83,14 @@ class KeyCount:
         self._store = store
         self._slots = slots
         self._now_ms = now_ms
-        self._counts = [Count(b"", 0, 0)] * slot_count
+        self._counts = [Count(prefix=b"", sequence=0, keys=0)] * slot_count
         self._queue: list[int] = []
         """The slots that this pass still has to count. The last one is next."""
         self._begin = b""
         """The key to continue from in the next slot; empty at its start."""
         self._so_far = self._counts[0]
         """The keys found so far in that slot."""
-        self._growths: deque[float] = deque(maxlen=SAMPLE)
+        self._growths: deque[float] = deque(maxlen=SAMPLE_SLOTS)
         """The keys added per operation, in each of the slots that were counted last."""
         self._pass_written_total = store.written_total - 1
         """The store's write counter when this pass began. It starts lower, to trigger the first
@@ -158,7 +158,8 @@ class KeyCount:
         )
         growth = fmean(self._growths) if operations else 0.0
         added = min(operations * growth, engine_estimate)  # sequences can jump ahead (R19)
-        return max(round(keys + added), 0), operations * max(abs(growth), 1) <= keys / 100
+        is_within_a_percent = operations * max(abs(growth), 1) <= keys / 100
+        return max(round(keys + added), 0), is_within_a_percent
 
     def _changes(self) -> dict[int, int]:
         """Return the number of operations since the last count, for each slot that has changed."""
@@ -192,7 +193,7 @@ class KeyCount:
         self._begin = b""
         if slot is not None and slot.holds_state:
             if not begin:
-                self._so_far = Count(slot.prefix, slot.sequence, 0)
+                self._so_far = Count(slot.prefix, slot.sequence, keys=0)
             with suppress(Damage):  # the background scrub repairs damaged records
                 page = self._store.scan(slot.prefix, begin, PAGE_ROWS, PAGE_BYTES)
                 size = sum([len(slot.prefix) + len(key) + len(record) for key, record in page])

@@ -37,7 +37,8 @@ class LoopStalls:
     def record(self, ms: float) -> None:
         """Record the duration of the longest event loop iteration since the last call."""
         self._next_window()
-        self.total += ms >= STALL_MS
+        if ms >= STALL_MS:
+            self.total += 1
         self._longest_ms = max(self._longest_ms, ms)
 
     @property

@@ -70,4 +70,5 @@ class MovePace:
         if done < SLOTS_MIN and bytes_left:
             left = bytes_left
             done = sent_bytes
-        return sent_bytes / elapsed_s, left * elapsed_s / done if done > 0 else None
+        left_s = left * elapsed_s / done if done > 0 else None
+        return sent_bytes / elapsed_s, left_s

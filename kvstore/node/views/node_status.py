@@ -10,13 +10,12 @@ from typing import Final
 
 import msgspec
 
-_PARTS: Final = re.compile("([0-9]+)").split
-"""Splits a name into text and numbers by turns."""
+_NUMBER: Final = re.compile("([0-9]+)")
 
 
 def name_order(name: str) -> list[str | int]:
     """Return a sort key that compares the numbers in names as numbers: n2 before n10."""
-    return [int(part) if at % 2 else part for at, part in enumerate(_PARTS(name))]
+    return [int(part) if at % 2 else part for at, part in enumerate(_NUMBER.split(name))]
 
 
 class MemberStatus(msgspec.Struct, frozen=True):

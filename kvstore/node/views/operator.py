@@ -135,19 +135,19 @@ class OperatorBoard:
             self._progress(), bytes_left, core.pending
         )
         return MovesStatus(
-            self._neighbours.name_of(self._me),
-            topology.epoch,
-            core.paused,
-            core.throttle.bytes_per_s or 0,
-            core.pending,
-            copies,
-            bytes_left,
-            core.throttle.spent_total,
-            core.done_total,
-            [self._move(move) for move in moves],
-            self._membership.is_surveyed(),
-            sent_bytes_per_s,
-            None if core.paused else seconds_left,
+            node=self._neighbours.name_of(self._me),
+            epoch=topology.epoch,
+            paused=core.paused,
+            copy_bytes_per_s=core.throttle.bytes_per_s or 0,
+            slots=core.pending,
+            copies=copies,
+            copies_bytes=bytes_left,
+            copied_bytes_total=core.throttle.spent_total,
+            done_total=core.done_total,
+            moves=[self._move(move) for move in moves],
+            placed=self._membership.is_surveyed(),
+            sent_bytes_per_s=sent_bytes_per_s,
+            seconds_left=None if core.paused else seconds_left,
         )
 
     def quorums(self) -> QuorumsStatus:
@@ -172,16 +172,16 @@ class OperatorBoard:
         for (config, owners, nodes), slots in by_owners.items():
             led[SlotGroup(config, next_config(config, owners) is None, nodes)] += slots
         return QuorumsStatus(
-            self._neighbours.name_of(self._me),
-            topology.epoch,
-            led.total(),
-            len(leaders),
-            self._configs(led),
-            leaders.count(None),
-            self._configs(unled),
-            self._losses(topology, led),
-            self._me in table.disks.full,
-            self._catching_up(behind),
+            node=self._neighbours.name_of(self._me),
+            epoch=topology.epoch,
+            led=led.total(),
+            total=len(leaders),
+            configs=self._configs(led),
+            unled=leaders.count(None),
+            unled_configs=self._configs(unled),
+            losses=self._losses(topology, led),
+            full=self._me in table.disks.full,
+            catching_up=self._catching_up(behind),
         )
 
     def _catching_up(self, behind: Mapping[int, tuple[NodeId, ...]]) -> dict[str, int]:
@@ -224,7 +224,9 @@ class OperatorBoard:
             TopologyError: the change would be refused.
         """
         topology = self._own_topology()
-        wanted = Join(_imagined(change, topology)) if isinstance(change, Newcomer) else change
+        wanted = (
+            Join(_placeholder_node(change, topology)) if isinstance(change, Newcomer) else change
+        )
         changed = await self._offload(apply_change, topology, wanted)
         found = plan(owners_of(topology), owners_of(changed))
         if slot_bytes is None:
@@ -232,17 +234,20 @@ class OperatorBoard:
         unit_ms = self._table.moves.waves.unit_ms or UNIT_MS_ASSUMED
         names = {node.id: node.name for node in (*changed.nodes, *topology.nodes)}
         return PlanStatus(
-            _reason(topology, changed),
-            found.slots,
-            found.copies,
-            int(found.copies * slot_bytes),
-            found.seconds(slot_bytes, topology.copy_bytes_per_s, unit_ms),
-            [
+            reason=_reason(topology, changed),
+            slots=found.slots,
+            copies=found.copies,
+            copies_bytes=int(found.copies * slot_bytes),
+            seconds=found.seconds(slot_bytes, topology.copy_bytes_per_s, unit_ms),
+            nodes=[
                 ShareStatus(
-                    names[share.node],
-                    *(share.held_before, share.held_after),
-                    *(share.led_before, share.led_after),
-                    *(share.receives, share.sends),
+                    node=names[share.node],
+                    held_before=share.held_before,
+                    held_after=share.held_after,
+                    led_before=share.led_before,
+                    led_after=share.led_after,
+                    receives=share.receives,
+                    sends=share.sends,
                 )
                 for share in found.shares
             ],
@@ -269,15 +274,15 @@ class OperatorBoard:
         assert slot is not None, "this node leads it"
         waits_for = awaited_nodes(slot.config, move.wanted, table.reachable, table.disks.full)
         return MoveStatus(
-            move.slot,
-            move.stage.name.lower(),
-            self._names(move.members),
-            self._names(move.learners),
-            self._names(move.wanted),
-            move.urgent,
-            move.copied_bytes,
-            move.copied_records,
-            self._names(sorted(waits_for)),
+            slot=move.slot,
+            stage=move.stage.name.lower(),
+            members=self._names(move.members),
+            learners=self._names(move.learners),
+            wanted=self._names(move.wanted),
+            urgent=move.urgent,
+            copied_bytes=move.copied_bytes,
+            copied_records=move.copied_records,
+            waits_for=self._names(sorted(waits_for)),
         )
 
     @staticmethod
@@ -294,7 +299,7 @@ class OperatorBoard:
         ]
 
 
-def _imagined(newcomer: Newcomer, topology: Topology) -> Node:
+def _placeholder_node(newcomer: Newcomer, topology: Topology) -> Node:
     """Build a placeholder `Node` for a node that has not joined yet, to plan its join.
 
     The placeholder's id is derived from its name. The id that the node gets when it really joins
@@ -334,8 +339,8 @@ def _reason(before: Topology, after: Topology) -> str:
             reasons.append(f"{node.name} is in zone {node.zone!r} instead of {old.zone!r}")
     reasons += [f"{node.name} is removed" for node in former.values()]
     if before.primary_zone != after.primary_zone:
-        zone = after.primary_zone
-        reasons.append(f"primaries are in {f'zone {zone!r}' if zone else 'all zones'}")
+        where = f"zone {after.primary_zone!r}" if after.primary_zone else "all zones"
+        reasons.append(f"primaries are in {where}")
     if not is_spread_by_machine(before) and is_spread_by_machine(after):
         reasons.append("copies go to different machines")
     if before.replicas != after.replicas:
@@ -346,21 +351,27 @@ def _reason(before: Topology, after: Topology) -> str:
 def _status(topology: Topology) -> TopologyStatus:
     names = {node.id: node.name for node in topology.nodes}
     return TopologyStatus(
-        topology.cluster_name,
-        topology.cluster_id,
-        topology.epoch,
-        topology.slot_count,
-        topology.replicas,
-        topology.paused,
-        topology.copy_bytes_per_s,
-        topology.away_after_s,
-        [names[node] for node in voters(topology)],
-        [
+        cluster=topology.cluster_name,
+        cluster_id=topology.cluster_id,
+        epoch=topology.epoch,
+        slot_count=topology.slot_count,
+        replicas=topology.replicas,
+        paused=topology.paused,
+        copy_bytes_per_s=topology.copy_bytes_per_s,
+        away_after_s=topology.away_after_s,
+        voters=[names[node] for node in voters(topology)],
+        nodes=[
             TopologyNode(
-                *(node.id, node.name, node.address, node.http_address),
-                *(node.zone, node.weight, node.state, node.joined),
+                id=node.id,
+                name=node.name,
+                address=node.address,
+                http_address=node.http_address,
+                zone=node.zone,
+                weight=node.weight,
+                state=node.state,
+                joined=node.joined,
             )
             for node in topology.nodes
         ],
-        topology.primary_zone,
+        primary_zone=topology.primary_zone,
     )

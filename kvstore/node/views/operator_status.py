@@ -124,11 +124,11 @@ def total_moves(nodes: Sequence[MovesStatus | MovesReport]) -> MovesReport:
     times = [node.seconds_left for node in nodes if node.slots]
     known = [seconds for seconds in times if seconds is not None]
     return MovesReport(
-        sum(node.slots for node in nodes),
-        sum(node.copies for node in nodes),
-        sum(node.sent_bytes_per_s for node in nodes),
-        max(known, default=0.0) if len(known) == len(times) else None,
-        any(node.paused for node in nodes),
+        slots=sum(node.slots for node in nodes),
+        copies=sum(node.copies for node in nodes),
+        sent_bytes_per_s=sum(node.sent_bytes_per_s for node in nodes),
+        seconds_left=max(known, default=0.0) if len(known) == len(times) else None,
+        paused=any(node.paused for node in nodes),
     )
 
 

@@ -34,12 +34,13 @@ if TYPE_CHECKING:
     from kvstore.node.routing.router import Router
     from kvstore.node.snapshots import Snapshots
     from kvstore.node.views.health import Health
+    from kvstore.node.views.held_slots import MemberSets
     from kvstore.node.views.key_count import KeyCount
     from kvstore.node.views.loop_stalls import LoopStalls
     from kvstore.node.watching import Watching
     from kvstore.security.node_security import NodeSecurity
 
-COUNT_MS = 500
+COUNT_CACHE_MS = 500
 """How long a count of slots without a primary is reused, while at least one still has none."""
 
 HANDOVER_GRACE_MS = 2_000
@@ -62,10 +63,7 @@ class Unled(NamedTuple):
     counted_ms: int
 
 
-ALL_LED = Unled(-1, 0, 0, False, 0)
-
-MemberSets = tuple[tuple[int, ...], ...]
-"""The member sets of a slot's config: the slot is served by a majority of each set."""
+ALL_LED = Unled(slot=-1, waiting=0, since_ms=0, is_alone=False, counted_ms=0)
 
 
 class StatusBoard:
@@ -164,18 +162,19 @@ class StatusBoard:
             member = known.get(listed.id)
             found.append(
                 MemberStatus(
-                    listed.id,
-                    listed.name,
-                    listed.address,
-                    listed.http_address,
-                    listed.zone,
-                    member.state.name.lower() if member is not None else "alive",
-                    now_ms - (member.state_since_ms if member is not None else self._started_ms),
-                    led[listed.id],
-                    0,
-                    listed.state == LEAVING,
-                    listed.state == AWAY,
-                    self._membership.is_given_up(listed.id),
+                    id=listed.id,
+                    name=listed.name,
+                    address=listed.address,
+                    http_address=listed.http_address,
+                    zone=listed.zone,
+                    state=member.state.name.lower() if member is not None else "alive",
+                    since_ms=now_ms
+                    - (member.state_since_ms if member is not None else self._started_ms),
+                    slots_led=led[listed.id],
+                    slots_held=0,
+                    leaving=listed.state == LEAVING,
+                    away=listed.state == AWAY,
+                    given_up=self._membership.is_given_up(listed.id),
                 )
             )
         return found
@@ -190,7 +189,16 @@ class StatusBoard:
         primary = name_of(leader) if leader is not None else None
         mine = self._table.slots[slot]
         if mine is None:
-            return SlotStatus(slot, [], [], primary, "none", "", 0, None)
+            return SlotStatus(
+                slot,
+                members=[],
+                learners=[],
+                primary=primary,
+                role="none",
+                ballot="",
+                sequence=0,
+                committed=None,
+            )
         role = "replica"
         committed = None
         if isinstance(mine.role, Primary):
@@ -200,14 +208,14 @@ class StatusBoard:
             role = "candidate"
         ballot = f"{mine.established.round}.{name_of(mine.established.node)}"
         return SlotStatus(
-            slot,
-            [name_of(n) for n in mine.config.members],
-            [name_of(n) for n in mine.config.learners],
-            primary,
-            role,
-            ballot,
-            mine.sequence,
-            committed,
+            slot=slot,
+            members=[name_of(n) for n in mine.config.members],
+            learners=[name_of(n) for n in mine.config.learners],
+            primary=primary,
+            role=role,
+            ballot=ballot,
+            sequence=mine.sequence,
+            committed=committed,
         )
 
     def not_ready_reason(self) -> str:
@@ -239,13 +247,13 @@ class StatusBoard:
     def _count_unled(self, topology: Topology) -> Unled:
         """Count the slots without a primary.
 
-        The result is exact when there are none. Otherwise it may be `COUNT_MS` old: counting takes
-        milliseconds, and a caller that waits for the node to be ready asks often.
+        The result is exact when there are none. Otherwise it may be `COUNT_CACHE_MS` old: counting
+        takes milliseconds, and a caller that waits for the node to be ready asks often.
         """
         table = self._table
         last = self._unled
         now_ms = self._clock.now_ms()
-        is_recent = last is not ALL_LED and now_ms - last.counted_ms < COUNT_MS
+        is_recent = last is not ALL_LED and now_ms - last.counted_ms < COUNT_CACHE_MS
         if is_recent and table.leader_of(last.slot) is None:
             return last
         leaders = table.leaders_of(range(topology.slot_count))
@@ -297,7 +305,8 @@ class StatusBoard:
                 *figures.problems,
                 *membership.old_copies.problems(name_of),
                 *map(must_upgrade, refused_releases),
-                *self._links.problems() + self._health.problems(),
+                *self._links.problems(),
+                *self._health.problems(),
             ],
             refused_releases=refused_releases,
             peer_sent_bytes_total=self._links.sent_bytes,
@@ -352,14 +361,14 @@ class StatusBoard:
             if len(reachable.intersection(config.members)) < topology.replicas
         )
         return HeldSlots(
-            slot_bits(served),
-            short,
-            [
+            served=slot_bits(served),
+            short=short,
+            waiting=[
                 WaitingSlots([list(members) for members in sets], slot_bits(numbers))
                 for sets, numbers in waiting.items()
             ],
-            self._damaged(),
-            slot_bits([s.number for s in table.slots if s is not None and s.holds_state]),
+            damaged=self._damaged(),
+            held=slot_bits([s.number for s in table.slots if s is not None and s.holds_state]),
         )
 
     def _damaged(self) -> dict[str, list[int]]:
