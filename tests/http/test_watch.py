@@ -342,7 +342,7 @@ async def test_a_watch_that_has_not_begun_when_the_node_stops_is_refused() -> No
     asked = asyncio.Event()
 
     class Mute(FakeWatching):
-        def take(self, listener: Listener, watch: Watch) -> None:
+        def subscribe(self, listener: Listener, watch: Watch) -> None:
             asked.set()
 
     node = FakeNode()

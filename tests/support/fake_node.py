@@ -60,7 +60,7 @@ BALLOT = Ballot(1, 7)
 class FakeWatching(Watching):
     """Accepts watches of every slot, and never has an event."""
 
-    def take(self, listener: Listener, watch: Watch) -> None:
+    def subscribe(self, listener: Listener, watch: Watch) -> None:
         listener.send(Watched([SlotTold(slot, WatchState.STARTED, 7, 0) for slot in watch.slots]))
 
 

@@ -24,7 +24,7 @@ IN_PROCESS: Final = "in-process"
 class LocalWatches(Protocol):
     """The interface through which an in-process client subscribes to a node's changes."""
 
-    def take(self, listener: LocalLink, watch: Watch) -> None:
+    def subscribe(self, listener: LocalLink, watch: Watch) -> None:
         """Subscribe `listener` to the key changes that `watch` requests.
 
         If `listener` is already subscribed, add the request's slots to its subscription.
@@ -86,7 +86,7 @@ class LocalLink:
         if isinstance(frame, RouteQuery):
             self._receiver.receive(self._node.routes(frame.id, frame.source, frame.since), 0)
         else:
-            self._node.watching.take(self, frame)
+            self._node.watching.subscribe(self, frame)
 
     def pause(self) -> None:
         """Do nothing: the node applies backpressure by checking `unsent_bytes`."""
