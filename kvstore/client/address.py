@@ -148,7 +148,8 @@ def check_seconds(value: float | timedelta | None, default: float, name: str) ->
 
 
 def _seed(text: str, url: str) -> str:
-    host, port = text, str(PORT_DEFAULT)
+    host = text
+    port = str(PORT_DEFAULT)
     if not text.endswith("]") and ":" in text:
         host, _, port = text.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")

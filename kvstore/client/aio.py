@@ -301,7 +301,8 @@ class AsyncClient:
         if type is not None and (convert := converter(type)):
             value = await self.get(key, MISSING, consistency=consistency, timeout=timeout)
             return default if value is MISSING else convert(value, key)
-        deadline, outcome = self._driver.deadline(timeout), None
+        deadline = self._driver.deadline(timeout)
+        outcome = None
         if consistency == LINEARIZABLE:
             raw_key = check_key(key)
             outcome = await self._driver.carry_out(Get(raw_key), raw_key, deadline)

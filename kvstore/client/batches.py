@@ -60,14 +60,14 @@ def routed(batch: Atomic, slot_count: int, what: str) -> Atomic:
         BadRequest: the batch spans several slots and has too many keys or bytes for that.
     """
     slots = slots_of([write.key for write in batch.writes], slot_count)
-    home = min(slots)
-    if home == max(slots):
+    coordinating_slot = min(slots)
+    if coordinating_slot == max(slots):
         return batch
     if len(slots) > TRANSACTION_KEYS_MAX:
         raise too_many_keys(what)
     check_size_across_tags(batch, what)
     writes = batch.writes.copy()
-    writes.insert(0, writes.pop(slots.index(home)))
+    writes.insert(0, writes.pop(slots.index(coordinating_slot)))
     return Atomic(writes, across_slots=True)
 
 

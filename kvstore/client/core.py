@@ -83,10 +83,11 @@ UNKNOWN_ANSWERS_MAX: Final = 4
 """Limit on retries of a write after "unknown" answers. Its outcome then stays unknown, because
 the key log no longer has its id."""
 
-_FIRST_ATTEMPT_S: Final = attempt_timeout_s(0, 1, 0)
+_FIRST_ATTEMPT_S: Final = attempt_timeout_s(attempt=0, operations=1, size_bytes=0)
 _FETCH_S: Final = 1.0
 """Minimum interval between two refreshes of the routing table."""
 _FETCH_WAIT_S: Final = 0.002
+"""Polling interval while another caller fetches the first routing table."""
 SMALL_BYTES: Final = 4_096
 _Versioned = Done | Deleted | Number
 _VERSIONED: Final = frozenset((Done, Deleted, Number))
@@ -175,7 +176,8 @@ class ClientCore:
         Raises:
             Unavailable: no node sent a table before the deadline.
         """
-        table, attempt = self.table, 0
+        table = self.table
+        attempt = 0
         reasons: list[NotSent] = []
         while not table.known:
             now = self.now()
@@ -192,9 +194,10 @@ class ClientCore:
             if table.known:
                 return
             attempt += 1
-            over = self.now() >= deadline
-            reasons = reasons if over and reasons else failures  # the last round lacked time
-            if over or all(failure.permanent for failure in failures):
+            is_late = self.now() >= deadline
+            if not (is_late and reasons):  # a round that ran out of time explains less
+                reasons = failures
+            if is_late or all(failure.permanent for failure in failures):
                 raise table.unusable(reasons)
             table.warn_of_retry(attempt, reasons)
             yield Pause(min(retry_delay_s(attempt + 2, self.chance), deadline - self.now()))
@@ -212,7 +215,9 @@ class ClientCore:
         Returns:
             An empty list on success; otherwise the failure of each node that was asked.
         """
-        table, failures, at_once = self.table, list[NotSent](), 1
+        table = self.table
+        failures: list[NotSent] = []
+        at_once = 1
         addresses = iter(table.by_health(self.now()))
         while asked := list(islice(addresses, at_once)):
             has_time = self.now() < deadline
@@ -292,8 +297,17 @@ class ClientCore:
             AuthError: the node does not accept the client's credentials.
         """
         self._has_asked = True
-        slot, now = slot_of(key, self.table.slot_count), self.now()
-        run = Run(self.client_id, self._draw(1), [0], [op], [slot], [], self.table.seeds[0])
+        slot = slot_of(key, self.table.slot_count)
+        now = self.now()
+        run = Run(
+            client=self.client_id,
+            numbers=self._draw(1),
+            indices=[0],
+            ops=[op],
+            slots=[slot],
+            seen=[],
+            primary=self.table.seeds[0],
+        )
         send = self._request(run, now, deadline, _FIRST_ATTEMPT_S)
         reply = (yield Exchange([send], deadline))[0]
         if isinstance(reply, Response) and len(reply.results) == 1:
@@ -309,7 +323,8 @@ class ClientCore:
 
         The request is not retried. Return an empty list if no response came.
         """
-        now, address = self.now(), self.table.addresses[0]
+        now = self.now()
+        address = self.table.addresses[0]
         if self.token_aware:
             address = self.table.resolve(self.table.primaries[slot], now)
         question = PausedRead(next(self._frame_ids), node_ms(deadline - now, deadline - now), keys)
@@ -325,10 +340,12 @@ class ClientCore:
         """
         if self.running:
             check_outside_use(self, (op,))
-        table, now = self.table, self.now()
+        table = self.table
+        now = self.now()
         if now >= table.refresh_at or now >= deadline or (type(op) is Get and op.turn_ms):
             return None
-        slot, attempt_s = slot_of(key, table.slot_count), deadline - now
+        slot = slot_of(key, table.slot_count)
+        attempt_s = deadline - now
         if self.token_aware:
             primary = address = table.primaries[slot]
             if not primary or table.avoided:
@@ -339,8 +356,17 @@ class ClientCore:
             primary = address = table.addresses[0]
         seen = [] if type(op) in READS else [table.positions[slot]]
         number = next(self._numbers)
-        left_ms, client = node_ms(deadline - now, attempt_s), self.client_id
-        request = Request(next(self._frame_ids), client, number, False, left_ms, 0, [op], seen)
+        left_ms = node_ms(deadline - now, attempt_s)
+        request = Request(
+            id=next(self._frame_ids),
+            client=self.client_id,
+            number=number,
+            retry=False,
+            timeout_ms=left_ms,
+            hops=0,
+            ops=[op],
+            seen=seen,
+        )
         return FirstAttempt(address, request, now + left_ms / 1_000, slot, primary)
 
     def outcome_of(self, attempt: FirstAttempt, reply: Reply) -> Outcome | None:
@@ -351,15 +377,18 @@ class ClientCore:
             or address != attempt.primary
             or (reply.leads and self.token_aware)
             or len(reply.results) != 1
-            or type(result := reply.results[0]) in _OPEN
         ):
+            return None
+        result = reply.results[0]
+        if type(result) in _OPEN:
             return None
         if self.token_aware:
             self.table.note_answer(address)
         if self._budget.credits < CREDITS_MAX:
             self._budget.earn(1)
         if attempt.request.seen and type(result) in _VERSIONED:
-            positions, slot = self.table.positions, attempt.slot
+            positions = self.table.positions
+            slot = attempt.slot
             if result.version > positions[slot]:  # type: ignore[union-attr]
                 positions[slot] = result.version  # type: ignore[union-attr]
             if self.running:
@@ -371,13 +400,20 @@ class ClientCore:
 
         `reply` is processed by the normal retry logic, which sends the operation again if needed.
         """
-        request, outcomes = attempt.request, list[Outcome]([NOT_TRIED])
-        numbers = range(request.number, request.number + 1)
-        what = [0], request.ops, [attempt.slot], request.seen
-        run = Run(request.client, numbers, *what, attempt.primary)
-        run.node_until = attempt.node_until
+        request = attempt.request
+        run = Run(
+            client=request.client,
+            numbers=range(request.number, request.number + 1),
+            indices=[0],
+            ops=request.ops,
+            slots=[attempt.slot],
+            seen=request.seen,
+            primary=attempt.primary,
+            node_until=attempt.node_until,
+        )
+        outcomes: list[Outcome] = [NOT_TRIED]
         left = self._settle(run, attempt.address, reply, outcomes)
-        yield from self._carry_out(left, outcomes, deadline, 0)
+        yield from self._carry_out(left, outcomes, deadline, size_bytes=0)
         return outcomes[0]
 
     def _carry_out(
@@ -394,7 +430,8 @@ class ClientCore:
                 continue
             left = [run for run in runs if run.due > now]
             attempt = max([run.attempts for run in due])
-            attempt_s, limit = deadline - now, deadline
+            attempt_s = deadline - now
+            limit = deadline
             if self._may_ask_again():
                 attempt_s = attempt_timeout_s(
                     attempt, sum([len(run.ops) for run in due]), size_bytes
@@ -407,7 +444,8 @@ class ClientCore:
                 self._fetching_since = now
                 sends.append(self.table.query(sends[0].address, next(self._frame_ids)))
             replies = yield Exchange(sends, limit)
-            begun, now = now, self.now()
+            begun = now
+            now = self.now()
             if len(sends) == 1 and _is_small(replies[0]):
                 self.table.note_s(sends[0].address, now - begun)
             if fetch and isinstance(routes := replies[-1], Routes):
@@ -423,7 +461,8 @@ class ClientCore:
         """Group operations into requests: one per node, or more if one would be too large."""
         if not ops:
             return []
-        positions, primaries = self.table.positions, self.table.primaries
+        positions = self.table.positions
+        primaries = self.table.primaries
         reading = READS.issuperset(map(type, ops))
         groups = grouped(slots, primaries if self.token_aware else None)
         if self.token_aware and type(ops[0]) is Get and ops[0].eventual:
@@ -462,8 +501,9 @@ class ClientCore:
                 slots[part],
                 [identity.seen] * len(indices),
                 self.table.primaries[slots[indices[0]]],
+                retry=True,
+                ambiguous=own.settles,
             )
-            run.retry, run.ambiguous = True, own.settles
             runs.append(run)
         return runs
 
@@ -478,10 +518,20 @@ class ClientCore:
         waits_for_turn = isinstance(op, Get) and op.turn_ms > 0
         left_ms = node_ms(deadline - now, deadline - now if waits_for_turn else attempt_s)
         run.node_until = now + left_ms / 1_000
-        first, numbers = run.numbers[0], run.numbers
+        first = run.numbers[0]
+        numbers = run.numbers
         offsets = [] if isinstance(numbers, range) else [number - first for number in numbers]
-        head = next(self._frame_ids), run.client, first, run.retry
-        request = Request(*head, left_ms, 0, run.ops, run.seen, offsets)
+        request = Request(
+            id=next(self._frame_ids),
+            client=run.client,
+            number=first,
+            retry=run.retry,
+            timeout_ms=left_ms,
+            hops=0,
+            ops=run.ops,
+            seen=run.seen,
+            offsets=offsets,
+        )
         return Send(address, request, waits_for_turn, is_attempt=True)
 
     def _may_ask_again(self) -> bool:
@@ -517,13 +567,15 @@ class ClientCore:
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()
         silent = _is_silence(reply) or (isinstance(reply, NotSent) and reply.permanent)
-        if not isinstance(reply, TimedOut) or now - run.node_until > ANSWER_S_MIN:
-            self.table.note_failure(address, now, silent=silent)  # skipped if it had no time
+        gave_up_early = isinstance(reply, TimedOut) and now - run.node_until <= ANSWER_S_MIN
+        if not gave_up_early:  # otherwise the node had no time to answer, and is not at fault
+            self.table.note_failure(address, now, silent=silent)
         if isinstance(reply, TimedOut):
             self._budget.spend(now)
         if not isinstance(reply, NotSent):  # R5: the request may have arrived
             run.retry = run.ambiguous = True
-        run.asked, run.why = address, reply.detail
+        run.asked = address
+        run.why = reply.detail
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self.chance)
         run.attempts += 1
 
@@ -595,10 +647,14 @@ class ClientCore:
         """
         parts: list[Run] = []
         now = self.now()
-        places = enumerate(again)  # offset minus index is constant among adjacent operations
-        for _, group in groupby(places, lambda at: (at[1] - at[0], again[at[1]].code)):
-            offsets = [offset for _, offset in group]
-            first, failed = offsets[0], again[offsets[0]]
+        # The offset minus the index is constant among adjacent operations.
+        group_of = {
+            offset: (offset - index, again[offset].code) for index, offset in enumerate(again)
+        }
+        for _, group in groupby(again, group_of.get):
+            offsets = list(group)
+            first = offsets[0]
+            failed = again[offsets[0]]
             # A node that has left the cluster knows nothing about the slot. Keep the earlier cause.
             keeps_cause = failed == NO_MEMBER and bool(run.why)
             causes = run.refusals if keeps_cause else again
@@ -615,7 +671,8 @@ class ClientCore:
             part.why = run.why if keeps_cause else failed.detail
             if failed.code is Code.UNKNOWN:
                 part.ambiguous = True
-                part.unknowns += now < run.node_until  # a node's timeout does not count
+                if now < run.node_until:  # a node's timeout does not count
+                    part.unknowns += 1
             wait = retry_delay_s(part.attempts, self.chance)
             part.due = now + max(wait, failed.retry_after_ms / 1_000)
             parts.append(part)

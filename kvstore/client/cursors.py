@@ -90,7 +90,8 @@ def decode_cursor(text: str, prefix: bytes) -> ScanPlace:
     place = ScanPlace(int.from_bytes(body[5:_HEAD_BYTES], "big"), body[_HEAD_BYTES:])
     if place.slot >= SLOT_COUNT_MAX or len(place.after) > KEY_BYTES_MAX:
         raise _bad("names a place that cannot exist")
-    key, suffix = place.after[:-_SUFFIX_BYTES], place.after[-_SUFFIX_BYTES:]
+    key = place.after[:-_SUFFIX_BYTES]
+    suffix = place.after[-_SUFFIX_BYTES:]
     if suffix[:-2] == _MAGIC:
         place = ScanPlace(place.slot, key, int.from_bytes(suffix[-2:], "big"))
     if encode_cursor(place, prefix) != text:

@@ -90,7 +90,8 @@ class Tree:
             folder = folder.rpartition("/")[0]
         if len(folders) == self._depth:
             return f"{innermost}/".encode() + _END
-        if (file := _listed(name, record)).size is not None:
+        file = _listed(name, record)
+        if file.size is not None:
             self.files[name] = file
         return b""
 
@@ -112,16 +113,22 @@ class Tree:
 
 def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
     """Fill `tree` by scanning the keys with a prefix. The timeout applies to each step."""
-    timeout_s, raw_prefix = deadline - core.now(), checked_prefix(prefix)
+    timeout_s = deadline - core.now()
+    raw_prefix = checked_prefix(prefix)
     walk = Walk(core, prefix, values=False)
     places = deque((slot, b"") for slot in (yield from walk.search(deadline)))
-    window, limit = WINDOW_SLOTS_MIN, PAGE_COST_KEYS
+    window = WINDOW_SLOTS_MIN
+    limit = PAGE_COST_KEYS
     while places:
         window = min(window, len(places), 2 * WINDOW_KEYS // limit)
         asked = [places.popleft() for _ in range(window)]
-        ops = [Scan(slot, raw_prefix, after, limit, True, heads=True) for slot, after in asked]
+        ops = [
+            Scan(slot, raw_prefix, after, limit, values=True, heads=True) for slot, after in asked
+        ]
         outcomes = yield from core.execute([*ops], [op.slot for op in ops], core.now() + timeout_s)
-        window, unfinished, needed = 2 * max(window, WINDOW_SLOTS_MIN), [], 0
+        window = 2 * max(window, WINDOW_SLOTS_MIN)
+        unfinished: list[tuple[int, bytes]] = []
+        needed = 0
         for at, ((slot, after), page) in enumerate(zip(asked, outcomes, strict=True)):
             if type(page) is not Page:  # fewer pages may fit the reply and the timeout
                 is_too_much = type(page) is Failed and page.code is Code.OVERLOADED
@@ -144,7 +151,8 @@ def _take_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):
         if key > after:
-            after, taken = key, taken + 1
+            after = key
+            taken = taken + 1
             if isinstance(name, str) and (skip := tree.take(name, record)):
                 after = max(key, skip[:KEY_BYTES_MAX])
     return after, taken
@@ -154,7 +162,7 @@ def list_one(core: ClientCore, deadline: float, name: str) -> Flow[Listed | None
     """Return the listing entry of the key with exactly this name, or None if it does not exist."""
     key = check_key(name)
     yield from core.ready(deadline)
-    op = Scan(slot_of(key, core.table.slot_count), key, b"", 1, True, heads=True)
+    op = Scan(slot_of(key, core.table.slot_count), key, after=b"", limit=1, values=True, heads=True)
     page = yield from core.execute_one(op, key, deadline)
     if type(page) is not Page:
         refuse(page, f"look for {shown(name)}", reads=True)

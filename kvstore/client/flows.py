@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
+from kvstore.backoff import backoff_s
 from kvstore.client import batches
 from kvstore.client.arguments import number_of, seconds_of
 from kvstore.client.core import Unsettled
@@ -177,7 +178,8 @@ def get(
     while True:
         if outcome is None:
             outcome = yield from _read(core, deadline, key, consistency)
-        record, outcome = record_of(outcome, key), None
+        record = record_of(outcome, key)
+        outcome = None
         if record is None:
             return default
         value = value_of(record, key)
@@ -223,11 +225,7 @@ def settle(core: ClientCore, deadline: float, key: Key, operation_id: str) -> Fl
         The version that the put wrote; None if it was not carried out and never will be.
     """
     outcome = yield from settle_many(core, deadline, check_key(key), operation_id)
-    if outcome is None:
-        return None
-    if type(outcome) is Done:
-        return version_to_text(outcome.version)
-    refuse(outcome, f"put of {shown(key)}")
+    return None if outcome is None else version_of_put(outcome, key)
 
 
 def delete(
@@ -257,7 +255,8 @@ def incr(
     operation_id: str | None = None,
 ) -> Flow[int]:
     """Add to an integer; returns the new number."""
-    raw_key, by = check_key(key), number_of(by)
+    raw_key = check_key(key)
+    by = number_of(by)
     if type(by) is not int or not -(2**63) <= by < 2**63:
         raise BadRequest(f"by must be a 64-bit signed int, not {by!r:.60}")
     op = incr_with_ttl(raw_key, by, _milliseconds(ttl))
@@ -309,7 +308,7 @@ def batch(
     for key, value in puts.items():
         raw_key = check_key(key)
         try:
-            writes.append(Put(raw_key, msgspec.Raw(pack_value(value)), "", ttl_ms))
+            writes.append(Put(raw_key, msgspec.Raw(pack_value(value)), ttl_ms=ttl_ms))
         except BadRequest as error:
             raise about_key(error, key) from None
     writes += [Delete(check_key(key)) for key in checked_keys(deletes)]
@@ -320,7 +319,8 @@ def batch(
     conditions = _conditions(if_version, if_absent)
     op = batches.atomic(writes, {key: expect for key, (_, expect) in conditions.items()}, "batch")
     yield from core.ready(deadline)
-    first, count = writes[0].key, core.table.slot_count
+    first = writes[0].key
+    count = core.table.slot_count
     op = batches.routed(op, count, "batch")
     outcome = yield from _one(core, deadline, op, op.writes[0].key, operation_id)
     if type(outcome) is Done:
@@ -342,7 +342,8 @@ def _conditions(
     pairs = [(key, version_from_text(text)) for key, text in (if_version or {}).items()]
     conditions: dict[bytes, tuple[Key, bytes]] = {}
     for key, expect in pairs + [(key, ABSENT) for key in checked_keys(if_absent)]:
-        if conditions.setdefault(check_key(key), (key, expect))[1] != expect:
+        _, first_expect = conditions.setdefault(check_key(key), (key, expect))
+        if first_expect != expect:
             raise BadRequest(f"key {shown(key)} has two conditions that exclude each other")
     return conditions
 
@@ -405,7 +406,7 @@ class Conflicts:
             self.turn_ms = max(UPDATE_TURN_MS_MIN, int(2_000 * (now - self._begin)))
         else:
             self.turn_ms = min(2 * self.turn_ms, REQUEST_TIMEOUT_MS_MAX)  # it was too short
-        pause = min(0.001 * 2 ** min(self._count, 9), UPDATE_PAUSE_S_MAX)
+        pause = backoff_s(self._count, first_s=0.001, max_s=UPDATE_PAUSE_S_MAX)
         return Pause(self._core.chance.random() * min(pause, (self._deadline - now) / 16))
 
     def check_time(self, error: Unavailable) -> None:
@@ -419,7 +420,8 @@ class Conflicts:
 
     @property
     def _losses(self) -> str:
-        return f"other writers were faster, {self._count} time{'s' * (self._count != 1)}"
+        times = "time" if self._count == 1 else "times"
+        return f"other writers were faster, {self._count} {times}"
 
 
 def _try_update(

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 def count(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
     """Count the keys that begin with a prefix. The timeout applies to each page."""
     timeout_s = deadline - core.now()
-    walk, total = Walk(core, prefix, values=False), 0
+    walk = Walk(core, prefix, values=False)
+    total = 0
     while not walk.ended:
         keys, _ = yield from walk.next_records(core.now() + timeout_s, PAGE_KEYS)
         total += len(keys)
@@ -32,7 +33,8 @@ def delete_prefix(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
         PartialFailure: keys of a page could not be deleted. The pages after it were not tried.
     """
     timeout_s = deadline - core.now()
-    walk, deleted = Walk(core, prefix, values=False), 0
+    walk = Walk(core, prefix, values=False)
+    deleted = 0
     while not walk.ended:
         keys, _ = yield from walk.next_records(core.now() + timeout_s, PAGE_KEYS)
         try:

@@ -127,10 +127,10 @@ def put_many(
                 if (raw_key := check_key(key)) in failures
             }
     for key, value in large.items():
-        one = ttl if not isinstance(ttl, Mapping) else ttl.get(key)
+        key_ttl = ttl.get(key) if isinstance(ttl, Mapping) else ttl
         deadline = core.now() + timeout_s
         try:
-            yield from put(core, deadline, key, value, ttl=one, content_type=content_type)
+            yield from put(core, deadline, key, value, ttl=key_ttl, content_type=content_type)
         except KVError as error:
             errors[key] = error
     if errors:
@@ -209,7 +209,8 @@ def delete_many(core: ClientCore, deadline: float, keys: Iterable[Key]) -> Flow[
     errors: dict[Key, KVError] = {}
     for key, outcome in zip(keys, outcomes, strict=True):
         if type(outcome) is Deleted:
-            existed += outcome.existed
+            if outcome.existed:
+                existed += 1
         else:
             errors[key] = error_of(outcome, f"delete of {shown(key)}")
     if errors:
@@ -321,11 +322,14 @@ def _pieces(of_slot: dict[int, list[Put]]) -> Iterator[tuple[list[list[Put]], li
     slots: list[int] = []
     count = 0
     for slot, puts in sorted(of_slot.items()):
-        for group in _groups(puts) if len(puts) > 1 else (puts,):
+        groups = _groups(puts) if len(puts) > 1 else (puts,)
+        for group in groups:
             count += len(group)
             if count > PIECE_KEYS_MAX:
                 yield piece, slots
-                piece, slots, count = [], [], len(group)
+                piece = []
+                slots = []
+                count = len(group)
             piece.append(group)
             slots.append(slot)
     yield piece, slots
@@ -339,7 +343,8 @@ def _groups(puts: list[Put]) -> Iterator[list[Put]]:
         limit = min(begin + GROUP_KEYS_MAX, len(puts))
         end = max(bisect_right(ends, done + GROUP_BYTES_MAX, begin, limit), begin + 1)
         yield puts[begin:end]
-        begin, done = end, ends[end - 1]
+        begin = end
+        done = ends[end - 1]
 
 
 def _partial(

@@ -193,7 +193,8 @@ class KeyMapping(MutableMapping[str, V]):
         while True:
             page = self._store.scan_page(self._prefix, limit=limit, cursor=cursor, values=False)
             yield from page.keys
-            cursor, limit = page.cursor, min(10 * limit, _PAGE_KEYS_MAX)
+            cursor = page.cursor
+            limit = min(10 * limit, _PAGE_KEYS_MAX)
             if cursor is None:
                 return
 

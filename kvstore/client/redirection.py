@@ -60,7 +60,8 @@ def _has_ended(client: Client | AsyncClient) -> bool:
 
 @contextmanager
 def _replaced(client: Client | AsyncClient, other: Client | AsyncClient) -> Iterator[None]:
-    own, driver = {name: vars(client)[name] for name in vars(other)}, client._driver
+    own = {name: vars(client)[name] for name in vars(other)}
+    driver = client._driver
     vars(client).update(vars(other))
     driver._closed = True
     try:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.backoff import backoff_s
 from kvstore.cluster.limits import REQUEST_TIMEOUT_MS_MAX
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ CREDITS_PER_SECOND: Final = 10.0
 
 def retry_delay_s(attempt: int, chance: Random) -> float:
     """Return how long to wait before an attempt; the second attempt is number 1."""
-    ceiling = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2.0 ** min(attempt, 16))
+    ceiling = backoff_s(attempt, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
     return ceiling * chance.random()
 
 
@@ -60,7 +61,7 @@ def attempt_timeout_s(attempt: int, operations: int, size_bytes: int) -> float:
 
     It is a base time that doubles with each attempt, plus an allowance per operation and per byte.
     """
-    base = ATTEMPT_S * 2.0 ** min(attempt, 16)
+    base = ATTEMPT_S * 2.0 ** min(attempt, 16)  # not `backoff_s`: this runs for each request
     return base + operations * ATTEMPT_S_PER_OPERATION + size_bytes * ATTEMPT_S_PER_BYTE
 
 

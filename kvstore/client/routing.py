@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.backoff import backoff_s
 from kvstore.client.address import how_to_start
 from kvstore.client.exchange import Send
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
@@ -73,11 +74,13 @@ REFRESH_S: Final = 15.0
 """Age in seconds at which the table is refreshed, so that the ``seen`` positions of writes stay
 within the range that the key log covers."""
 
-AVOID_REFUSED_S: Final = (0.1, 1.0)
-"""Initial and maximum time, in seconds, to avoid a node that refused a connection."""
+AVOID_REFUSED_S_MIN: Final = 0.1
+"""Seconds to avoid a node that refused a connection. This doubles with each further failure."""
+AVOID_REFUSED_S_MAX: Final = 1.0
 
-AVOID_SILENT_S: Final = (2.0, 10.0)
-"""Initial and maximum time, in seconds, to avoid a node that did not respond."""
+AVOID_SILENT_S_MIN: Final = 2.0
+"""Seconds to avoid a node that did not respond. This doubles with each further failure."""
+AVOID_SILENT_S_MAX: Final = 10.0
 
 FAR_S: Final = 0.005
 """Minimum extra latency over the nearest node, in seconds, for a node to count as far away."""
@@ -241,14 +244,17 @@ class RoutingTable:
             self.note_answer(address)
         if address and routes.source:
             self._versions[address] = (routes.source, routes.version)
-            if len(versions := self._versions) > len(self.addresses):
-                self._versions = {a: v for a in self.addresses if (v := versions.get(a))}
+            if len(self._versions) > len(self.addresses):
+                versions = self._versions.copy()  # other threads change them
+                self._versions = {a: versions[a] for a in self.addresses if a in versions}
         for node in routes.nodes:
             avoided = self.avoided.get(node.address)
             if avoided is not None and node.state != "alive":
-                until = max(avoided.until, now + AVOID_SILENT_S[0])
+                until = max(avoided.until, now + AVOID_SILENT_S_MIN)
                 self.avoided[node.address] = avoided._replace(until=until)
-        self.known, self._loaded_at, self.refresh_at = True, now, now + REFRESH_S
+        self.known = True
+        self._loaded_at = now
+        self.refresh_at = now + REFRESH_S
         self._wrong_hints = 0
         self._speeds.clear()
 
@@ -279,10 +285,12 @@ class RoutingTable:
     def note_failure(self, address: str, now: float, *, silent: bool) -> None:
         """Avoid a node that could not be reached or did not answer."""
         self._speeds.pop(address, None)
-        shortest, longest = AVOID_SILENT_S if silent else AVOID_REFUSED_S
         failures = self.avoided.get(address, _NO_FAILURE).failures
-        until = now + min(longest, shortest * 2.0 ** min(failures, 10))
-        self.avoided[address] = Avoidance(until, failures + 1, failed_at=now)
+        if silent:
+            avoid_s = backoff_s(failures, first_s=AVOID_SILENT_S_MIN, max_s=AVOID_SILENT_S_MAX)
+        else:
+            avoid_s = backoff_s(failures, first_s=AVOID_REFUSED_S_MIN, max_s=AVOID_REFUSED_S_MAX)
+        self.avoided[address] = Avoidance(now + avoid_s, failures + 1, failed_at=now)
         self.refresh_at = 0.0
 
     def note_unserved(
@@ -349,10 +357,11 @@ class RoutingTable:
             not_again: For a retry, the address at which the previous attempt failed.
         """
         avoided = self.avoided.get(primary, _NO_FAILURE)
-        is_usable = not avoided.failures if not_again else avoided.until <= now
+        is_usable = avoided.failures == 0 if not_again else avoided.until <= now
         if primary and primary != not_again and is_usable:
             return primary
-        nodes, doubts = self.addresses, self._doubts(now, not_again)
+        nodes = self.addresses
+        doubts = self._doubts(now, not_again)
         self._rotation += 1
         offset = self._rotation % len(nodes)
         others = [a for a in (*nodes[offset:], *nodes[:offset]) if a != not_again]
@@ -371,7 +380,8 @@ class RoutingTable:
 
     def _doubts(self, now: float, not_again: str = NOBODY) -> Callable[[str], Doubts]:
         """Return a sort key for addresses that puts the node most likely to be up first."""
-        nodes, avoided = self._nodes, self.avoided.copy()  # other threads change them
+        nodes = self._nodes  # other threads replace this dict
+        avoided = self.avoided.copy()  # and they change this one
         failed = [not_again, *(address for address in avoided if now < avoided[address].until)]
         zones = {nodes[address].zone for address in failed if address in nodes} - {""}
 
@@ -381,6 +391,11 @@ class RoutingTable:
             is_alive = node.state == "alive" if node else address in self._answered
             _, failures, failed_at = avoided.get(address, _NO_FAILURE)
             age = -self._answered.get(address, 0) if not_again else 0
-            return Doubts(failed_at, zone in zones, not (is_alive or failures), age)
+            return Doubts(
+                failed_at=failed_at,
+                is_in_failed_zone=zone in zones,
+                is_not_alive=not (is_alive or failures),
+                answer_age=age,
+            )
 
         return doubts

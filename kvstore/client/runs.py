@@ -123,7 +123,8 @@ def own_numbers(ops: list[Operation], first: int) -> list[int]:
     numbers = []
     for op in ops:
         numbers.append(first)
-        first += type(op) not in READS
+        if type(op) not in READS:
+            first += 1
     return numbers
 
 
@@ -152,7 +153,8 @@ def chunks(group: list[int], ops: list[Operation], size_bytes: int) -> list[list
         size = _OPERATION_OVERHEAD_BYTES + operation_bytes(ops[index])
         if chunk and (filled + size > room or len(chunk) == REQUEST_OPERATIONS_MAX):
             chunks.append(chunk)
-            chunk, filled = [], 0
+            chunk = []
+            filled = 0
         chunk.append(index)
         filled += size
     chunks.append(chunk)

@@ -259,7 +259,8 @@ class Walk:
         keys: list[bytes] = []
         records: list[bytes] = []
         yield from self._begin(deadline)
-        begin, self._next_key = self._place, self._prefix
+        begin = self._place
+        self._next_key = self._prefix
         assert self._end is not None
         stop = min(self._end, begin.slot + slots_max)
         halftime = (self._core.now() + deadline) / 2
@@ -311,15 +312,18 @@ class Walk:
         Raises:
             Unavailable: a slot did not answer. The keys of the slots before it were appended.
         """
-        first, after = self._place.slot, self._place.after
+        first = self._place.slot
+        after = self._place.after
         ahead = filterfalse(self._empty.__contains__, range(first, stop))
         slots = list(islice(ahead, self._window))
         if not slots:
             self._place = ScanPlace(stop, b"")
             return
         limit = min(room, max(SLOT_KEYS_MIN, 2 * WINDOW_KEYS // len(slots)), SCAN_PAGE_KEYS_MAX)
-        what = limit, self._values
-        ops = [Scan(slot, self._prefix, after if slot == first else b"", *what) for slot in slots]
+        ops = [
+            Scan(slot, self._prefix, after if slot == first else b"", limit, self._values)
+            for slot in slots
+        ]
         if self._within != UNBOUNDED:
             ops = [scan_within(op, *self._within) for op in ops]
         outcomes = yield from self._ask(deadline, stop, ops)
@@ -332,22 +336,27 @@ class Walk:
                     return
                 self._skip(slot, page)
                 continue
-            found, fits = page.keys, room - taken
+            found = page.keys
+            fits = room - taken
             keys += found[:fits]
             records += page.records[:fits]
             taken += min(len(found), fits)
             size += sum(map(len, page.records))
-            used += bool(found)
+            if found:
+                used += 1
             if page.more or len(found) > fits:
-                self._place = ScanPlace(slot, found[:fits][-1] if found[:fits] else op.after)
+                returned = found[:fits]
+                self._place = ScanPlace(slot, returned[-1] if returned else op.after)
                 break
             self._place = ScanPlace(slot + 1, b"")
         walked = len({*slots[: slots.index(slot) + 1]} - self._empty)
         full = self._full + max(taken / WINDOW_KEYS, size / WINDOW_BYTES)
         if self._place.slot == slots[0]:  # while this slot has more, pages of others are wasted
-            self._window, self._full = 1, full
+            self._window = 1
+            self._full = full
         else:
-            self._window, self._full = _next_window(walked, used, full), 0.0
+            self._window = _next_window(walked, used, full)
+            self._full = 0.0
 
     def _ask(self, deadline: float, stop: int, ops: list[Scan]) -> Flow[list[Outcome]]:
         """Send the scan requests ``ops``, and return their outcomes.
@@ -356,7 +365,8 @@ class Walk:
         the scan can skip those slots.
         """
         searches = [] if self._has_searched else self._searches(stop)
-        self._has_searched, both = True, [*ops, *searches]
+        self._has_searched = True
+        both = [*ops, *searches]
         outcomes = yield from self._core.execute([*both], [op.slot for op in both], deadline)
         for search, page in zip(searches, outcomes[len(ops) :], strict=True):
             if type(page) is Page:
@@ -366,8 +376,11 @@ class Walk:
     def _searches(self, stop: int) -> list[Scan]:
         """Build the requests that ask each primary which of its slots have no matching keys."""
         led: defaultdict[str, list[int]] = defaultdict(list)
-        first, primaries = self._place.slot, self._core.table.primaries
-        for slot in range(first, stop) if stop - first > self._window else ():
+        first = self._place.slot
+        primaries = self._core.table.primaries
+        if stop - first <= self._window:  # one window reads all slots anyway
+            return []
+        for slot in range(first, stop):
             led[primaries[slot]].append(slot)
         parts = [
             array("H", slots[at : at + SEARCH_SLOTS_MAX])
@@ -376,8 +389,15 @@ class Walk:
             for at in range(0, len(slots), SEARCH_SLOTS_MAX)
         ]
         return [
-            Scan(p[0], self._prefix, b"", 1 + len(p) // SEARCH_SHARE, False, slots=p.tobytes())
-            for p in parts
+            Scan(
+                slot=part[0],
+                prefix=self._prefix,
+                after=b"",
+                limit=1 + len(part) // SEARCH_SHARE,
+                values=False,
+                slots=part.tobytes(),
+            )
+            for part in parts
         ]
 
     def _skip(self, slot: int, outcome: Outcome) -> None:
@@ -486,7 +506,7 @@ class Pairs:
         if not self._entries:
             with suppress(CorruptValue):
                 return text_keys(keys), values_of(records)
-        page = page_of(keys, records, None, 0.0, partial=True)
+        page = page_of(keys, records, cursor=None, progress=0.0, partial=True)
         self._errors.update(page.errors)
         if self._entries:
             return page.keys, page.entries
@@ -526,7 +546,10 @@ def _next_window(walked: int, used: int, full: float) -> int:
     (128, 480, 8)
     """
     most = max(WINDOW_SLOTS_MIN, WINDOW_GROWTH_MIN * walked, WINDOW_GROWTH_MAX * used)
-    return min(WINDOW_SLOTS_MAX, most, max(1, int(walked / full)) if full else most)
+    if full:
+        slots_to_reach_target = max(1, int(walked / full))
+        most = min(most, slots_to_reach_target)
+    return min(WINDOW_SLOTS_MAX, most)
 
 
 def slots_below(prefix: bytes, slot_count: int) -> range:
@@ -543,7 +566,9 @@ def slots_named(slots: Collection[int]) -> str:
     >>> slots_named([7]), slots_named(range(100, 119))
     ('slot 7', '19 slots (100, 101, 102, 103, 104, ...)')
     """
-    numbers = ", ".join(map(str, sorted(slots)[:5])) + ", ..." * (len(slots) > 5)
+    numbers = ", ".join(map(str, sorted(slots)[:5]))
+    if len(slots) > 5:
+        numbers += ", ..."
     return f"slot {numbers}" if len(slots) == 1 else f"{len(slots):,} slots ({numbers})"
 
 

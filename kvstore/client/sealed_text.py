@@ -26,7 +26,8 @@ def unseal(text: str) -> bytes:
         ValueError, AttributeError: `text` is damaged, or is not a string.
     """
     whole = urlsafe_b64decode(text.encode("ascii") + b"=" * (-len(text) % 4))
-    body, checksum = whole[:-_CHECKSUM_BYTES], whole[-_CHECKSUM_BYTES:]
+    body = whole[:-_CHECKSUM_BYTES]
+    checksum = whole[-_CHECKSUM_BYTES:]
     if crc32(body).to_bytes(_CHECKSUM_BYTES, "big") != checksum:
         raise ValueError("the checksum is wrong")
     return body

@@ -50,14 +50,27 @@ class SystemSlot:
 
     async def call(self, op: Operation, seen: bytes, timeout_ms: int) -> Result:
         """Retry one operation until it succeeds, fails permanently or times out."""
-        number, until_ms = next(self._numbers), self._now_ms() + timeout_ms
-        retry, unknown = False, None
+        number = next(self._numbers)
+        until_ms = self._now_ms() + timeout_ms
+        retry = False
+        unknown = None
         while True:
             left_ms = max(until_ms - self._now_ms(), 1)
-            request = Request(0, self._client, number, retry, left_ms, 0, [op], [seen], system=True)
+            request = Request(
+                id=0,
+                client=self._client,
+                number=number,
+                retry=retry,
+                timeout_ms=left_ms,
+                hops=0,
+                ops=[op],
+                seen=[seen],
+                system=True,
+            )
             (result,) = (await self._submit(request)).results
             if isinstance(result, Stale) and not retry and self._now_ms() < until_ms:
-                number, seen = next(self._numbers), result.position  # R5: not executed
+                number = next(self._numbers)  # R5: nothing was executed, so a new id is safe
+                seen = result.position
                 continue
             if not isinstance(result, Failed):
                 return result

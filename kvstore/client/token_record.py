@@ -117,13 +117,12 @@ async def _submit(
         (reply,) = await transport.exchange([Send(seed, request)], deadline)
         if not isinstance(reply, NotSent):
             reasons.pop(seed, None)
-        if isinstance(reply, Broken | TimedOut):  # a change may have been made
-            return Response(request.id, [Failed(Code.UNKNOWN, reply.detail)], {})
-        if not isinstance(reply, NotSent):
+            if isinstance(reply, Broken | TimedOut):  # a change may have been made
+                return Response(request.id, [Failed(Code.UNKNOWN, reply.detail)], leads={})
             assert isinstance(reply, Response), "the answer to this request"
             return reply
         if reply.is_denied:
             raise AuthError(reply.detail, reason="credentials")
         if not reply.silent or seed not in reasons:
             reasons[seed] = reply.detail
-    return Response(request.id, [Failed(Code.UNAVAILABLE, "; ".join(reasons.values()))], {})
+    return Response(request.id, [Failed(Code.UNAVAILABLE, "; ".join(reasons.values()))], leads={})

@@ -144,11 +144,9 @@ def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool 
         WrongType: with ``must_fit``, the value is an instance of the type but could not be read
             back.
     """
-    return (
-        convert.storable(value, key, must_fit=must_fit)
-        if isinstance(convert, _Converter)
-        else value
-    )
+    if isinstance(convert, _Converter):
+        return convert.storable(value, key, must_fit=must_fit)
+    return value
 
 
 def fitting(value: Any, what: str, convert: Converter | None) -> Any:
@@ -169,7 +167,8 @@ def typed_entry(entry: Entry, key: Key, convert: Converter) -> Entry:
 
 def typed_page(page: ScanPage, convert: Converter, *, partial: bool) -> ScanPage:
     """Convert the values of a page. With `partial`, type errors go into the page's ``errors``."""
-    entries, errors = {}, dict(page.errors)
+    entries = {}
+    errors = dict(page.errors)
     for key, entry in zip(page.keys, page.entries, strict=False):
         try:
             entries[key] = typed_entry(entry, key, convert)

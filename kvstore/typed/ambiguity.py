@@ -127,15 +127,16 @@ def _check_whole(read: Reader, record: Any, stored: Any) -> None:
         return
     cls: Any = type(record)
     for field in fields_of(cls):
-        if not is_same(value := get_field(record, field.name), get_field(copy, field.name)):
-            raise ValueError(
-                f"{_changed(value, get_field(copy, field.name))} - at `$.{field.name}`"
-            )
+        written = get_field(record, field.name)
+        read_back = get_field(copy, field.name)
+        if not is_same(written, read_back):
+            raise ValueError(f"{_changed(written, read_back)} - at `$.{field.name}`")
     raise ValueError("an extra field would come back changed")
 
 
 def _check_value(read: Reader, value: Any, stored: Any) -> None:
-    if not is_same(value, copy := read(stored)):
+    copy = read(stored)
+    if not is_same(value, copy):
         raise ValueError(_changed(value, copy))
 
 
@@ -154,7 +155,8 @@ def _check_fields(checks: list[tuple[Field, Check]], record: Any, stored: Any) -
                 check(get_field(record, field.name), stored[field.stored_name])
             except MISFITS as error:
                 raise ValueError(f"{reason(error)} - at `$.{field.name}`") from None
-    for declared in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+    dataclass_fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+    for declared in dataclass_fields:
         is_skipped = not declared.init and declared.default is dataclasses.MISSING
         if is_skipped and declared.name not in stored and hasattr(record, declared.name):
             raise ValueError(f"Pydantic does not store `{declared.name}`, as it has no default")

@@ -170,11 +170,14 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
 def _default(value: Any, factory: Any) -> Callable[[Any], Any] | None:
     if callable(factory):
         return lambda _: factory()
-    return None if value is dataclasses.MISSING or value is msgspec.NODEFAULT else lambda _: value
+    if value is dataclasses.MISSING or value is msgspec.NODEFAULT:
+        return None
+    return lambda _: value
 
 
 def _attrs_default(attribute: Any) -> Callable[[Any], Any] | None:
-    attr, default = sys.modules["attr"], attribute.default
+    attr = sys.modules["attr"]
+    default = attribute.default
     if isinstance(default, attr.Factory):
         return default.factory if default.takes_self else lambda _: default.factory()
     return None if default is attr.NOTHING else lambda _: default
@@ -203,8 +206,9 @@ def parts_of(kind: Any) -> tuple[Any, ...]:
     """Return an annotation's direct children: its type arguments, or a class's field types."""
     if get_origin(kind) is Annotated:
         return get_args(kind)[:1]
-    if (meant := resolved(kind)) is not kind:
-        return (meant,)
+    underlying = resolved(kind)
+    if underlying is not kind:
+        return (underlying,)
     if has_fields(kind):
         return tuple(field.kind for field in fields_of(kind))
     return () if get_origin(kind) is Literal else tuple(a for a in get_args(kind) if a is not ...)
@@ -338,7 +342,9 @@ def by_name(kind: Any, stored: Any) -> dict[Any, Any]:
     if is_array(cls) and isinstance(stored, list):
         names = [field.stored_name for field in fields_of(kind)]
         tag_field = None if is_named_tuple(cls) else cls.__struct_config__.tag_field
-        return dict(zip(names if tag_field is None else [tag_field, *names], stored, strict=False))
+        if tag_field is not None:
+            names.insert(0, tag_field)
+        return dict(zip(names, stored, strict=False))
     return stored if isinstance(stored, dict) else {}
 
 
@@ -385,11 +391,13 @@ def load_rows(record: Any, parents: tuple[int, ...] = ()) -> None:
         return
     parents = (*parents, id(record))
     if isinstance(record, list | tuple | dict):
-        for item in record.values() if isinstance(record, dict) else record:
+        items = record.values() if isinstance(record, dict) else record
+        for item in items:
             load_rows(item, parents)
     elif is_table(cls):
         state = record._sa_instance_state
-        for name in state.unloaded & cls.model_fields.keys() if state.key else ():
+        unloaded_columns = state.unloaded & cls.model_fields.keys() if state.key else ()
+        for name in unloaded_columns:
             try:
                 getattr(record, name)
             except sys.modules["sqlalchemy.exc"].SQLAlchemyError as error:

@@ -65,7 +65,8 @@ def is_stored_as(value: Any, stored: Any) -> bool:
     if isinstance(value, dict):
         if not isinstance(stored, dict):
             return False
-        value, stored = [*value.items()], [*map(list, stored.items())]
+        value = [*value.items()]
+        stored = [*map(list, stored.items())]
     if isinstance(value, list | tuple | set | frozenset):
         if not isinstance(stored, list) or len(value) != len(stored):
             return False
@@ -127,7 +128,8 @@ def is_instance(value: Any, kind: Any) -> bool:
     The items of containers are checked, but the fields of classes and constraints are not.
     """
     kind = resolved(kind)
-    cls, arguments = class_of(kind), get_args(kind)
+    cls = class_of(kind)
+    arguments = get_args(kind)
     if get_origin(kind) is Annotated:
         return is_instance(value, arguments[0])
     if is_union(kind):

@@ -107,7 +107,8 @@ def _refuse_collections_with_fields(info: Any, seen: set[int]) -> None:
     seen.add(id(info))
     if isinstance(info, DataclassType) and issubclass(get_origin(info.cls) or info.cls, dict | set):
         raise TypeError(f"{info.cls.__name__} has fields and is a dict or a set too")
-    for part in info if isinstance(info, tuple) else msgspec.structs.astuple(info):
+    parts = info if isinstance(info, tuple) else msgspec.structs.astuple(info)
+    for part in parts:
         _refuse_collections_with_fields(part, seen)
 
 

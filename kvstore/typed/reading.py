@@ -106,11 +106,9 @@ def _new_reader(kind: Any, *, in_model: bool) -> Reader:
             if not parts_of(kind) and get_origin(kind) is not Literal:
                 raise
             return _Parts(kind, in_model=False)
-    return (
-        _Checked(kind, library, in_model=in_model)
-        if _needs_check(kind, in_model=in_model)
-        else library
-    )
+    if _needs_check(kind, in_model=in_model):
+        return _Checked(kind, library, in_model=in_model)
+    return library
 
 
 _cached_reader = lru_cache(CLASSES_CACHED)(_new_reader)
@@ -241,18 +239,14 @@ class _Checked:
                 continue
             is_inner = has_inner_hooks or any(map(_misleads_pydantic, walk(field.kind)))
             was_corrected = is_inner and not self._library_agrees(field.kind, exact, packed)
-            if (
-                was_corrected
-                or not field.is_argument
-                or (
-                    form is not None
-                    and not (
-                        is_same(get_field(record, field.name), get_field(read_again(), field.name))
-                        and self._depends_on_stored(record, field, exact, before)
-                    )
-                )
-            ):
+            if was_corrected or not field.is_argument:
                 _restore(record, field, exact)
+            elif form is not None:
+                # A hook that only normalizes the stored value keeps its effect.
+                value = get_field(record, field.name)
+                is_idempotent = is_same(value, get_field(read_again(), field.name))
+                if not (is_idempotent and self._depends_on_stored(record, field, exact, before)):
+                    _restore(record, field, exact)
         return record
 
     def _library_agrees(self, kind: Any, exact: Any, packed: bytes) -> bool:
@@ -278,7 +272,8 @@ class _Checked:
         """
         if field.default is None:
             return True
-        value, default = get_field(record, field.name), field.default(record)
+        value = get_field(record, field.name)
+        default = field.default(record)
         if is_same(exact, default):
             return True
         if is_same(value, default):
@@ -372,7 +367,8 @@ class _Parts:
         return self._read(stored)
 
     def _reader(self, kind: Any) -> Reader:
-        cls, arguments = class_of(kind), get_args(kind)
+        cls = class_of(kind)
+        arguments = get_args(kind)
         if is_union(kind):
             return partial(_read_union, arguments)
         if cls is Literal:
@@ -411,12 +407,16 @@ class _Parts:
         if self._in_model or not constraints:
             return read
         cls = class_of(resolved(kind))
-        outline = (
-            dict if cls in _MAPS else cls if cls in (list, tuple, set, frozenset, dict) else Any
-        )
-        check = msgspec_reader(
-            Annotated[list if outline in (set, frozenset) else outline, *constraints]
-        )
+        container: Any  # the constraints are checked on the container alone, without its items
+        if cls in _MAPS:
+            container = dict
+        elif cls in (set, frozenset):
+            container = list
+        elif cls in (list, tuple, dict):
+            container = cls
+        else:
+            container = Any
+        check = msgspec_reader(Annotated[container, *constraints])
 
         def read_checked(stored: Any) -> Any:
             check(stored)
@@ -433,7 +433,8 @@ def _read_literal(choices: tuple[Any, ...], stored: Any) -> Any:
 
 def _read_members(members: Any, stored: Any, *, in_model: bool) -> tuple[list[Any], list[str]]:
     """Try to convert stored data to each member of a union. Return the results and the errors."""
-    fits, errors = [], []
+    fits = []
+    errors = []
     packed = pack(stored)
     for member in members:
         try:
@@ -483,7 +484,8 @@ def _read_record(kind: Any, fields: list[tuple[Field, Reader]], stored: Any) -> 
     A stored field that ``__post_init__`` overwrites is reset to its stored value.
     """
     cls = class_of(kind)
-    if not isinstance(stored, list if is_array(cls) else dict):
+    stored_class = list if is_array(cls) else dict
+    if not isinstance(stored, stored_class):
         expected = "array" if is_array(cls) else "object"
         raise ValueError(f"Expected `{expected}`, got `{type(stored).__name__}`")
     stored = by_name(kind, stored)

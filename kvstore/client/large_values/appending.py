@@ -29,7 +29,7 @@ from kvstore.cluster.large_values import (
     encode,
     manifest_of,
 )
-from kvstore.cluster.operations import ABSENT, Atomic, Found, Get, Put, PutManifest
+from kvstore.cluster.operations import ABSENT, KEEP_TTL_MS, Atomic, Found, Get, Put, PutManifest
 from kvstore.cluster.placement.slots import slots_of
 from kvstore.cluster.records import record_version
 from kvstore.errors import Unavailable, ValueReplaced, VersionConflict
@@ -92,15 +92,14 @@ class Appending(Writing):
 
     def finish(self, timeout_s: float) -> Flow[str]:
         """Commit the append, and return the version of the value."""
-        added, old = self._added, self._manifest
+        added = self._added
+        old = self._manifest
         if added is not None and not added:
             return self._entry.version
-        if added and old and (new := (yield from self._add(old, added, timeout_s))):
-            key, expect = check_key(self._key), record_version(self._record)
-            options = self._entry.content_type, flows.ttl_ms_of(flows.KEEP), expect
-            put = Atomic([PutManifest(key, msgspec.Raw(encode(new)), *options)])
-            outcome = yield from self._core.execute_one(put, key, self._core.now() + timeout_s)
-            return flows.version_of_put(outcome, self._key)
+        if added and old:
+            new = yield from self._add(old, added, timeout_s)
+            if new is not None:
+                return (yield from self._put_manifest(new, timeout_s))
         if added and SHORT_BYTES < self.size <= PART_BYTES:  # `Writing` would not use parts
             whole = (yield from self._read(0, timeout_s)) + added
             upload = flows.upload_for(self._core, self._key, **self._put)
@@ -108,20 +107,38 @@ class Appending(Writing):
         yield from self._begin_anew(timeout_s)
         return (yield from super().finish(timeout_s))
 
+    def _put_manifest(self, manifest: Manifest, timeout_s: float) -> Flow[str]:
+        """Replace the key's manifest if the key is unchanged, and return the new version."""
+        key = check_key(self._key)
+        put = PutManifest(
+            key,
+            msgspec.Raw(encode(manifest)),
+            content_type=self._entry.content_type,
+            ttl_ms=KEEP_TTL_MS,
+            expect=record_version(self._record),
+        )
+        deadline = self._core.now() + timeout_s
+        outcome = yield from self._core.execute_one(Atomic([put]), key, deadline)
+        return flows.version_of_put(outcome, self._key)
+
     def _add(self, old: Manifest, added: bytearray, timeout_s: float) -> Flow[Manifest | None]:
         """Store appended bytes as new parts of a large value, and return its updated manifest.
 
         Return None if the whole value must be rewritten instead.
         """
         last, filled = divmod(old.size, PART_BYTES)
-        before = old.appended or Appended(last, 0, 0)
+        before = old.appended or Appended(from_part=last, first=0, end=0)
         if before.end >= max(PIECES_MAX, old.size // BYTES_PER_PIECE):
             return None
-        first, data = before.first, bytes(added)
+        first = before.first
+        data = bytes(added)
         if not 0 < before.end - first < PIECES_MAX or filled + len(added) >= PART_BYTES:
-            first, data = before.end, (yield from self._read(last * PART_BYTES, timeout_s)) + data
+            first = before.end
+            data = (yield from self._read(last * PART_BYTES, timeout_s)) + data
         parts = cut(memoryview(data))
-        appended = replace(before, first=first, end=before.end + bool(self.size % PART_BYTES))
+        has_incomplete_part = self.size % PART_BYTES != 0
+        end = before.end + 1 if has_incomplete_part else before.end
+        appended = replace(before, first=first, end=end)
         new = replace(old, size=self.size, sha256=b"", appended=appended)
         keys = [new.keys_of(number)[-1] for number in range(last, last + len(parts))]
         return new if (yield from self._store_once(keys, parts, timeout_s)) else None
@@ -136,7 +153,8 @@ class Appending(Writing):
         """
         core = self._core
         deadline = core.now() + max(timeout_s, STEP_S)
-        slots, size = slots_of(keys, core.table.slot_count), sum(map(len, parts))
+        slots = slots_of(keys, core.table.slot_count)
+        size = sum(map(len, parts))
         pairs = zip(keys, parts, strict=True)
         puts = [Put(key, msgspec.Raw(pack_value(part)), expect=ABSENT) for key, part in pairs]
         yield from core.execute([*puts], slots, deadline, size_bytes=size)
@@ -155,8 +173,11 @@ class Appending(Writing):
             raise Unavailable(f"{self._what}: an earlier write has failed; nothing was written")
         if self._added is None:
             return
-        added, self._added, self._lacks_old_bytes = self._added, None, True
-        old_size, self.size = self.size - len(added), 0
+        self._lacks_old_bytes = True  # first, so that an interrupt cannot lose bytes unnoticed
+        added = self._added
+        self._added = None
+        old_size = self.size - len(added)
+        self.size = 0
         while self.size < old_size:
             yield from super().write((yield from self._read(self.size, timeout_s)), timeout_s)
         yield from super().write(added, timeout_s)

@@ -46,7 +46,8 @@ class AsyncValueReader:
         self._small = b""
         if is_manifest(record):
             content = Content(driver.core, key, record)
-            self._reading, self.size = Reading(content, timeout_s), content.size
+            self._reading = Reading(content, timeout_s)
+            self.size = content.size
         else:
             self._small = bytes_of(self.entry, key)
             self.size = len(self._small)
@@ -97,7 +98,8 @@ class AsyncValueReader:
     async def close(self) -> None:
         """Close the file, and free its cached bytes."""
         self.closed = True
-        self._reading, self._small = None, b""
+        self._reading = None
+        self._small = b""
 
     async def _next(self) -> memoryview:
         """Return the next bytes from the current position; empty at the end of the value."""

@@ -76,8 +76,9 @@ class Content:
             Unavailable: no answer in time.
         """
         size = self.part_bytes
-        first, end = begin // size, min(end, self.size)
-        last = min(-(-end // size), first + WINDOW_PARTS)
+        first = begin // size
+        end = min(end, self.size)
+        last = min((end + size - 1) // size, first + WINDOW_PARTS)
         if begin >= end:
             return []
         if self.now() - self._looked_at >= KEEP_AFTER_S:
@@ -118,7 +119,8 @@ class Content:
 
         A part has several records if it was built by appends.
         """
-        manifest, core = self._manifest, self._core
+        manifest = self._manifest
+        core = self._core
         yield from core.ready(deadline)  # the manifest may have come without a routing table
         of_parts = [manifest.keys_of(number) for number in numbers]
         keys = list(chain.from_iterable(of_parts))
@@ -146,7 +148,8 @@ class Content:
         Raises:
             ValueReplaced: the key was written or removed after such a loss.
         """
-        core, raw_key = self._core, check_key(self._key)
+        core = self._core
+        raw_key = check_key(self._key)
         now = yield from core.execute_one(Get(raw_key), raw_key, deadline)
         if type(now) is Found:
             era = _era_of(now.record)
@@ -238,7 +241,8 @@ class Reading:
         if not 0 <= number - self._first < len(self._parts):
             goes_on = number == self._first + len(self._parts)
             self._count = min(2 * self._count, WINDOW_PARTS) if goes_on else 1
-            self._first, self._parts = number, []
+            self._parts = []  # first, so that an interrupt cannot leave parts under a wrong number
+            self._first = number
             end = (number + self._count) * size
             deadline = self.content.now() + self._timeout_s
             self._parts = yield from self.content.read(number * size, end, deadline)

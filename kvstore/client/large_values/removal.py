@@ -35,8 +35,10 @@ def delete_upload(
     """
     if upload.state is State.PUBLISHED:
         found = yield from core.execute_one(Get(upload.key), upload.key, deadline)
-        refers = type(found) is Found and manifest_of(found.record)
-        if type(found) not in (Found, Absent) or (refers and refers.upload == upload_id):
+        if type(found) not in (Found, Absent):
+            return
+        manifest = manifest_of(found.record) if type(found) is Found else None
+        if manifest is not None and manifest.upload == upload_id:
             return
     key = upload_key(upload_id)
     yield from core.execute_one(Delete(key, version), key, deadline)

@@ -71,9 +71,11 @@ def reserve(
     while True:
         found = yield from core.execute_one(Get(RESERVATIONS), RESERVATIONS, deadline)
         if type(found) is Found:
-            version, listed = record_version(found.record), _decode_list(found.record)
+            version = record_version(found.record)
+            listed = _decode_list(found.record)
         elif type(found) is Absent:
-            version, listed = ABSENT, []
+            version = ABSENT
+            listed = []
         else:
             return 0
         now_ms = time.time_ns() // 1_000_000

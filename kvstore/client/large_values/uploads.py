@@ -76,6 +76,7 @@ ABANDON_S: Final = 1.0
 """Timeout for telling the nodes that an upload was abandoned. Otherwise they notice it later."""
 
 _AGAIN_S: Final = 0.1
+"""Delay before parts that could not be stored are sent again."""
 
 
 class Upload:
@@ -162,7 +163,8 @@ class Upload:
         record = decode_upload(decode_record(found.record).value)
         if record != UploadRecord(self._key, State.OPEN):
             return False
-        self._id, self._record_version = upload.encode(), record_version(found.record)
+        self._id = upload.encode()
+        self._record_version = record_version(found.record)
         self._parts = int(parts)
         self.size = self._parts * PART_BYTES
         yield from self._check_room(size, deadline)
@@ -193,7 +195,8 @@ class Upload:
         Raises:
             Unavailable: the parts could not be stored in time; the key is unchanged.
         """
-        size, begun = sum(map(len, parts)), self.now()
+        size = sum(map(len, parts))
+        begun = self.now()
         deadline = max(deadline, begun + STEP_S)
         self._check_size(self.size + size)
         count = self._core.table.slot_count
@@ -244,8 +247,8 @@ class Upload:
         """
         deadline = max(deadline, self.now() + STEP_S)
         manifest = msgspec.Raw(encode(Manifest(self._id, self.size, PART_BYTES, sha256)))
-        options = self._content_type, self._ttl_ms, self._expect
-        batch = Atomic([PutManifest(self._key, manifest, *options), self._record(State.PUBLISHED)])
+        put = PutManifest(self._key, manifest, self._content_type, self._ttl_ms, self._expect)
+        batch = Atomic([put, self._record(State.PUBLISHED)])
         outcome = yield from self._execute(batch, deadline)
         if type(outcome) is Done:
             yield from self._reserve(0, deadline)
@@ -275,7 +278,8 @@ class Upload:
 
     def _check_room(self, size: int, deadline: float) -> Flow[None]:
         """Reserve disk space for the upload, or raise `DiskFull` before any parts are sent."""
-        left, needed = size - self.size, 0
+        left = size - self.size
+        needed = 0
         if left <= WINDOW_BYTES:  # a small upload fails early enough if the disks are full
             return
         yield from self._core.refresh(deadline)
@@ -307,7 +311,8 @@ class Upload:
             current = b""
         else:
             raise self._failure(found)
-        if not (current if expect == PRESENT else current == expect):
+        is_met = bool(current) if expect == PRESENT else current == expect
+        if not is_met:
             refuse(Conflict(current), self._what)
 
     def _renew(self, deadline: float) -> Flow[None]:
@@ -325,7 +330,8 @@ class Upload:
             raise self._failure(outcome)
         if self._record_version != ABSENT:
             yield from self._reserve(self._expected_size - self.size, deadline)
-        self._record_version, self._renewed_at = outcome.version, now
+        self._record_version = outcome.version
+        self._renewed_at = now
 
     def _record(self, state: State) -> Put:
         """Build the put of the upload record, conditional on the version that was last written."""

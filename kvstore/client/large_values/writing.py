@@ -136,14 +136,19 @@ class Writing:
         """
         deadline = self._core.now() + timeout_s
         if (yield from self._new.resume(token, deadline, self._expected_size)):
-            self._upload, self.size = self._new, self._new.size
-            digest, count = self._digest, 0  # the hash state is lost: hash the stored parts
-            while digest is not None and (
-                parts := (yield from self._new.stored(count, self._core.now() + timeout_s))
-            ):
-                for part in parts:
-                    digest.update(part)
-                count += len(parts)
+            self._upload = self._new
+            self.size = self._new.size
+            yield from self._hash_stored_parts(timeout_s)
+
+    def _hash_stored_parts(self, timeout_s: float) -> Flow[None]:
+        """Rebuild the SHA-256 state of a resumed upload, by reading its stored parts."""
+        if self._digest is None:
+            return
+        count = 0
+        while parts := (yield from self._new.stored(count, self._core.now() + timeout_s)):
+            for part in parts:
+                self._digest.update(part)
+            count += len(parts)
 
     def finish(self, timeout_s: float) -> Flow[str]:
         """Make what was written the value of the key; returns its version.

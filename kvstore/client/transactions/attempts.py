@@ -370,7 +370,7 @@ class Attempt:
         if key in self._keys:
             return
         tag = _tag_of(key)
-        is_across_tags = len(self._tags) + (tag not in self._tags) > 1
+        is_across_tags = not self._tags.issubset({tag})
         keys_max = TRANSACTION_KEYS_MAX if is_across_tags else ATOMIC_WRITES_MAX
         is_too_many = len(self._keys) >= keys_max
         is_unwanted = is_across_tags and self._keeps_one_tag
@@ -412,14 +412,17 @@ class Attempt:
 
     def _read_and_validate(self, keys: list[bytes]) -> Flow[Records]:
         new = yield from read_records(self._core, self._deadline, keys)
-        versions, newest = self._versions_by_slot(new), self._newest
+        versions = self._versions_by_slot(new)
+        newest = self._newest
         if all(ABSENT < version <= newest.get(slot, ABSENT) for slot, version in versions):
             return new
         marks_time = len(new) == 1 and None not in self.reads.values()
         others = self.reads if marks_time else self.reads | new
         needs_many_locks = None in others.values() and len(self._slots(others)) > _CHECKED_SLOTS_MAX
-        if needs_many_locks and (paused := (yield from self._read_paused(keys))):
-            return paused
+        if needs_many_locks:
+            paused = yield from self._read_paused(keys)
+            if paused:
+                return paused
         if others and not (yield from self._still_hold(others)):
             raise self._failed_validation()
         return new

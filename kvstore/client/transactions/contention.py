@@ -104,7 +104,8 @@ class Attempts:
                 if turn and attempt.is_outdated_by(turn):
                     attempt.changed = turn.key
                     return False
-        self._turn, turn = None, self._turn
+        turn = self._turn
+        self._turn = None
         is_done = yield from attempt.commit()
         if is_done:
             self._place.committed = frozenset(attempt.writes)
@@ -120,7 +121,8 @@ class Attempts:
         The node then serves the next waiting client. If the release fails, that client only waits
         longer.
         """
-        turn, self._turn = self._turn, None
+        turn = self._turn
+        self._turn = None
         if turn is not None:
             until = min(self._deadline, self._core.now() + flows.UPDATE_TURN_MS_MIN / 1_000)
             yield from self._core.execute_one(Atomic([turn]), turn.key, until)
@@ -130,23 +132,30 @@ class Attempts:
         if self._place.attempt is not None:
             self._place.attempt.end()
         self._line.leave(self._place)
-        if key := self._asking or (self._turn and self._turn.key):
+        key = self._asking
+        if key is None and self._turn is not None:
+            key = self._turn.key
+        if key is not None:
             # Let the next caller commit without a turn. Otherwise it would wait at the node for
             # this abandoned turn, which its commit ends.
             self._shared.forget(key)
 
     def _prepare_retry(self, last: Attempt) -> Flow[None]:
-        if key := last.refused_key or min(self._spoiled & last.spoiled, default=None):
+        spoiled_twice = self._spoiled & last.spoiled
+        key = last.refused_key or min(spoiled_twice, default=None)
+        if key:
             yield from self.end_turn()
             raise _conflicts_with_itself(last, key)
-        if (outer := last.changed_outer) and not outer.is_over:
+        outer = last.changed_outer
+        if outer is not None and not outer.is_over:
             yield from self.end_turn()
             # The outer retry will restart this transaction, so pass its conflict history on.
             outer.spoiled |= last.spoiled
             outer.has_stopped_joining |= last.has_stopped_joining
             raise outer.drop("an inner transaction that has used it must run again")
         self._spoiled |= last.spoiled
-        self._failed_validations += last.has_failed_validation
+        if last.has_failed_validation:
+            self._failed_validations += 1
         pause = self.conflicts.pause(last.what)
         if last.has_stopped_joining:
             self._allows_joining = False
@@ -168,11 +177,12 @@ class Attempts:
         """
         if self._is_nested:
             return False
-        place, is_outdated = self._place, False
+        place = self._place
+        is_outdated = False
         place.expires_at = self._deadline
         self._line.enter(place, attempt.reads, attempt.writes)
         stall_s = self._stall_s
-        check_seconds = min(RUN_S_MAX, stall_s / 4)  # stalls are found by polling
+        poll_s = min(RUN_S_MAX, stall_s / 4)  # stalls are found by polling
         while True:
             now = self._core.now()
             ahead = self._line.ahead_of(place, now, stall_s=stall_s)
@@ -182,7 +192,7 @@ class Attempts:
                 raise self._too_busy(attempt)
             self._has_waited = True
             yield from self.end_turn()
-            seconds = min(ahead.expires_at - now, self._deadline - now, check_seconds)
+            seconds = min(ahead.expires_at - now, self._deadline - now, poll_s)
             yield Pause(seconds, until=ahead.left)
             is_outdated = is_outdated or not ahead.committed.isdisjoint(attempt.reads)
         place.expires_at = self._core.now() + RUN_S_MAX
@@ -195,14 +205,16 @@ class Attempts:
             return
         needed_ms = max(flows.UPDATE_TURN_MS_MIN, int(2_000 * self._run_s))
         self._turn_ms = min(max(needed_ms, 2 * self._turn_ms), int(1_000 * RUN_S_MAX))
-        self._place.expires_at, self._asking = until, key
+        self._place.expires_at = until
+        self._asking = key
         try:
             read = Get(key, turn_ms=self._turn_ms)
             outcome = yield from attempt.request(self._core.execute_one(read, key, until))
         finally:
             self._place.expires_at = self._core.now() + RUN_S_MAX
         record = flows.record_of(outcome, text_key(key))
-        self._turn, self._asking = Check(key, version_of(record)), None
+        self._turn = Check(key, version_of(record))
+        self._asking = None
 
     @staticmethod
     def _too_busy(attempt: Attempt) -> DeadlineExceeded:

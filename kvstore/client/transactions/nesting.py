@@ -66,7 +66,8 @@ def note_writes(core: ClientCore, ops: Sequence[Operation], results: Sequence[Re
     for attempt in enclosing(core):
         for op, result in zip(ops, results, strict=True):
             if isinstance(result, Done | Deleted | Number):
-                for write in op.writes if isinstance(op, Atomic) else (op,):
+                writes = op.writes if isinstance(op, Atomic) else (op,)
+                for write in writes:
                     if not isinstance(write, Check):
                         key = write.key  # type: ignore[union-attr]
                         attempt.root.note_outside_write(key, deletes=isinstance(write, Delete))

@@ -54,7 +54,8 @@ def read_paused(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[Re
 def read_records(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[Records]:
     """Read the records of the keys, without checking that they form a consistent snapshot."""
     yield from core.ready(deadline)
-    slots, size = slots_of(keys, core.table.slot_count), sum(map(len, keys))
+    slots = slots_of(keys, core.table.slot_count)
+    size = sum(map(len, keys))
     outcomes = yield from core.execute([*map(Get, keys)], slots, deadline, size_bytes=size)
     return {
         key: flows.record_of(outcome, text_key(key))

@@ -101,8 +101,10 @@ def transact(
     core = driver.core
     if tx is not None and not (isinstance(tx, Transaction) and tx._driver is driver):
         raise BadRequest("tx must be what `transact` of the same client has passed to a function")
-    if operation_id is not None and _send(driver, has_committed(core, deadline, operation_id)):
-        return None
+    if operation_id is not None:
+        is_committed = _send(driver, has_committed(core, deadline, operation_id))
+        if is_committed:
+            return None
     try:
         if tx is not None:
             check_middle(tx._attempt)
@@ -206,7 +208,8 @@ def _join(
             run: _Run[T] = _Run()
             run.call(driver, function, attempt)
         else:
-            (alone, run), earlier = earlier, None
+            (alone, run) = earlier
+            earlier = None
             if not _send(driver, attempt.adopt(alone)):
                 continue
         if run.error is None:

@@ -48,5 +48,6 @@ async def dial_async(
 
             sock = await start_connection(places, happy_eyeballs_delay=NEXT_ADDRESS_S)
             return await loop.create_connection(make, sock=sock, ssl=context, server_hostname=name)
-        host = str(places[0][4][0])
+        *_, socket_address = places[0]
+        host = str(socket_address[0])
     return await loop.create_connection(make, host, port, ssl=context, server_hostname=name)

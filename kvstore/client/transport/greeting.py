@@ -71,13 +71,22 @@ class Greeting:
 
     def first_bytes(self) -> bytes:
         """Return the bytes that the connecting side sends first."""
-        hello = Hello(PROTOCOL_VERSION, "client", self.cluster_id, "", 0, "", self._token)
+        hello = Hello(
+            version=PROTOCOL_VERSION,
+            role="client",
+            cluster_id=self.cluster_id,
+            cluster_name="",
+            node=0,
+            name="",
+            token=self._token,
+        )
         return MAGIC + encode_frame(hello)
 
     def feed(self, data: bytes) -> str | None:
         """Process bytes from the node. Return an error message if the handshake failed."""
         refusal = self._read(data)
-        self.has_failed |= refusal is not None
+        if refusal is not None:
+            self.has_failed = True
         return refusal
 
     def _read(self, data: bytes) -> str | None:

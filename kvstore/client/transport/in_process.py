@@ -76,7 +76,7 @@ class LocalLink:
 
     def refuse(self, reason: str, detail: str, *, kind: str = "") -> None:
         """Tell the client that the node has ended its subscription to key changes, and why."""
-        self._receiver.receive(LinkLost(reason, detail), 0)
+        self._receiver.receive(LinkLost(reason, detail), size_bytes=0)
 
     def abort(self, reason: str) -> None:
         """Do nothing: there is no connection to break."""
@@ -84,7 +84,9 @@ class LocalLink:
     def send_frame(self, frame: Watch | RouteQuery) -> None:
         """Pass a client's subscription request or routing query to the node in this process."""
         if isinstance(frame, RouteQuery):
-            self._receiver.receive(self._node.routes(frame.id, frame.source, frame.since), 0)
+            self._receiver.receive(
+                self._node.routes(frame.id, frame.source, frame.since), size_bytes=0
+            )
         else:
             self._node.watching.subscribe(self, frame)
 

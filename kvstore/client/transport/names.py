@@ -117,8 +117,9 @@ def _shared_lookup(host: str, port: int) -> _Lookup:
     try:
         lookup = _lookups.setdefault((host, port), new)
         if lookup is new:
-            name, arguments = f"resolve {host}", (host, port, new)
-            threading.Thread(target=_look_up, args=arguments, name=name, daemon=True).start()
+            threading.Thread(
+                target=_look_up, args=(host, port, new), name=f"resolve {host}", daemon=True
+            ).start()
     except BaseException:
         new.until = -inf  # its thread may not run, so later callers must not wait for it
         raise

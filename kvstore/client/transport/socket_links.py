@@ -186,8 +186,7 @@ class SocketLinks:
         link = self._links.get(address)
         if link is None:
             try:
-                seconds, context = self._connect_timeout, self._context
-                link = _Link(Connecting(address, self._greet, seconds, context))
+                link = _Link(Connecting(address, self._greet, self._connect_timeout, self._context))
             except OSError as error:
                 pass_on_time_limit(error)
                 return LinkLost("", f"{address}: {reason_of(error)}")

@@ -212,8 +212,10 @@ class SocketTransport:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the settings; the copy makes connections of its own."""
-        seconds, credentials = self._connect_timeout, self._credentials
-        return partial(SocketTransport, connect_timeout=seconds, credentials=credentials), ()
+        make = partial(
+            SocketTransport, connect_timeout=self._connect_timeout, credentials=self._credentials
+        )
+        return make, ()
 
     def _start(self) -> None:
         self._pools: dict[str, _Pool] = {}
@@ -261,7 +263,8 @@ class SocketTransport:
         pool = self._pools.get(address)
         if pool is None or not pool.idle:
             return None
-        loan, reply = _Loan(pool), None
+        loan = _Loan(pool)
+        reply = None
         try:
             if pool.permits.acquire(loan, 0.0):
                 loan.connection = self._take_idle(pool)
@@ -297,7 +300,8 @@ class SocketTransport:
                         unused.pop().sock.close()
 
     def _exchange_late(self, sends: list[Send], deadline: float) -> list[Reply]:
-        late, ticket = self._pool(sends[0].address).late_answers, object()
+        late = self._pool(sends[0].address).late_answers
+        ticket = object()
         # Not inside the `try`: on Python 3.13.0 its handler misses an interrupt of a comprehension.
         at_once = [Send(send.address, send.frame) for send in sends]
         replies: list[Reply] = [NotSent("other callers in this process came first")] * len(sends)
@@ -337,7 +341,8 @@ class SocketTransport:
                 lacking[address] = pool  # connecting takes time, so it comes after the sending
             else:
                 _send(loan.connection, indices, sends, replies)
-        for address, connected in self._connect(lacking, deadline) if lacking else ():
+        new_connections = self._connect(lacking, deadline) if lacking else ()
+        for address, connected in new_connections:
             if isinstance(connected, NotSent):
                 _file(by_address[address], replies, connected)
             else:
@@ -376,7 +381,8 @@ class SocketTransport:
 
         A slow connection attempt is left in the pool, for the next exchange to continue.
         """
-        begun, coming = monotonic(), dict[str, Connecting]()
+        begun = monotonic()
+        coming: dict[str, Connecting] = {}
         try:
             for address, pool in pools.items():
                 try:
@@ -412,8 +418,8 @@ class SocketTransport:
         """Resume an unfinished connection attempt from the pool, or start a new attempt."""
         with suppress(IndexError):
             return pool.coming.pop()
-        seconds, context = self._connect_timeout, self._credentials.context
-        connecting = Connecting(address, self._greet, seconds, context)
+        context = self._credentials.context
+        connecting = Connecting(address, self._greet, self._connect_timeout, context)
         self._connections.add(ref(connecting, self._connections.discard))
         return connecting
 
@@ -429,7 +435,8 @@ class SocketTransport:
                 return NotSent(f"{address}: {problem}", of_credentials=True)
             return failure
         except RefusedByNode as error:
-            greeting, detail = error.greeting, f"{address}: {error}"
+            greeting = error.greeting
+            detail = f"{address}: {error}"
             return NotSent(detail, greeting.is_final, of_credentials=greeting.is_denied)
         greeting = connecting.greeting
         self._cluster_id = greeting.cluster_id
@@ -444,7 +451,8 @@ class SocketTransport:
         Also releases the loan's permit, which counts against the pool's connection limit.
         This is idempotent.
         """
-        pool, connection = loan.pool, loan.connection
+        pool = loan.pool
+        connection = loan.connection
         loan.connection = None
         if connection is None:
             pass
@@ -555,8 +563,8 @@ def _converse(connections: list[_Connection], replies: list[Reply | None], deadl
                 poller.unregister(descriptor)
                 del by_descriptor[descriptor]
                 detail = f"{connection.address} did not answer in time"
-                unsent = NotSent(detail) if not connection.sent_bytes else TimedOut(detail)
-                _file(connection.waiting.values(), replies, unsent)
+                failure = TimedOut(detail) if connection.sent_bytes else NotSent(detail)
+                _file(connection.waiting.values(), replies, failure)
 
 
 def _events(connection: _Connection) -> int:
@@ -580,9 +588,12 @@ def _fail(
 def _failure(address: str, error: OSError) -> NotSent:
     """Convert the error of a connection attempt into a `NotSent` reply."""
     pass_on_time_limit(error)
-    silent, of_credentials = isinstance(error, TimeoutError), is_certificate_error(error)
-    permanent = isinstance(error, CannotShare)
-    return NotSent(f"{address}: {reason_of(error)}", permanent, silent, of_credentials)
+    return NotSent(
+        f"{address}: {reason_of(error)}",
+        permanent=isinstance(error, CannotShare),
+        silent=isinstance(error, TimeoutError),
+        of_credentials=is_certificate_error(error),
+    )
 
 
 def _file(indices: Iterable[int], replies: list[Reply | None], failure: Failure) -> None:

@@ -100,9 +100,10 @@ class StreamLinks:
                     await self._filled.wait()
             except TimeoutError:
                 pass
-        arrivals, self._inbox = self._inbox, []
-        for address, word in arrivals:
-            if isinstance(word, LinkLost):
+        arrivals = self._inbox
+        self._inbox = []
+        for address, arrival in arrivals:
+            if isinstance(arrival, LinkLost):
                 self._drop(address)
         for receiver in self.receivers.values():
             receiver.unread_bytes = 0
@@ -135,7 +136,8 @@ class StreamLinks:
         receiver = self.receivers.pop(address, None)
         opening = self._opening.pop(address, None)
         if opening is not None:
-            opening[0].cancel()
+            task, _ = opening
+            task.cancel()
         if receiver is not None and receiver.link is not None:
             receiver.link.close("the watch ended")
             receiver.link = None  # break the reference cycle: the collector rarely runs
@@ -145,7 +147,8 @@ class StreamLinks:
         if receiver is not None and receiver.link is not None:
             receiver.link.send_frame(frame)
         elif address in self._opening:
-            self._opening[address][1].append(frame)
+            _, unsent_frames = self._opening[address]
+            unsent_frames.append(frame)
         else:
             receiver = self.receivers[address] = Receiver(self, address)
             task = asyncio.get_running_loop().create_task(self._make(address, receiver))
@@ -159,7 +162,7 @@ class StreamLinks:
             return
         _, frames = self._opening.pop(address)
         if isinstance(opened, LinkLost):
-            receiver.receive(opened, 0)
+            receiver.receive(opened, size_bytes=0)
             return
         receiver.link = opened
         if self._paused:

@@ -161,7 +161,7 @@ class _Connection(asyncio.Protocol):
             receiver.receive(frame, self._received_bytes)
             self._received_bytes = 0
         elif isinstance(frame, Refused):
-            receiver.receive(LinkLost.ended_by(frame), 0)
+            receiver.receive(LinkLost.ended_by(frame), size_bytes=0)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._give_up(self.lost or (str(exc) if exc else "closed by the node"))
@@ -199,7 +199,8 @@ class _Connection(asyncio.Protocol):
         if type(frame) is PausedRead and not self._greeting.knows_transactions:
             future.set_result(NO_PAUSED_READS)
             return future
-        data, now = encode_frame(frame), self._now()
+        data = encode_frame(frame)
+        now = self._now()
         limit = deadline
         if is_attempt:
             limit = min(deadline, now + answer_s(frame, self._way_s))
@@ -234,7 +235,8 @@ class _Connection(asyncio.Protocol):
                 each.answer.set_result(TimedOut(f"{self._address} did not answer in time"))
         if self._heard_at >= self._unheard_since:
             self._unheard_since = inf
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         if now - self._unheard_since >= SILENCE_S and not moves:
             self.close("no answer")
             if self._on_silence is not None:
@@ -244,10 +246,12 @@ class _Connection(asyncio.Protocol):
 
     def _moves(self, now: float) -> bool:
         """Whether a partly sent or partly received frame is making progress."""
-        transport, unsent = self._transport, 0
+        transport = self._transport
+        unsent = 0
         if transport is not None and (peer := transport.get_extra_info("socket")) is not None:
             unsent = transport.get_write_buffer_size() + unsent_bytes(peer)
-        is_sending, self._unsent_bytes = unsent != self._unsent_bytes, unsent
+        is_sending = unsent != self._unsent_bytes
+        self._unsent_bytes = unsent
         return is_sending or (bool(self._decoder.buffer) and now - self._heard_at < STILL_S)
 
     def drop_if_unheard(self, since: float) -> None:
@@ -298,7 +302,8 @@ class _Connection(asyncio.Protocol):
             self._loop.call_soon_threadsafe(self.close, why)
 
     def _flush(self) -> None:
-        out, self._out = self._out, []
+        out = self._out
+        self._out = []
         if self._transport is not None and not self.lost:
             self._transport.write(out[0] if len(out) == 1 else b"".join(out))
 
@@ -306,13 +311,15 @@ class _Connection(asyncio.Protocol):
         self.lost = self.lost or why
         self.resume_writing()
         if self._receiver is not None and self.welcome.done():
-            self._receiver.receive(LinkLost("", self.lost), 0)
+            self._receiver.receive(LinkLost("", self.lost), size_bytes=0)
         if not self.welcome.done():
             self.welcome.set_result(f"{why} during the handshake")
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         for each in waiting.values():
             if not each.answer.done():
                 each.answer.set_result(Broken(f"{self._address}: {self.lost}", self._refused))
@@ -359,18 +366,22 @@ class StreamTransport:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the settings; the copy makes connections of its own."""
-        seconds, credentials = self._connect_timeout, self._credentials
-        return partial(StreamTransport, connect_timeout=seconds, credentials=credentials), ()
+        make = partial(
+            StreamTransport, connect_timeout=self._connect_timeout, credentials=self._credentials
+        )
+        return make, ()
 
     async def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
         """See `kvstore.client.exchange.AsyncTransport`."""
         if self._free_permits:
             self._free_permits -= 1
-        elif (permit := await self._permit(sends, deadline)) is None:
-            detail = f"this client has {self._in_flight_max:,} calls under way, the most at a time"
-            return [NotSent(detail)] * len(sends)
         else:
-            sends, deadline = permit
+            adjusted = await self._permit(sends, deadline)
+            if adjusted is None:
+                limit = self._in_flight_max
+                detail = f"this client has {limit:,} calls under way, the most at a time"
+                return [NotSent(detail)] * len(sends)
+            sends, deadline = adjusted
         try:
             if len(sends) == 1:
                 return [await self._deliver(sends[0], deadline)]
@@ -384,7 +395,7 @@ class StreamTransport:
         finally:
             if self._queue:
                 self._end_permit()
-            else:
+            else:  # the usual case, without a Python call
                 self._free_permits += 1
 
     async def ask(self, address: str, request: Request, deadline: float) -> Reply | None:
@@ -402,7 +413,7 @@ class StreamTransport:
         finally:
             if self._queue:
                 self._end_permit()
-            else:
+            else:  # the usual case, without a Python call
                 self._free_permits += 1
 
     def _end_permit(self) -> None:

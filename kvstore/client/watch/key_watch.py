@@ -22,7 +22,7 @@ class _KeySession(WatchSession):
     """A watch session on a prefix that covers only the slots of the given keys."""
 
     def __init__(self, core: ClientCore, prefix: str, keys: list[str]) -> None:
-        super().__init__(core, check_key(prefix), None)
+        super().__init__(core, check_key(prefix), resume=None)
         self._keys = [check_key(key) for key in keys]
 
     def _open(self) -> None:
@@ -51,6 +51,6 @@ class AsyncKeyWatch(AsyncWatch):
     def __init__(self, client: AsyncClient, prefix: str, keys: list[str]) -> None:
         driver = client._driver
         super().__init__(
-            _KeySession(driver.core, prefix, keys), driver.transport, driver.deadline, None
+            _KeySession(driver.core, prefix, keys), driver.transport, driver.deadline, timeout=None
         )
         driver._watches.add(self)

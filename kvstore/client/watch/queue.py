@@ -96,7 +96,8 @@ class WatchQueue:
         place = decode_token(token, prefix, cluster_id, slot_count)
         if (place.first, len(place.sequences)) != (self.first, len(self.delivered)):
             raise BadRequest("the token is of a watch over other slots")
-        self.delivered, self._parts = place.sequences, place.parts
+        self.delivered = place.sequences
+        self._parts = place.parts
 
     def token(self, prefix: bytes, cluster_id: str, slot_count: int) -> str:
         """Return a token that resumes the watch after the delivered events.

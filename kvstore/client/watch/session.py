@@ -23,6 +23,7 @@ from collections.abc import Generator
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvstore.backoff import backoff_s
 from kvstore.client.exchange import LinkLost, Listen, Step
 from kvstore.client.routing import NOBODY
 from kvstore.client.scanning import slots_below, slots_named
@@ -55,8 +56,9 @@ SILENCE_S: Final = 3.0
 """Seconds without data after which a watch's connection counts as failed. A node sends a heartbeat
 every second (`kvstore.node.watching.HEARTBEAT_MS`)."""
 
-PAUSE_S: Final = (0.004, 3.0)
-"""Initial and maximum backoff, in seconds, before subscribing to a slot again."""
+BACKOFF_S_MIN: Final = 0.004
+"""Initial backoff, in seconds, before subscribing to a slot again."""
+BACKOFF_S_MAX: Final = 3.0
 
 ROUTES_S: Final = 1.0
 """Seconds between requests for the routing table while some slots are not being watched."""
@@ -88,7 +90,7 @@ class WatchSession:
         self.core = core
         self._skips = skips
         self.slot_count = 0
-        self.queue = WatchQueue(0, 0)
+        self.queue = WatchQueue(first=0, slots=0)
         self._prefix = prefix
         self._resume = resume
         self._error: KVError | None = None
@@ -115,8 +117,6 @@ class WatchSession:
         self._fetched: dict[int, dict[bytes, int]] = {}
         """For each slot, the keys in its fetched state, with the sequence that wrote each key."""
 
-    # -- what the caller sees ----------------------------------------------------------------
-
     def begin(self, deadline: float) -> WatchFlow[None]:
         """Begin the watch; returns when every slot is watched.
 
@@ -131,7 +131,7 @@ class WatchSession:
             self._open()
         while self._unstarted and self._error is None:
             if self._full:
-                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", PAUSE_S[1])
+                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", BACKOFF_S_MAX)
             until = deadline
             if self._skips and self.core.now() >= deadline:
                 if self._begin_without_the_rest():
@@ -200,10 +200,9 @@ class WatchSession:
             raise BadRequest("this watch has not begun, so it has no token yet")
         return self.queue.token(self._prefix, self.core.table.cluster_id, self.slot_count)
 
-    # -- links -------------------------------------------------------------------------------
-
     def _open(self) -> None:
-        table, now = self.core.table, self.core.now()
+        table = self.core.table
+        now = self.core.now()
         self.slot_count = table.slot_count
         slots = slots_below(self._prefix, self.slot_count)
         self._first = slots.start
@@ -247,7 +246,8 @@ class WatchSession:
         groups: defaultdict[str, list[int]] = defaultdict(list)
         for slot in [slot for slot, due in self._waits.items() if due <= now]:
             del self._waits[slot]
-            asked, attempts = self._asked[slot - self._first], self._attempts.get(slot, 0)
+            asked = self._asked[slot - self._first]
+            attempts = self._attempts.get(slot, 0)
             not_again = asked if attempts % 2 else NOBODY  # the hint for this slot may stay wrong
             groups[table.resolve(table.primaries[slot], now, not_again=not_again)].append(slot)
         for address, slots in groups.items():
@@ -288,9 +288,10 @@ class WatchSession:
         if sequence <= self._arrived[at]:
             return
         self._arrived[at] = sequence
-        changes, fetched = news.changes, self._fetched.get(news.slot)
+        changes = news.changes
+        fetched = self._fetched.get(news.slot)
         if fetched:
-            changes = [change for change in changes if sequence > fetched.get(change[0], 0)]
+            changes = [(key, record) for key, record in changes if sequence > fetched.get(key, 0)]
         if changes:
             self.queue.put(Operation(news.slot, sequence, news.version, changes))
         else:
@@ -321,7 +322,7 @@ class WatchSession:
 
     def _wait(self, slot: int, now: float, attempts: int, *, at_once: bool) -> None:
         """Schedule resubscribing to a slot, with backoff. `at_once` skips the first delay."""
-        pause = min(PAUSE_S[1], PAUSE_S[0] * 2.0 ** min(attempts, 16))
+        pause = backoff_s(attempts, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
         pause *= 0.5 + self.core.chance.random() / 2
         self._attempts[slot] = attempts + 1
         self._waits[slot] = now if at_once and not attempts else now + pause
@@ -345,8 +346,6 @@ class WatchSession:
             if asked == address and self._is_sent_by(slot, address):
                 self._wait(slot, now, self._attempts.get(slot, 0), at_once=True)
 
-    # -- what was too old --------------------------------------------------------------------
-
     def _fetch(self, deadline: float) -> WatchFlow[None]:
         """Resynchronise slots whose changes were missed: queue one page of their current keys.
 
@@ -361,7 +360,7 @@ class WatchSession:
         slots = list(self._window)
         limit = max(8, 2 * WINDOW_KEYS // len(slots))
         ops: list[Asked] = [
-            Scan(slot, self._prefix, self._window[slot], limit, True) for slot in slots
+            Scan(slot, self._prefix, self._window[slot], limit, values=True) for slot in slots
         ]
         now = self.core.now()
         seconds = min(max(deadline - now, FETCH_S_MIN), SILENCE_S)
@@ -369,7 +368,7 @@ class WatchSession:
         now = self.core.now()
         for slot, page in zip(slots, outcomes, strict=True):
             if not isinstance(page, Page):
-                self._fetch_at = now + PAUSE_S[1] * self.core.chance.random()
+                self._fetch_at = now + BACKOFF_S_MAX * self.core.chance.random()
                 continue
             for key, record in zip(page.keys, page.records, strict=True):
                 self.queue.put(State(key, record))

@@ -21,6 +21,7 @@ delivered of the operation after the slot's sequence.
 from __future__ import annotations
 
 import struct
+import sys
 import zlib
 from array import array
 from typing import Final, NamedTuple
@@ -109,8 +110,8 @@ def decode_token(text: str, prefix: bytes, cluster_id: str, slot_count: int) -> 
 
 def _byte_order() -> range:
     """Return the positions of a number's bytes in memory, the lowest byte first."""
-    is_little = array("H", b"\1\0")[0] == 1
-    return range(_SEQUENCE_BYTES) if is_little else range(_SEQUENCE_BYTES - 1, -1, -1)
+    positions = range(_SEQUENCE_BYTES)
+    return positions if sys.byteorder == "little" else positions[::-1]
 
 
 def _bad(text: object, what: str) -> BadRequest:

@@ -114,19 +114,41 @@ def _event_of(item: Item, session: WatchSession, convert: Converter | None) -> W
         CorruptValue: the record is damaged.
         WrongType: the value does not fit the type of the watch.
     """
-    watch = session.slot_count, session, session.queue.delivered_count
+    kind: EventType
+    key: Key = ""
+    value = None
+    version = ""
+    expires_at = None
+    content_type = ""
+    slots: frozenset[int] = frozenset()
     if isinstance(item, Reset):
-        return WatchEvent("reset", "", None, "", None, "", item.slots, *watch)
-    key = text_key(item.key)
-    if isinstance(item, State) or item.record:
+        kind = "reset"
+        slots = item.slots
+    elif isinstance(item, State) or item.record:
         assert item.record is not None
+        kind = "put"
+        key = text_key(item.key)
         entry = entry_of(item.record, key)
         value = entry.value if convert is None else convert(entry.value, key)
-        about = (value, entry.version, entry.expires_at, entry.content_type)
-        return WatchEvent("put", key, *about, frozenset(), *watch)
-    kind: EventType = "superseded" if item.record == SUPERSEDED else "delete"
-    version = version_to_text(item.version)
-    return WatchEvent(kind, key, None, version, None, "", frozenset(), *watch)
+        version = entry.version
+        expires_at = entry.expires_at
+        content_type = entry.content_type
+    else:
+        kind = "superseded" if item.record == SUPERSEDED else "delete"
+        key = text_key(item.key)
+        version = version_to_text(item.version)
+    return WatchEvent(
+        kind,
+        key,
+        value,
+        version,
+        expires_at,
+        content_type,
+        slots,
+        session.slot_count,
+        session,
+        session.queue.delivered_count,
+    )
 
 
 class Watch(Generic[V]):
@@ -331,8 +353,9 @@ class AsyncWatch(Generic[V]):
         return self._beginning
 
     async def _begin(self) -> None:
+        permit = nullcontext() if self._permits is None else _permit(self._permits)
         try:
-            async with nullcontext() if self._permits is None else _permit(self._permits):
+            async with permit:
                 await self._drive(self._session.begin(self._deadline(self._timeout)))
         except KVError:
             self.close()
