@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from kvstore.client.transport.connecting import pass_on_time_limit
+from kvstore.client.transport.connecting import reraise_signal_timeout
 from kvstore.system import new_event_loop
 
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ class LoopThread:
         try:
             self._wake_writer.send(b"\0")
         except OSError as error:  # the socket is closed, or full of earlier wake-ups
-            pass_on_time_limit(error)
+            reraise_signal_timeout(error)
 
     def _call_functions(self) -> None:
         with suppress(BlockingIOError):

@@ -40,8 +40,8 @@ from kvstore.client.exchange import (
 )
 from kvstore.client.operation_id import OperationId, OwnId
 from kvstore.client.retry import (
-    ANSWER_S_MIN,
     CREDITS_MAX,
+    REPLY_GRACE_S,
     RetryBudget,
     attempt_timeout_s,
     node_ms,
@@ -84,14 +84,15 @@ UNKNOWN_ANSWERS_MAX: Final = 4
 the key log no longer has its id."""
 
 _FIRST_ATTEMPT_S: Final = attempt_timeout_s(attempt=0, operations=1, size_bytes=0)
-_FETCH_S: Final = 1.0
+_REFRESH_INTERVAL_S_MIN: Final = 1.0
 """Minimum interval between two refreshes of the routing table."""
-_FETCH_WAIT_S: Final = 0.002
+_FETCH_POLL_S: Final = 0.002
 """Polling interval while another caller fetches the first routing table."""
-SMALL_BYTES: Final = 4_096
+_LATENCY_SAMPLE_BYTES_MAX: Final = 4_096
 _Versioned = Done | Deleted | Number
 _VERSIONED: Final = frozenset((Done, Deleted, Number))
-_OPEN: Final = frozenset((Failed, Stale))
+"""Types of the results of successful writes, which carry a version."""
+_NOT_FINAL: Final = frozenset((Failed, Stale))
 """Types of results after which an operation may have to be sent again."""
 TRY_AGAIN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE, Code.UNKNOWN))
 """Codes of temporary failures, which are worth a retry."""
@@ -99,7 +100,7 @@ TRY_AGAIN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE, 
 _NOTHING_WRITTEN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED))
 """After these failures the next attempt counts as the first one (R5)."""
 
-_OF_OTHER_SLOTS: Final = frozenset((LOCKED, PARTICIPANT, ENABLING, EARLIER_RELEASE))
+_REASONS_OUTSIDE_NODE: Final = frozenset((LOCKED, PARTICIPANT, ENABLING, EARLIER_RELEASE))
 """Reasons of failures that are not caused by the node that answers."""
 
 
@@ -163,7 +164,7 @@ class ClientCore:
         self.client_id: int = secrets.randbits(64)
         self._numbers = count(1)
         self._fetching_since = float("-inf")
-        self._has_asked = False
+        self._has_asked_seed = False
         """Whether a get was sent without a routing table."""
         self.running: set[Attempt] = set()
         """The attempts of transactions whose functions are running in this process."""
@@ -182,11 +183,11 @@ class ClientCore:
         while not table.known:
             now = self.now()
             if self._fetching_since > float("-inf") and now < deadline:
-                yield Pause(_FETCH_WAIT_S)
+                yield Pause(_FETCH_POLL_S)
                 continue
             try:
                 self._fetching_since = now
-                failures = yield from self._fetch(deadline)
+                failures = yield from self._fetch_table(deadline)
                 self._fetching_since = float("-inf")
             except BaseException:  # unlike `finally`, this covers an interrupt of the line above
                 self._fetching_since = float("-inf")
@@ -204,9 +205,9 @@ class ClientCore:
 
     def refresh(self, deadline: float) -> Flow[None]:
         """Fetch what has changed in the routing table, if a node answers."""
-        yield from self._fetch(deadline)
+        yield from self._fetch_table(deadline)
 
-    def _fetch(self, deadline: float) -> Flow[list[NotSent]]:
+    def _fetch_table(self, deadline: float) -> Flow[list[NotSent]]:
         """Fetch the routing table, trying one node after another.
 
         Each node that does not respond raises the number of nodes asked in parallel by one, because
@@ -279,7 +280,7 @@ class ClientCore:
             own: As for `execute`.
         """
         if not self.table.known:
-            if self.token_aware and type(op) is Get and not op.turn_ms and not self._has_asked:
+            if self.token_aware and type(op) is Get and not op.turn_ms and not self._has_asked_seed:
                 outcome = yield from self._ask_seed(op, key, deadline)
                 if outcome is not None:
                     return outcome
@@ -296,12 +297,12 @@ class ClientCore:
         Raises:
             AuthError: the node does not accept the client's credentials.
         """
-        self._has_asked = True
+        self._has_asked_seed = True
         slot = slot_of(key, self.table.slot_count)
         now = self.now()
         run = Run(
             client=self.client_id,
-            numbers=self._draw(1),
+            numbers=self._reserve_numbers(1),
             indices=[0],
             ops=[op],
             slots=[slot],
@@ -311,7 +312,7 @@ class ClientCore:
         send = self._request(run, now, deadline, _FIRST_ATTEMPT_S)
         reply = (yield Exchange([send], deadline))[0]
         if isinstance(reply, Response) and len(reply.results) == 1:
-            return None if type(reply.results[0]) in _OPEN else reply.results[0]
+            return None if type(reply.results[0]) in _NOT_FINAL else reply.results[0]
         if isinstance(reply, NotSent) and reply.is_denied:
             raise self.table.unusable([reply])
         if isinstance(reply, NotSent | Broken | TimedOut):
@@ -380,7 +381,7 @@ class ClientCore:
         ):
             return None
         result = reply.results[0]
-        if type(result) in _OPEN:
+        if type(result) in _NOT_FINAL:
             return None
         if self.token_aware:
             self.table.note_answer(address)
@@ -432,22 +433,25 @@ class ClientCore:
             attempt = max([run.attempts for run in due])
             attempt_s = deadline - now
             limit = deadline
-            if self._may_ask_again():
+            if self._may_retry_elsewhere():
                 attempt_s = attempt_timeout_s(
                     attempt, sum([len(run.ops) for run in due]), size_bytes
                 )
             sends = [self._request(run, now, deadline, attempt_s) for run in due]
-            if sends[0].waits_for_turn and self._may_ask_again():
+            if sends[0].waits_for_turn and self._may_retry_elsewhere():
                 limit = (now + deadline) / 2
-            fetch = now >= self.table.refresh_at and now - self._fetching_since > _FETCH_S
+            fetch = (
+                now >= self.table.refresh_at
+                and now - self._fetching_since > _REFRESH_INTERVAL_S_MIN
+            )
             if fetch:
                 self._fetching_since = now
                 sends.append(self.table.query(sends[0].address, next(self._frame_ids)))
             replies = yield Exchange(sends, limit)
             begun = now
             now = self.now()
-            if len(sends) == 1 and _is_small(replies[0]):
-                self.table.note_s(sends[0].address, now - begun)
+            if len(sends) == 1 and _is_latency_sample(replies[0]):
+                self.table.note_latency(sends[0].address, now - begun)
             if fetch and isinstance(routes := replies[-1], Routes):
                 self._fetching_since = float("-inf")
                 self.table.load(routes, now, sends[-1].address)
@@ -467,7 +471,7 @@ class ClientCore:
         groups = grouped(slots, primaries if self.token_aware else None)
         if self.token_aware and type(ops[0]) is Get and ops[0].eventual:
             groups = self.table.at_near_nodes(groups)
-        number = self._draw(len(ops)).start
+        number = self._reserve_numbers(len(ops)).start
         runs = []
         for primary, group in groups.items():
             for indices in chunks(group, ops, size_bytes):
@@ -534,7 +538,7 @@ class ClientCore:
         )
         return Send(address, request, waits_for_turn, is_attempt=True)
 
-    def _may_ask_again(self) -> bool:
+    def _may_retry_elsewhere(self) -> bool:
         """Whether the client may retry at another node: it routes by key and has retry budget."""
         return self.token_aware and self._budget.credits >= 1.0
 
@@ -550,7 +554,7 @@ class ClientCore:
             if address != run.primary and self.token_aware and run.seen:
                 self.table.learn_primary(address, run.slots, reply.results, reply.leads)
             if len(reply.results) == len(run.ops):
-                return self._take(run, address, reply.results, outcomes)
+                return self._store_results(run, address, reply.results, outcomes)
             reply = Broken(f"{address} answered {len(reply.results)} of {len(run.ops)} operations")
         elif isinstance(reply, Answer):
             reply = Broken(f"{address} answered another question")
@@ -567,7 +571,7 @@ class ClientCore:
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()
         silent = _is_silence(reply) or (isinstance(reply, NotSent) and reply.permanent)
-        gave_up_early = isinstance(reply, TimedOut) and now - run.node_until <= ANSWER_S_MIN
+        gave_up_early = isinstance(reply, TimedOut) and now - run.node_until <= REPLY_GRACE_S
         if not gave_up_early:  # otherwise the node had no time to answer, and is not at fault
             self.table.note_failure(address, now, silent=silent)
         if isinstance(reply, TimedOut):
@@ -579,28 +583,28 @@ class ClientCore:
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self.chance)
         run.attempts += 1
 
-    def _take(
+    def _store_results(
         self, run: Run, address: str, results: list[Result], outcomes: list[Outcome]
     ) -> list[Run]:
         """Store a node's final results in `outcomes`; return the requests to retry."""
         if run.seen:
-            self._learn(run.slots, results)
+            self._learn_positions(run.slots, results)
             if self.running:
                 note_writes(self, run.ops, results)
-        if _OPEN.isdisjoint(map(type, results)):
+        if _NOT_FINAL.isdisjoint(map(type, results)):
             self._budget.earn(len(results))
             for index, result in zip(run.indices, results, strict=True):
                 outcomes[index] = result
             return []
-        progress = not _OPEN.issuperset(map(type, results))  # a large response is split up
+        progress = not _NOT_FINAL.issuperset(map(type, results))  # a large response is split up
         if progress:
             run.attempts = max(0, run.attempts - 1)
         again: dict[int, Failed] = {}
-        anew: dict[int, bytes] = {}
+        stale: dict[int, bytes] = {}
         for offset, (index, result) in enumerate(zip(run.indices, results, strict=True)):
             if type(result) is Stale and not run.retry:
-                anew[offset] = result.position
-            elif type(result) is Failed and self._try_again(run, result, free=progress):
+                stale[offset] = result.position
+            elif type(result) is Failed and self._should_retry(run, result, free=progress):
                 again[offset] = result
             elif type(result) is Failed and run.may_have_written(offset) and _refuses(result):
                 outcomes[index] = self._unsettled(run, offset, result.detail)  # R5
@@ -612,24 +616,24 @@ class ClientCore:
                 outcomes[index] = Failed(Code.BAD_REQUEST, detail, reason=EARLIER_RELEASE)
             else:
                 outcomes[index] = result
-        parts = self._parts(run, address, again)
-        if anew:  # R5: nothing was executed under the old ids, so new ids are safe
-            parts.append(run.anew(self.client_id, self._draw(len(anew)), anew))
+        parts = self._runs_to_retry(run, address, again)
+        if stale:  # R5: nothing was executed under the old ids, so new ids are safe
+            parts.append(run.with_new_ids(self.client_id, self._reserve_numbers(len(stale)), stale))
             parts[-1].due = self.now() + retry_delay_s(run.attempts, self.chance)
         return parts
 
     def new_id(self) -> str:
         """Return an id that is unique in the cluster: the client id and a new operation number."""
-        return f"{self.client_id:x}-{self._draw(1).start:x}"
+        return f"{self.client_id:x}-{self._reserve_numbers(1).start:x}"
 
-    def _draw(self, count: int) -> range:
+    def _reserve_numbers(self, count: int) -> range:
         """Reserve `count` consecutive, unused operation numbers. `count` must be at least 1."""
         while True:
             numbers = list(islice(self._numbers, count))
             if numbers[-1] - numbers[0] == count - 1:  # else another thread took one in between
                 return range(numbers[0], numbers[0] + count)
 
-    def _try_again(self, run: Run, result: Failed, *, free: bool) -> bool:
+    def _should_retry(self, run: Run, result: Failed, *, free: bool) -> bool:
         """Whether to retry an operation that failed with `result`.
 
         A retry after `Code.OVERLOADED` is charged to the retry budget, unless `free` is true.
@@ -640,7 +644,7 @@ class ClientCore:
             return self._retries_overload and (free or self._budget.spend(self.now()))
         return result.code is not Code.UNKNOWN or run.unknowns < UNKNOWN_ANSWERS_MAX
 
-    def _parts(self, run: Run, address: str, again: dict[int, Failed]) -> list[Run]:
+    def _runs_to_retry(self, run: Run, address: str, again: dict[int, Failed]) -> list[Run]:
         """Group the operations to retry into requests, and set the backoff of each request.
 
         A request holds adjacent operations that failed with the same code.
@@ -678,7 +682,7 @@ class ClientCore:
             parts.append(part)
         return parts
 
-    def _learn(self, slots: list[int], results: Sequence[Result]) -> None:
+    def _learn_positions(self, slots: list[int], results: Sequence[Result]) -> None:
         """Update the newest committed position that this client knows for each slot (R5).
 
         The version in a write's result is such a position in the slot's sequence of writes. Later
@@ -723,7 +727,7 @@ def _is_unserved(result: Result) -> bool:
     return (
         type(result) is Failed
         and result.code in (Code.UNAVAILABLE, Code.UNKNOWN)
-        and result.reason not in _OF_OTHER_SLOTS
+        and result.reason not in _REASONS_OUTSIDE_NODE
     )
 
 
@@ -743,13 +747,17 @@ def _why_no_table(address: str, reply: Reply) -> NotSent:
     return NotSent(getattr(reply, "detail", f"{address} gave no table"))
 
 
-def _is_small(reply: Reply) -> bool:
+def _is_latency_sample(reply: Reply) -> bool:
     """Whether a reply consists of a single small value.
 
     The round-trip time of such a reply is a good measure of the network latency.
     """
     found = reply.results if isinstance(reply, Response) else []
-    return len(found) == 1 and type(found[0]) is Found and len(found[0].record) < SMALL_BYTES
+    return (
+        len(found) == 1
+        and type(found[0]) is Found
+        and len(found[0].record) < _LATENCY_SAMPLE_BYTES_MAX
+    )
 
 
 def _refuses(failed: Failed) -> bool:

@@ -40,10 +40,12 @@ _CLOSED_DURING_CALL: Final = (
     "the client was closed while this call was under way: a write may have happened"
 )
 
-_begun_here: ContextVar[tuple[asyncio.Task[None], ...]] = ContextVar("watches made", default=())
+_started_by_task: ContextVar[tuple[asyncio.Task[None], ...]] = ContextVar(
+    "watches made", default=()
+)
 """Startup tasks of the watches that the current task has created."""
 
-_OF_THE_PARENT: Final = object()
+_PARENTS_LOOP: Final = object()
 """Sentinel that replaces the event loop in a forked child, so that every call is refused."""
 
 
@@ -160,20 +162,20 @@ class AsyncDriver:
         self.transport = transport
         self.timeout = timeout
         self._loop: object = None
-        """The event loop that used the client first, or `_OF_THE_PARENT`."""
+        """The event loop that used the client first, or `_PARENTS_LOOP`."""
         self._closed = False
         self._watches: WeakSet[AsyncWatch] = WeakSet()
-        self._beginning: set[asyncio.Task[None]] = set()
+        self._starting_watches: set[asyncio.Task[None]] = set()
         """Startup tasks of the watches that are still starting."""
         self._permits = asyncio.Semaphore(BEGINNING_MAX)
         self._ask: Any = getattr(transport, "ask", None)
         in_child(core.renew_identity)
-        in_child(self.leave_to_parent)
+        in_child(self.disable_after_fork)
 
     async def close(self) -> None:
         """End all watches and close all connections."""
         if not self._closed:
-            self._check_place()
+            self._check_loop_and_process()
             self._closed = True
             self.end_watches()
             await self.transport.close()
@@ -200,9 +202,9 @@ class AsyncDriver:
     async def run(self, flow: Flow[T]) -> T:
         """Run an operation's generator (a flow) and return its result. Cancellation closes it."""
         if asyncio.get_running_loop() is not self._loop:
-            self._check_place()
-        if self._beginning:
-            await self._watched()
+            self._check_loop_and_process()
+        if self._starting_watches:
+            await self._wait_for_own_watches()
         try:
             step = next(flow)
             while True:
@@ -223,9 +225,9 @@ class AsyncDriver:
     async def carry_out(self, op: Operation, key: bytes, deadline: float) -> Outcome:
         """Execute one operation: try a single request first, then fall back to the retry logic."""
         if asyncio.get_running_loop() is not self._loop:
-            self._check_place()
-        if self._beginning:
-            await self._watched()
+            self._check_loop_and_process()
+        if self._starting_watches:
+            await self._wait_for_own_watches()
         core = self.core
         if self._ask and (attempt := core.first_attempt(op, key, deadline)) is not None:
             reply = await self._ask(attempt.address, attempt.request, deadline)
@@ -255,26 +257,26 @@ class AsyncDriver:
         self._watches.add(watch)
         with suppress(RuntimeError):  # no loop is running
             beginning = watch.begin_soon()
-            self._beginning.add(beginning)
-            beginning.add_done_callback(self._beginning.discard)
-            _begun_here.set((*_still_beginning(), beginning))
+            self._starting_watches.add(beginning)
+            beginning.add_done_callback(self._starting_watches.discard)
+            _started_by_task.set((*_unfinished_startups(), beginning))
         return watch
 
-    async def _watched(self) -> None:
+    async def _wait_for_own_watches(self) -> None:
         """Wait until this task's watches have started, so that they see the task's next writes."""
-        if mine := self._beginning.intersection(_begun_here.get()):
+        if mine := self._starting_watches.intersection(_started_by_task.get()):
             await asyncio.wait(mine)
-        _begun_here.set(_still_beginning())
+        _started_by_task.set(_unfinished_startups())
 
-    def leave_to_parent(self) -> None:
+    def disable_after_fork(self) -> None:
         """After a fork, disable this client in the child if the parent process has used it.
 
         All later calls in the child then raise `ClientClosed`.
         """
         if self._loop is not None:
-            self._loop = _OF_THE_PARENT
+            self._loop = _PARENTS_LOOP
 
-    def _check_place(self) -> None:
+    def _check_loop_and_process(self) -> None:
         """Raise `ClientClosed` unless this call runs in the client's own process and event loop.
 
         The client's first call binds it to a process and an event loop. A call from any other
@@ -289,6 +291,6 @@ class AsyncDriver:
             )
 
 
-def _still_beginning() -> tuple[asyncio.Task[None], ...]:
+def _unfinished_startups() -> tuple[asyncio.Task[None], ...]:
     """Return the unfinished startup tasks of the watches that the current task has created."""
-    return tuple(task for task in _begun_here.get() if not task.done())
+    return tuple(task for task in _started_by_task.get() if not task.done())

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 PAGE_COST_KEYS: Final = 8
 """Approximate cost of requesting another page, expressed as a number of keys read."""
 
-_END: Final = b"\xff"
+_AFTER_ALL_TEXT: Final = b"\xff"
 """A byte that never occurs in UTF-8. Appended to a prefix, it sorts after all text that begins with
 the prefix."""
 
@@ -73,12 +73,12 @@ class Tree:
         self._depth = depth
         self._patterns = patterns[:depth]
 
-    def take(self, name: str, record: bytes) -> bytes:
+    def add(self, name: str, record: bytes) -> bytes:
         """Add a key to the tree. Return the key that the scan can skip to, or b"" for no skip."""
         parts = name[len(self._folder) :].split("/")
         for at, pattern in enumerate(self._patterns[: len(parts)]):
             if not pattern.matches(parts[at]):
-                return self._passed(name, parts, at)
+                return self._skip_target(name, parts, at)
         if "" in parts:
             return b""
         folders = parts[:-1][: self._depth]
@@ -89,13 +89,13 @@ class Tree:
             self.folders.add(folder)
             folder = folder.rpartition("/")[0]
         if len(folders) == self._depth:
-            return f"{innermost}/".encode() + _END
+            return f"{innermost}/".encode() + _AFTER_ALL_TEXT
         file = _listed(name, record)
         if file.size is not None:
             self.files[name] = file
         return b""
 
-    def _passed(self, name: str, parts: list[str], at: int) -> bytes:
+    def _skip_target(self, name: str, parts: list[str], at: int) -> bytes:
         """Return the key that the scan can skip to after a name that does not match the glob.
 
         ``parts`` are the path components of ``name``, and ``parts[at]`` is the component that does
@@ -105,10 +105,10 @@ class Tree:
         first = parent + self._patterns[at].head
         if name < first:
             *bytes_before, last = first.encode()
-            return bytes([*bytes_before, last - 1]) + _END if last else b""
+            return bytes([*bytes_before, last - 1]) + _AFTER_ALL_TEXT if last else b""
         if not name.startswith(first):
-            return parent.encode() + _END
-        return f"{parent}{parts[at]}/".encode() + _END if at + 1 < len(parts) else b""
+            return parent.encode() + _AFTER_ALL_TEXT
+        return f"{parent}{parts[at]}/".encode() + _AFTER_ALL_TEXT if at + 1 < len(parts) else b""
 
 
 def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
@@ -137,7 +137,7 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
                 places.extendleft(reversed(asked[at:]))
                 window = max(1, at)
                 break
-            behind, taken = _take_page(tree, page, after)
+            behind, taken = _add_page(tree, page, after)
             if page.more:
                 unfinished.append((slot, behind))
                 needed += taken
@@ -146,14 +146,14 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
             limit = min(PAGE_COST_KEYS * max(1, needed // len(unfinished)), PAGE_KEYS)
 
 
-def _take_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
+def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
     """Add a scan page to the tree; return the key to resume after, and the count of keys taken."""
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):
         if key > after:
             after = key
             taken = taken + 1
-            if isinstance(name, str) and (skip := tree.take(name, record)):
+            if isinstance(name, str) and (skip := tree.add(name, record)):
                 after = max(key, skip[:KEY_BYTES_MAX])
     return after, taken
 

@@ -89,7 +89,7 @@ UPDATE_TURN_MS_MIN: Final = 100
 """Minimum length, in milliseconds, of the turn that an update requests after its first conflict.
 Other updates of the key wait during the turn. A slow attempt requests a longer turn."""
 
-UPDATE_S_MIN: Final = 0.002
+UPDATE_TIME_LEFT_S_MIN: Final = 0.002
 """Minimum remaining time for another attempt, in seconds. With less, an update gives up."""
 
 Consistency = Literal["linearizable", "eventual"]
@@ -127,7 +127,7 @@ def put(
         outcome = yield from settle_many(core, deadline, op.key, operation_id)
         operation_id = None
     if outcome is None:
-        outcome = yield from _one(core, deadline, op, op.key, operation_id)
+        outcome = yield from _execute_one(core, deadline, op, op.key, operation_id)
     return version_of_put(outcome, key, what)
 
 
@@ -239,7 +239,7 @@ def delete(
     """Delete a key; returns whether it existed."""
     raw_key = check_key(key)
     op = Delete(raw_key, _expected(if_version))
-    outcome = yield from _one(core, deadline, op, raw_key, operation_id)
+    outcome = yield from _execute_one(core, deadline, op, raw_key, operation_id)
     if type(outcome) is Deleted:
         return outcome.existed
     refuse(outcome, f"delete of {shown(key)}")
@@ -260,7 +260,7 @@ def incr(
     if type(by) is not int or not -(2**63) <= by < 2**63:
         raise BadRequest(f"by must be a 64-bit signed int, not {by!r:.60}")
     op = incr_with_ttl(raw_key, by, _milliseconds(ttl))
-    outcome = yield from _one(core, deadline, op, raw_key, operation_id)
+    outcome = yield from _execute_one(core, deadline, op, raw_key, operation_id)
     if type(outcome) is Number:
         return outcome.value
     refuse(outcome, f"incr of {shown(key)}")
@@ -278,7 +278,7 @@ def touch(
     """Set a key's time to live; returns False if the key does not exist."""
     raw_key = check_key(key)
     op = touch_if(raw_key, _milliseconds(ttl), _expected(if_version))
-    outcome = yield from _one(core, deadline, op, raw_key, operation_id)
+    outcome = yield from _execute_one(core, deadline, op, raw_key, operation_id)
     match outcome:
         case Done():
             return True
@@ -322,7 +322,7 @@ def batch(
     first = writes[0].key
     count = core.table.slot_count
     op = batches.routed(op, count, "batch")
-    outcome = yield from _one(core, deadline, op, op.writes[0].key, operation_id)
+    outcome = yield from _execute_one(core, deadline, op, op.writes[0].key, operation_id)
     if type(outcome) is Done:
         return batches.version_text(op, outcome)
     what = f"batch of {len(writes)} writes beginning with {shown(text_key(first))}"
@@ -397,10 +397,10 @@ class Conflicts:
         """
         self._count += 1
         now = self._core.now()
-        if self._deadline - now < UPDATE_S_MIN:
+        if self._deadline - now < UPDATE_TIME_LEFT_S_MIN:
             self._has_given_up = True
             raise DeadlineExceeded(
-                f"{what}: {self._losses}; nothing was written; try with more time"
+                f"{what}: {self._conflicts_text}; nothing was written; try with more time"
             )
         if self._count == 1:
             self.turn_ms = max(UPDATE_TURN_MS_MIN, int(2_000 * (now - self._begin)))
@@ -416,10 +416,10 @@ class Conflicts:
         part of its message, because an outage, not the conflicts, may have used most of the time.
         """
         if self._count and not self._has_given_up and self._core.now() >= self._deadline:
-            raise DeadlineExceeded(f"{error} (before that, {self._losses})") from error
+            raise DeadlineExceeded(f"{error} (before that, {self._conflicts_text})") from error
 
     @property
-    def _losses(self) -> str:
+    def _conflicts_text(self) -> str:
         times = "time" if self._count == 1 else "times"
         return f"other writers were faster, {self._count} {times}"
 
@@ -544,7 +544,7 @@ def record_of(outcome: Outcome, key: Key) -> bytes | None:
     refuse(outcome, f"get of {shown(key)}", reads=True)
 
 
-def _one(
+def _execute_one(
     core: ClientCore, deadline: float, op: Operation, key: bytes, operation_id: str | None
 ) -> Flow[Outcome]:
     """Return the generator that executes one operation, under `operation_id` if it is given."""
@@ -570,7 +570,9 @@ def settle_many(
     futile: Operation = Put(key, msgspec.Raw(pack_value(None)), expect=batches.VERSION_OF_NONE)
     if only_checks:
         futile = Atomic([Check(key, batches.VERSION_OF_NONE)])
-    outcome = yield from _one(core, deadline, futile, key, operation_id.removesuffix(OF_MANY))
+    outcome = yield from _execute_one(
+        core, deadline, futile, key, operation_id.removesuffix(OF_MANY)
+    )
     if type(outcome) is Unsettled:
         return Unsettled(outcome.operation_id + OF_MANY, outcome.detail)
     return None if type(outcome) is Conflict else outcome

@@ -134,7 +134,7 @@ def put_many(
         except KVError as error:
             errors[key] = error
     if errors:
-        raise _partial("put", len(items), errors)
+        raise _partial_failure("put", len(items), errors)
 
 
 def _puts(
@@ -146,15 +146,15 @@ def _puts(
     """
     ttls_ms: Iterable[int]
     if isinstance(ttl, Mapping):
-        ttls_ms = _each(ttl_ms_of, {key: ttl.get(key) for key in items})
+        ttls_ms = _convert_each(ttl_ms_of, {key: ttl.get(key) for key in items})
     else:
         ttls_ms = repeat(ttl_ms_of(ttl), len(items))
     if content_type:
-        _each(partial(check_content_type, content_type), items)
+        _convert_each(partial(check_content_type, content_type), items)
     try:
         values = pack_values(items.values())
     except BadRequest:
-        values = _each(pack_value, items)  # the error names the key
+        values = _convert_each(pack_value, items)  # the error names the key
     return {
         key: Put(key, Raw(value), content_type, ttl_ms)
         for key, value, ttl_ms in zip(check_keys(items), values, ttls_ms, strict=True)
@@ -195,7 +195,7 @@ def get_many(
         elif type(outcome) is not Absent:
             errors[key] = error_of(outcome, f"get of {shown(key)}", reads=True)
     if errors:
-        raise _partial("get", len(ops), errors, values)
+        raise _partial_failure("get", len(ops), errors, values)
     return values
 
 
@@ -214,11 +214,11 @@ def delete_many(core: ClientCore, deadline: float, keys: Iterable[Key]) -> Flow[
         else:
             errors[key] = error_of(outcome, f"delete of {shown(key)}")
     if errors:
-        raise _partial("delete", len(ops), errors)
+        raise _partial_failure("delete", len(ops), errors)
     return existed
 
 
-def _each(convert: Callable[[Any], T], of_key: Mapping[Any, Any]) -> list[T]:
+def _convert_each(convert: Callable[[Any], T], of_key: Mapping[Any, Any]) -> list[T]:
     """Apply `convert` to each value of a mapping, and return the results in order.
 
     Raises:
@@ -347,7 +347,7 @@ def _groups(puts: list[Put]) -> Iterator[list[Put]]:
         done = ends[end - 1]
 
 
-def _partial(
+def _partial_failure(
     what: str, total: int, errors: dict[Key, KVError], values: dict[Key, Any] | None = None
 ) -> PartialFailure:
     key, first = next(iter(errors.items()))

@@ -36,12 +36,12 @@ healthy node."""
 
 ATTEMPT_S_PER_BYTE: Final = 1e-7
 
-ANSWER_S_MAX: Final = 0.25
-ANSWER_SHARE: Final = 0.1
+REPLY_MARGIN_S_MAX: Final = 0.25
+REPLY_MARGIN_FRACTION: Final = 0.1
 """Fraction of a request's remaining time that is reserved for the reply to travel back, up to
-`ANSWER_S_MAX`."""
+`REPLY_MARGIN_S_MAX`."""
 
-ANSWER_S_MIN: Final = 0.1
+REPLY_GRACE_S: Final = 0.1
 """Grace period, in seconds, for a reply to arrive after the node's own time limit. Only after this
 does the node count as unresponsive."""
 
@@ -80,7 +80,7 @@ def node_ms(left_s: float, attempt_s: float) -> int:
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)
     """
-    kept_s = min(left_s * ANSWER_SHARE, ANSWER_S_MAX)
+    kept_s = min(left_s * REPLY_MARGIN_FRACTION, REPLY_MARGIN_S_MAX)
     seconds = min(left_s - kept_s, attempt_s)
     return min(max(1, int(1_000 * seconds)), REQUEST_TIMEOUT_MS_MAX)
 

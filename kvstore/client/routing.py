@@ -19,7 +19,7 @@ avoided only briefly, because it may as well be healthy and lack the quorum of a
 
 Any node answers for any key, so another node is asked in place of one that failed. Nodes often fail
 together, a whole zone at once, and each silent one takes a part of the caller's time. So the client
-asks the node that is most likely to be up (`Doubts`).
+asks the node that is most likely to be up (`FailureSigns`).
 """
 
 from __future__ import annotations
@@ -82,10 +82,10 @@ AVOID_SILENT_S_MIN: Final = 2.0
 """Seconds to avoid a node that did not respond. This doubles with each further failure."""
 AVOID_SILENT_S_MAX: Final = 10.0
 
-FAR_S: Final = 0.005
+FAR_NODE_EXTRA_S: Final = 0.005
 """Minimum extra latency over the nearest node, in seconds, for a node to count as far away."""
 
-SPEED_ANSWERS_MIN: Final = 3
+LATENCY_SAMPLES_MIN: Final = 3
 """Number of replies needed to estimate a node's latency. The first may include connecting."""
 
 
@@ -101,7 +101,7 @@ class Avoidance(NamedTuple):
 _NO_FAILURE: Final = Avoidance(until=0.0, failures=0, failed_at=-inf)
 
 
-class Doubts(NamedTuple):
+class FailureSigns(NamedTuple):
     """A sort key for choosing a node: signs that it may be down, strongest first. Lowest wins."""
 
     failed_at: float
@@ -141,7 +141,7 @@ class RoutingTable:
         self._answers = 0
         self._answered: dict[str, int] = {}
         """Sequence number of each node's latest reply, counted over all nodes, by address."""
-        self._speeds: dict[str, tuple[int, float]] = {}
+        self._latencies: dict[str, tuple[int, float]] = {}
         """Each node's number of replies and lowest latency in seconds, by address."""
         self.refresh_at = 0.0
         """When to fetch the table again."""
@@ -190,7 +190,7 @@ class RoutingTable:
             reached = [replace(node, address=self.seeds[0]) for node in routes.nodes]
             routes = replace(routes, nodes=reached)
         if routes.since:
-            self._load_difference(routes, now, address)
+            self._load_delta(routes, now, address)
             return
         count = routes.slot_count
         if (
@@ -214,9 +214,9 @@ class RoutingTable:
         self.slot_count = count
         self.cluster_id = routes.cluster_id
         self._address_of_node = {node.id: node.address for node in routes.nodes}
-        self._loaded(routes, now, address)
+        self._finish_load(routes, now, address)
 
-    def _load_difference(self, routes: Routes, now: float, address: str) -> None:
+    def _load_delta(self, routes: Routes, now: float, address: str) -> None:
         changed = len(routes.slots) // 2
         if (
             (routes.cluster_id, routes.slot_count) != (self.cluster_id, self.slot_count)
@@ -234,9 +234,9 @@ class RoutingTable:
             position = routes.positions[at * VERSION_BYTES : (at + 1) * VERSION_BYTES]
             self.primaries[slot] = names.get(index, NOBODY)
             self.positions[slot] = max(position, self.positions[slot])
-        self._loaded(routes, now, address)
+        self._finish_load(routes, now, address)
 
-    def _loaded(self, routes: Routes, now: float, address: str) -> None:
+    def _finish_load(self, routes: Routes, now: float, address: str) -> None:
         self.addresses = list(self._address_of_node.values()) or list(self.seeds)
         nodes = self._nodes | {node.address: node for node in routes.nodes}
         self._nodes = {a: nodes[a] for a in self.addresses if a in nodes}
@@ -256,7 +256,7 @@ class RoutingTable:
         self._loaded_at = now
         self.refresh_at = now + REFRESH_S
         self._wrong_hints = 0
-        self._speeds.clear()
+        self._latencies.clear()
 
     def learn_leads(self, leads: dict[int, int]) -> None:
         """Update the primaries from the hints in a reply (slot to member id)."""
@@ -284,7 +284,7 @@ class RoutingTable:
 
     def note_failure(self, address: str, now: float, *, silent: bool) -> None:
         """Avoid a node that could not be reached or did not answer."""
-        self._speeds.pop(address, None)
+        self._latencies.pop(address, None)
         failures = self.avoided.get(address, _NO_FAILURE).failures
         if silent:
             avoid_s = backoff_s(failures, first_s=AVOID_SILENT_S_MIN, max_s=AVOID_SILENT_S_MAX)
@@ -315,13 +315,13 @@ class RoutingTable:
         if self.avoided:
             self.avoided.pop(address, None)
 
-    def note_s(self, address: str, seconds: float) -> None:
+    def note_latency(self, address: str, seconds: float) -> None:
         """Record the latency of a reply from the node at `address`.
 
         The latency samples are reset when the routing table is refreshed.
         """
-        answers, least = self._speeds.get(address, (0, inf))
-        self._speeds[address] = answers + 1, min(seconds, least)
+        answers, least = self._latencies.get(address, (0, inf))
+        self._latencies[address] = answers + 1, min(seconds, least)
 
     def at_near_nodes(self, groups: dict[str, list[int]]) -> dict[str, list[int]]:
         """Redirect eventually consistent reads from slow primaries to the lowest-latency node.
@@ -330,18 +330,18 @@ class RoutingTable:
         only if their primary is much slower than the lowest-latency node. That node either holds a
         replica of the slot or knows which node does.
         """
-        speeds = {
+        latencies = {
             address: least
-            for address, (answers, least) in self._speeds.items()
-            if answers >= SPEED_ANSWERS_MIN
+            for address, (answers, least) in self._latencies.items()
+            if answers >= LATENCY_SAMPLES_MIN
         }
-        if len(speeds) < 2:
+        if len(latencies) < 2:
             return groups
-        near = min(speeds, key=speeds.__getitem__)
-        far = max(2 * speeds[near], speeds[near] + FAR_S)
+        near = min(latencies, key=latencies.__getitem__)
+        far = max(2 * latencies[near], latencies[near] + FAR_NODE_EXTRA_S)
         found: defaultdict[str, list[int]] = defaultdict(list)
         for primary, group in groups.items():
-            found[near if speeds.get(primary, 0.0) > far else primary] += group
+            found[near if latencies.get(primary, 0.0) > far else primary] += group
         return found
 
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
@@ -361,7 +361,7 @@ class RoutingTable:
         if primary and primary != not_again and is_usable:
             return primary
         nodes = self.addresses
-        doubts = self._doubts(now, not_again)
+        sort_key = self._health_sort_key(now, not_again)
         self._rotation += 1
         offset = self._rotation % len(nodes)
         others = [a for a in (*nodes[offset:], *nodes[:offset]) if a != not_again]
@@ -369,33 +369,35 @@ class RoutingTable:
             # The client may be behind a tunnel or a port mapping, where the addresses that the
             # nodes have for each other lead nowhere. Then those of the URL work.
             others += [seed for seed in self.seeds if seed != not_again and seed not in nodes]
-        return min(others, key=doubts, default=nodes[offset])
+        return min(others, key=sort_key, default=nodes[offset])
 
     def by_health(self, now: float) -> list[str]:
         """Return the addresses of all known nodes and seeds, those most likely to be up first.
 
         The client tries them in this order when it fetches the routing table.
         """
-        return sorted(dict.fromkeys([*self.addresses, *self.seeds]), key=self._doubts(now))
+        return sorted(dict.fromkeys([*self.addresses, *self.seeds]), key=self._health_sort_key(now))
 
-    def _doubts(self, now: float, not_again: str = NOBODY) -> Callable[[str], Doubts]:
+    def _health_sort_key(
+        self, now: float, not_again: str = NOBODY
+    ) -> Callable[[str], FailureSigns]:
         """Return a sort key for addresses that puts the node most likely to be up first."""
         nodes = self._nodes  # other threads replace this dict
         avoided = self.avoided.copy()  # and they change this one
         failed = [not_again, *(address for address in avoided if now < avoided[address].until)]
         zones = {nodes[address].zone for address in failed if address in nodes} - {""}
 
-        def doubts(address: str) -> Doubts:
+        def sort_key(address: str) -> FailureSigns:
             node = nodes.get(address)
             zone = node.zone if node else ""
             is_alive = node.state == "alive" if node else address in self._answered
             _, failures, failed_at = avoided.get(address, _NO_FAILURE)
             age = -self._answered.get(address, 0) if not_again else 0
-            return Doubts(
+            return FailureSigns(
                 failed_at=failed_at,
                 is_in_failed_zone=zone in zones,
                 is_not_alive=not (is_alive or failures),
                 answer_age=age,
             )
 
-        return doubts
+        return sort_key

@@ -49,8 +49,8 @@ class Run:
         unknowns: How many attempts a node answered with "unknown".
         due: When to send the next attempt, on the flow's clock.
         node_until: Until when the last node that was asked may work on the request.
-        asked: The node that failed last.
-        why: The last failure, as text for people.
+        asked: The address of the node at which the last attempt failed.
+        why: The error message of the last failure.
         refusals: The refusals in the last answer, by offset.
     """
 
@@ -90,7 +90,7 @@ class Run:
             refusals=refusals,
         )
 
-    def anew(self, client: int, numbers: range, positions: dict[int, bytes]) -> Run:
+    def with_new_ids(self, client: int, numbers: range, positions: dict[int, bytes]) -> Run:
         """Return a request (`Run`) that resends some of this request's operations with new ids.
 
         The new request is marked as a first attempt, not as a retry.

@@ -79,9 +79,9 @@ WINDOW_GROWTH_MIN: Final = 4
 SEARCH_SLOTS_MAX: Final = 1_024
 """Maximum number of slots in one search for empty slots. It takes a node a few milliseconds."""
 
-SEARCH_SHARE: Final = 8
-"""A search for empty slots stops early once 1 in `SEARCH_SHARE` of its slots has keys, because then
-most slots probably have keys."""
+SEARCH_STOP_DIVISOR: Final = 8
+"""A search for empty slots stops early once 1 in `SEARCH_STOP_DIVISOR` of its slots has keys,
+because then most slots probably have keys."""
 
 PAGE_KEYS: Final = WINDOW_KEYS // 2
 """Maximum number of keys per page: the number that one window usually returns."""
@@ -141,8 +141,8 @@ class Walk:
         self._prefix = checked_prefix(prefix)
         self._values = values
         self._within = within
-        self._name = within.name_for_cursors(self._prefix)
-        place = decode_cursor(cursor, self._name) if cursor else _BEGINNING
+        self._cursor_scope = within.name_for_cursors(self._prefix)
+        place = decode_cursor(cursor, self._cursor_scope) if cursor else _BEGINNING
         self._place = ScanPlace(place.slot, place.after)
         self._slot_count_of_cursor = place.slot_count
         self._is_in_one_slot = bool(through_tag(self._prefix))
@@ -151,7 +151,7 @@ class Walk:
         self._next_key = self._prefix
         """A lower bound for the next key in the slot of `_place`."""
         self._window = WINDOW_SLOTS_MIN
-        self._full = 0.0
+        self._window_fill = 0.0
         """Fraction of a window's target size used by the earlier pages of the current slot."""
         self._end: int | None = None
         self._has_searched = bool(cursor)
@@ -191,7 +191,7 @@ class Walk:
         place = self._place
         if not self._is_in_one_slot:
             place = with_slot_count(place, self._core.table.slot_count, self._next_key)
-        return encode_cursor(place, self._name)
+        return encode_cursor(place, self._cursor_scope)
 
     def shorten_page(self, keys: list[bytes], records: list[bytes], count: int) -> None:
         """Truncate the page just fetched to ``count`` keys (at least 1), and rewind the scan."""
@@ -268,7 +268,7 @@ class Walk:
             if self._skips and self._place != begin and self._core.now() > halftime:
                 break  # a slot must not be passed over because too little time was left for it
             try:
-                yield from self._step(deadline, stop, limit - len(keys), keys, records)
+                yield from self._scan_window(deadline, stop, limit - len(keys), keys, records)
             except Unavailable:  # return the keys found so far as a page
                 if self._place == begin:
                     raise
@@ -301,7 +301,7 @@ class Walk:
         self._end = slots.stop
         self._window = max(2, min(len(slots) // FIRST_WINDOW_SHARE, WINDOW_SLOTS_MIN))
 
-    def _step(
+    def _scan_window(
         self, deadline: float, stop: int, room: int, keys: list[bytes], records: list[bytes]
     ) -> Flow[None]:
         """Scan the next few slots below `stop`; append at most `room` keys and their records.
@@ -350,13 +350,13 @@ class Walk:
                 break
             self._place = ScanPlace(slot + 1, b"")
         walked = len({*slots[: slots.index(slot) + 1]} - self._empty)
-        full = self._full + max(taken / WINDOW_KEYS, size / WINDOW_BYTES)
+        full = self._window_fill + max(taken / WINDOW_KEYS, size / WINDOW_BYTES)
         if self._place.slot == slots[0]:  # while this slot has more, pages of others are wasted
             self._window = 1
-            self._full = full
+            self._window_fill = full
         else:
             self._window = _next_window(walked, used, full)
-            self._full = 0.0
+            self._window_fill = 0.0
 
     def _ask(self, deadline: float, stop: int, ops: list[Scan]) -> Flow[list[Outcome]]:
         """Send the scan requests ``ops``, and return their outcomes.
@@ -393,7 +393,7 @@ class Walk:
                 slot=part[0],
                 prefix=self._prefix,
                 after=b"",
-                limit=1 + len(part) // SEARCH_SHARE,
+                limit=1 + len(part) // SEARCH_STOP_DIVISOR,
                 values=False,
                 slots=part.tobytes(),
             )
@@ -479,10 +479,10 @@ class Pairs:
     @property
     def ended(self) -> bool:
         """Whether the scan is finished, with no pairs left to return and no error left to raise."""
-        return self._is_through and not self._errors and not self._walk.missing
+        return self._has_no_more_pairs and not self._errors and not self._walk.missing
 
     @property
-    def _is_through(self) -> bool:
+    def _has_no_more_pairs(self) -> bool:
         return self._walk.ended or self._left == 0 or len(self._errors) >= UNREADABLE_MAX
 
     def next_pairs(self, deadline: float) -> Flow[Iterable[tuple[Key, Any]]]:
@@ -492,7 +492,7 @@ class Pairs:
             PartialFailure: at the end; ``errors`` has the values that could not be decoded.
             SlotsMissing: at the end, if slots were skipped.
         """
-        if self._is_through:
+        if self._has_no_more_pairs:
             self._walk.check_whole()
             raise self._failure()
         most = maxsize if self._left is None else self._left

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.exchange import LinkLost, Listen
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.client.transport.streams import StreamTransport
-from kvstore.client.watch.session import SILENCE_S
+from kvstore.client.watch.session import HEARTBEAT_TIMEOUT_S
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.node.watching import SEND_BUFFER_BYTES_MAX
 from kvstore.security.access import visible
@@ -106,7 +106,7 @@ class WatchRelay:
                 arrivals = await links.listen(Listen(silent, sends, now() + _LISTEN_S))
                 sends = []
                 heard_at |= dict.fromkeys((address for address, _ in arrivals), now())
-                silent = [one for one in slots if now() - heard_at[one] > SILENCE_S]
+                silent = [one for one in slots if now() - heard_at[one] > HEARTBEAT_TIMEOUT_S]
                 arrivals += [(one, LinkLost("", "it is silent", silent=True)) for one in silent]
                 for address, item in arrivals:
                     if isinstance(item, Watched):

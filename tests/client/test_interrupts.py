@@ -93,7 +93,7 @@ def assert_usable(db, threads):
 def assert_nothing_is_borrowed(db):
     for pool in db._driver.transport._pools.values():
         assert not pool.permits._queue
-        assert not pool.late_answers._queue
+        assert not pool.turn_permits._queue
         assert len(set(pool.idle)) == len(pool.idle)
 
 

@@ -12,7 +12,7 @@ import pytest
 from kvstore.client import connect, connect_async
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Send
-from kvstore.client.transport.silence import SILENCE_S
+from kvstore.client.transport.silence import UNRESPONSIVE_AFTER_S
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import DeadlineExceeded
 from kvstore.wire.protocol import RouteQuery, Routes
@@ -65,7 +65,7 @@ async def test_short_calls_replace_a_silent_connection_too():
             found = None
             for _ in range(20):
                 try:
-                    found = await db.get("key", timeout=SILENCE_S / 3)
+                    found = await db.get("key", timeout=UNRESPONSIVE_AFTER_S / 3)
                 except DeadlineExceeded:
                     continue
                 break

@@ -170,7 +170,7 @@ def test_a_reader_that_goes_on_keeps_its_version(
     monkeypatch.setattr(large_values, "READERS_MS", 500)
     monkeypatch.setattr(garbage_collection, "ROUND_S", 0.2)
     monkeypatch.setattr(garbage_collection, "EXISTENCE_CACHE_S", 0.1)
-    monkeypatch.setattr("kvstore.client.large_values.downloads.KEEP_AFTER_S", 0.05)
+    monkeypatch.setattr("kvstore.client.large_values.downloads.REPLACEMENT_CHECK_S", 0.05)
     data = os.urandom(3 * PART_BYTES)
     with kvstore.open(tmp_path, durability="os", timeout=60) as db:
         db.put_many({"reads on": data, "pauses": data})

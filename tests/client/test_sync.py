@@ -88,7 +88,7 @@ def test_an_idle_connection_that_was_closed_is_not_used(cluster: FakeCluster, db
 def test_connections_to_nodes_that_left_are_closed(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sockets, "IDLE_UNASKED_S", 0.0)
+    monkeypatch.setattr(sockets, "LIVENESS_CHECK_AFTER_S", 0.0)
     transport = SocketTransport(connect_timeout=1)
     old, new, _ = cluster.addresses
     with closing(transport):

@@ -12,7 +12,7 @@ import pytest
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import Exchange, LinkLost, Listen
 from kvstore.client.watch.queue import KeyChange, Reset, State
-from kvstore.client.watch.session import SILENCE_S, WatchSession
+from kvstore.client.watch.session import HEARTBEAT_TIMEOUT_S, WatchSession
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.operations import Page
 from kvstore.cluster.records import encode_record, pack_version
@@ -221,7 +221,7 @@ def test_a_silent_node_is_left() -> None:
         for node in (0, 2):
             c.hears(NODES[node])
         c.next(0.1)
-        assert c.now < 100 + SILENCE_S + 1
+        assert c.now < 100 + HEARTBEAT_TIMEOUT_S + 1
     assert c.dropped == [NODES[1]]
     c.pump()
     ((address, slots, after),) = c.asked
@@ -231,7 +231,7 @@ def test_a_silent_node_is_left() -> None:
 def test_a_slow_caller_is_not_mistaken_for_a_silent_node() -> None:
     c = Cluster().begin()
     for _ in range(5):
-        c.now += 10 * SILENCE_S
+        c.now += 10 * HEARTBEAT_TIMEOUT_S
         c.pump()
     assert c.dropped == []
 

@@ -198,14 +198,14 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
         await first.message()
         for _ in range(4):
             await good.ask([Put(b"{t}old", VALUE) for _ in range(100)])
-        lost = WatchSession._take
+        lost = WatchSession._on_arrivals
 
-        def take_once(session, arrivals):
+        def lose_once(session, arrivals):
             monkeypatch.undo()
             session._wait(session._first, 0, 0, at_once=True)
             lost(session, arrivals)
 
-        monkeypatch.setattr(WatchSession, "_take", take_once)
+        monkeypatch.setattr(WatchSession, "_on_arrivals", lose_once)
         assert (await first.message()).data[0]["type"] == "reset"
         async with stream(harness, "{t}") as second:
             await second.message()

@@ -266,7 +266,7 @@ def client_renews_the_id(patch: pytest.MonkeyPatch) -> None:
 
     def bad(core: ClientCore, run: Run, *rest: float) -> Any:
         if run.attempts:
-            run.numbers, run.retry = core._draw(len(run.ops)), False
+            run.numbers, run.retry = core._reserve_numbers(len(run.ops)), False
         return request(core, run, *rest)
 
     patch.setattr(ClientCore, "_request", bad)

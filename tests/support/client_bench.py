@@ -18,7 +18,7 @@ from kvstore.client.exchange import (
     Step,
     TimedOut,
 )
-from kvstore.client.transport.silence import answer_s, way_s
+from kvstore.client.transport.silence import reply_timeout_s, round_trip_allowance_s
 from kvstore.cluster.ballot import Ballot
 from kvstore.cluster.limits import SLOT_COUNT_DEFAULT
 from kvstore.cluster.operations import (
@@ -75,7 +75,7 @@ class Bench:
         self.sent.append(send)
         given = replies.pop(0)
         if isinstance(given, TimedOut):
-            limit = answer_s(send.frame, way_s(0))
+            limit = reply_timeout_s(send.frame, round_trip_allowance_s(0))
             self.time = min(step.deadline, self.time + limit)
         if isinstance(given, NotSent | Broken | TimedOut):
             return given

@@ -1,7 +1,7 @@
 """Appending to a value, at the cost of the new bytes (`cluster.large_values` has the format).
 
-An append takes one of two ways, and either ends with one put on the condition that the key is
-unchanged. Mostly it adds to the parts of a large value. But it stores the whole value anew
+Every append ends with one put, on the condition that the key is unchanged. Usually an append adds
+to the parts of a large value. But it rewrites the whole value
 
 - while the value is short, and once when it becomes a large value;
 - after many appends, so that the nodes delete the pieces that are no longer needed;
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.client import flows
 from kvstore.client.large_values.downloads import Content
-from kvstore.client.large_values.uploads import STEP_S, cut, put_bytes
+from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN, cut, put_bytes
 from kvstore.client.large_values.writing import Writing
 from kvstore.client.outcomes import entry_of, shown, value_of
 from kvstore.cluster.large_values import (
@@ -73,7 +73,7 @@ class Appending(Writing):
         self._manifest = manifest_of(record)
         self.size = len(entry.value) if self._manifest is None else self._manifest.size
         self._added: bytearray | None = bytearray()
-        """The new bytes; None once the value is being stored anew."""
+        """The new bytes; None once the whole value is being rewritten."""
         self._lacks_old_bytes = False
 
     def write(self, data: Any, timeout_s: float) -> Flow[None]:
@@ -87,7 +87,7 @@ class Appending(Writing):
                 self._added += view.tobytes()
                 self.size += view.nbytes
                 return None
-        yield from self._begin_anew(timeout_s)
+        yield from self._switch_to_rewrite(timeout_s)
         return (yield from super().write(data, timeout_s))
 
     def finish(self, timeout_s: float) -> Flow[str]:
@@ -104,7 +104,7 @@ class Appending(Writing):
             whole = (yield from self._read(0, timeout_s)) + added
             upload = flows.upload_for(self._core, self._key, **self._put)
             return (yield from put_bytes(upload, whole, timeout_s))
-        yield from self._begin_anew(timeout_s)
+        yield from self._switch_to_rewrite(timeout_s)
         return (yield from super().finish(timeout_s))
 
     def _put_manifest(self, manifest: Manifest, timeout_s: float) -> Flow[str]:
@@ -152,7 +152,7 @@ class Appending(Writing):
         with a restricted access token, the conditional put reports success even if the key exists.
         """
         core = self._core
-        deadline = core.now() + max(timeout_s, STEP_S)
+        deadline = core.now() + max(timeout_s, STEP_TIMEOUT_S_MIN)
         slots = slots_of(keys, core.table.slot_count)
         size = sum(map(len, parts))
         pairs = zip(keys, parts, strict=True)
@@ -164,7 +164,7 @@ class Appending(Writing):
             for one, part in zip(found, parts, strict=True)
         )
 
-    def _begin_anew(self, timeout_s: float) -> Flow[None]:
+    def _switch_to_rewrite(self, timeout_s: float) -> Flow[None]:
         """Switch from appending to rewriting the whole value, unless already switched.
 
         Writes the value's existing bytes again, followed by the bytes appended so far.

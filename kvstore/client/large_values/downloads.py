@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 from msgspec import DecodeError
 
-from kvstore.client.large_values.uploads import STEP_S
+from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from kvstore.client.outcomes import Key, refuse, shown
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get, Operation, Put
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 WINDOW_PARTS: Final = 8
 """The most parts that are fetched at the same time."""
 
-KEEP_AFTER_S: Final = 10.0
+REPLACEMENT_CHECK_S: Final = 10.0
 """Interval at which a reader checks whether its value was replaced: several times per
 `READERS_MS`."""
 
@@ -66,7 +66,7 @@ class Content:
         self.size = manifest.size
         self.part_bytes = manifest.part_bytes
         self.sha256 = manifest.sha256
-        self._looked_at = core.now()
+        self._checked_at = core.now()
 
     def read(self, begin: int, end: int, deadline: float) -> Flow[list[memoryview]]:
         """Return the bytes from ``begin`` to ``end``, cut off after `WINDOW_PARTS` parts.
@@ -81,8 +81,8 @@ class Content:
         last = min((end + size - 1) // size, first + WINDOW_PARTS)
         if begin >= end:
             return []
-        if self.now() - self._looked_at >= KEEP_AFTER_S:
-            yield from self._keep(max(deadline, self.now() + STEP_S))
+        if self.now() - self._checked_at >= REPLACEMENT_CHECK_S:
+            yield from self._keep_parts_alive(max(deadline, self.now() + STEP_TIMEOUT_S_MIN))
         found = yield from self._parts(range(first, last), deadline)
         if last * size > end:
             found[-1] = found[-1][: end - (last - 1) * size]
@@ -98,21 +98,21 @@ class Content:
         lost. Appended bytes are always read from primaries: under their key, a replica may still
         have the bytes of another append that never committed.
         """
-        deadline = max(deadline, self.now() + STEP_S)
+        deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
         appended = self._manifest.appended
         eventual = appended is None or numbers[-1] < appended.from_part
-        found = yield from self._ask(numbers, deadline, eventual=eventual)
+        found = yield from self._read_records(numbers, deadline, eventual=eventual)
         parts = dict(zip(numbers, map(self._content_of, found, numbers), strict=True))
         missing = [number for number, part in parts.items() if part is None]
         if missing:
-            found = yield from self._ask(missing, deadline, eventual=False)
+            found = yield from self._read_records(missing, deadline, eventual=False)
             for number, outcomes in zip(missing, found, strict=True):
                 parts[number] = self._content_of(outcomes, number)
                 if parts[number] is None:
-                    yield from self._explain(outcomes, number, deadline)
+                    yield from self._raise_for_bad_part(outcomes, number, deadline)
         return [part for part in parts.values() if part is not None]
 
-    def _ask(
+    def _read_records(
         self, numbers: Sequence[int], deadline: float, *, eventual: bool
     ) -> Flow[list[list[Outcome]]]:
         """Read the records of the given parts; return a list of `Found` or `Absent` for each part.
@@ -171,9 +171,9 @@ class Content:
         part = pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
         return part if len(part) == self._manifest.part_size(number) else None
 
-    def _keep(self, deadline: float) -> Flow[None]:
+    def _keep_parts_alive(self, deadline: float) -> Flow[None]:
         """If the value was replaced, renew its upload record so that the nodes keep its parts."""
-        self._looked_at = self.now()
+        self._checked_at = self.now()
         if (yield from self._is_current(deadline)):
             return
         key = upload_key(self._manifest.upload)
@@ -190,7 +190,9 @@ class Content:
         manifest = manifest_of(now.record) if type(now) is Found else None
         return manifest is not None and manifest.upload == self._manifest.upload
 
-    def _explain(self, outcomes: list[Outcome], number: int, deadline: float) -> Flow[None]:
+    def _raise_for_bad_part(
+        self, outcomes: list[Outcome], number: int, deadline: float
+    ) -> Flow[None]:
         """Raise the appropriate error for a part that is missing or damaged.
 
         Raises:
@@ -232,18 +234,20 @@ class Reading:
         self._timeout_s = timeout_s
         self._first = 0
         self._parts: list[memoryview] = []
-        self._count = 1
+        self._read_ahead_parts = 1
 
     def at(self, position: int) -> Flow[memoryview]:
         """Return the bytes from `position` to the end of its part; empty at end of file."""
         size = self.content.part_bytes
         number, begin = divmod(position, size)
         if not 0 <= number - self._first < len(self._parts):
-            goes_on = number == self._first + len(self._parts)
-            self._count = min(2 * self._count, WINDOW_PARTS) if goes_on else 1
+            is_sequential = number == self._first + len(self._parts)
+            self._read_ahead_parts = (
+                min(2 * self._read_ahead_parts, WINDOW_PARTS) if is_sequential else 1
+            )
             self._parts = []  # first, so that an interrupt cannot leave parts under a wrong number
             self._first = number
-            end = (number + self._count) * size
+            end = (number + self._read_ahead_parts) * size
             deadline = self.content.now() + self._timeout_s
             self._parts = yield from self.content.read(number * size, end, deadline)
         return self._parts[number - self._first][begin:] if self._parts else memoryview(b"")

@@ -119,7 +119,7 @@ class ValueWriter(io.BufferedIOBase):
         self._writing = writing
         self._driver = driver
         self._timeout_s = timeout_s
-        self._is_forgotten = self._is_abandoned = False
+        self._was_garbage_collected = self._is_abandoned = False
 
     def writable(self) -> bool:
         """Return True: this file is for writing only."""
@@ -166,7 +166,7 @@ class ValueWriter(io.BufferedIOBase):
         """
         if self.closed:
             return
-        if self._is_forgotten:
+        if self._was_garbage_collected:
             self.abandon()
         elif (failure := self._writing.failure()) is not None:
             self.abandon()
@@ -215,7 +215,7 @@ class ValueWriter(io.BufferedIOBase):
 
         An `io` wrapper calls this when it is garbage collected while still open.
         """
-        self._is_forgotten = True
+        self._was_garbage_collected = True
 
     def __del__(self) -> None:
         """Close without storing anything: a file that was never closed may be incomplete."""

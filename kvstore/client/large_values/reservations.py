@@ -1,14 +1,15 @@
 """Reservations of the disk space that uploads in progress still need.
 
-What a node reports as free says nothing of an upload that has only begun. So each upload whose size
-matters *reserves* the space for its content in one record (`large_values.RESERVATIONS`), and one
-for which the others leave no room is refused at its beginning.
+The free space that a node reports ignores what running uploads have yet to send. So each big upload
+*reserves* the space for its content in one record (`large_values.RESERVATIONS`). An upload that
+does not fit beside the other reservations is refused at its beginning.
 
 Nodes take no reservation from a client whose token is limited to some prefixes: it could keep all
 others from uploading. Its own uploads still respect the reservations of others.
 
-A reservation of a client that died ends after `KEPT_MS`. It is an estimate and promises nothing:
-small uploads and small values reserve nothing. So no failure here makes an upload fail.
+The reservation of a client that died expires after `RESERVATION_TTL_MS`. Reservations are only an
+estimate, because small uploads and small values reserve nothing. So no failure here makes an upload
+fail.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ if TYPE_CHECKING:
     from kvstore.client.core import ClientCore
     from kvstore.client.exchange import Flow
 
-KEPT_MS: Final = 3 * RENEW_AFTER_MS
+RESERVATION_TTL_MS: Final = 3 * RENEW_AFTER_MS
 """A reservation expires if it is not renewed for this time."""
 
-COUNTED_SHARE: Final = 1_000
+RESERVATION_THRESHOLD_DIVISOR: Final = 1_000
 """An upload below a thousandth of the free space makes no reservation, which costs two writes."""
 
 
@@ -82,7 +83,7 @@ def reserve(
         others = [
             other
             for other in listed
-            if other.upload != name and abs(now_ms - other.renewed_ms) < KEPT_MS
+            if other.upload != name and abs(now_ms - other.renewed_ms) < RESERVATION_TTL_MS
         ]
         needed = sum(other.size for other in others)
         if room is not None and needed + size > room:

@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.client.core import TRY_AGAIN, Unsettled
 from kvstore.client.exchange import Pause
-from kvstore.client.large_values.reservations import COUNTED_SHARE, reserve
+from kvstore.client.large_values.reservations import RESERVATION_THRESHOLD_DIVISOR, reserve
 from kvstore.client.operation_id import OF_MANY
 from kvstore.client.outcomes import Key, error_of, refuse, shown, value_of
 from kvstore.cluster.large_values import (
@@ -68,14 +68,14 @@ WINDOW_S: Final = 0.5
 """Target duration of a step, because the nodes are idle between two steps. The number of parts
 follows from the speed of the previous step, up to `WINDOW_PARTS_MAX`."""
 
-STEP_S: Final = 20.0
+STEP_TIMEOUT_S_MIN: Final = 20.0
 """Minimum timeout of a step, even if the client's timeout is shorter. A timeout that suits small
 calls would end an upload of hours when a disk is busy for a moment."""
 
 ABANDON_S: Final = 1.0
 """Timeout for telling the nodes that an upload was abandoned. Otherwise they notice it later."""
 
-_AGAIN_S: Final = 0.1
+_RETRY_DELAY_S: Final = 0.1
 """Delay before parts that could not be stored are sent again."""
 
 
@@ -173,7 +173,7 @@ class Upload:
 
     def stored(self, first: int, deadline: float) -> Flow[list[bytes]]:
         """Return up to `WINDOW_PARTS` of the parts stored so far, from number `first` on."""
-        deadline = max(deadline, self.now() + STEP_S)
+        deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
         yield from self._renew(deadline)
         keys = [part_key(self._id, n) for n in range(first, self._parts)[:WINDOW_PARTS]]
         slots = [slot_of(key, self._core.table.slot_count) for key in keys]
@@ -183,7 +183,7 @@ class Upload:
         parts = []
         for outcome in outcomes:
             if type(outcome) is not Found:
-                raise self._given_up() if type(outcome) is Absent else self._failure(outcome)
+                raise self._expired_error() if type(outcome) is Absent else self._failure(outcome)
             parts.append(value_of(outcome.record, self._key))
         return parts
 
@@ -197,7 +197,7 @@ class Upload:
         """
         size = sum(map(len, parts))
         begun = self.now()
-        deadline = max(deadline, begun + STEP_S)
+        deadline = max(deadline, begun + STEP_TIMEOUT_S_MIN)
         self._check_size(self.size + size)
         count = self._core.table.slot_count
         ops: list[Operation] = [
@@ -210,22 +210,22 @@ class Upload:
             outcomes = yield from self._core.execute(ops, slots, deadline, size_bytes=size)
             for at, outcome in enumerate(outcomes):
                 if type(outcome) is Conflict:  # an earlier attempt stored it, but got no reply
-                    outcomes[at] = yield from self._stored_before(ops[at], deadline)
+                    outcomes[at] = yield from self._verify_stored_part(ops[at], deadline)
             failed = [outcome for outcome in outcomes if type(outcome) is not Done]
             if not failed:
                 break
-            if not all(map(_is_temporary, failed)) or self.now() + _AGAIN_S >= deadline:
+            if not all(map(_is_temporary, failed)) or self.now() + _RETRY_DELAY_S >= deadline:
                 raise self._failure(failed[0])
             pairs = zip(ops, outcomes, strict=True)
             ops = [op for op, outcome in pairs if type(outcome) is not Done]
-            yield Pause(_AGAIN_S)
+            yield Pause(_RETRY_DELAY_S)
         self._parts += len(parts)
         self.size += size
         in_time = len(parts) * WINDOW_S / max(self.now() - begun, 1e-6)
         if not self._core.uploads_in_parallel:
             self.window_parts = max(WINDOW_PARTS, min(int(in_time), WINDOW_PARTS_MAX))
 
-    def _stored_before(self, op: Operation, deadline: float) -> Flow[Outcome]:
+    def _verify_stored_part(self, op: Operation, deadline: float) -> Flow[Outcome]:
         """Check that a stored part equals the part that `op` puts; raise `BadRequest` if not."""
         assert isinstance(op, Put)
         found = yield from self._core.execute_one(Get(op.key), op.key, deadline)
@@ -245,7 +245,7 @@ class Upload:
             VersionConflict: the caller's condition is not met; nothing was written.
             OutcomeUnknown: it may have been published.
         """
-        deadline = max(deadline, self.now() + STEP_S)
+        deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
         manifest = msgspec.Raw(encode(Manifest(self._id, self.size, PART_BYTES, sha256)))
         put = PutManifest(self._key, manifest, self._content_type, self._ttl_ms, self._expect)
         batch = Atomic([put, self._record(State.PUBLISHED)])
@@ -284,7 +284,7 @@ class Upload:
             return
         yield from self._core.refresh(deadline)
         room = self._core.table.room_bytes
-        if room is None or left * COUNTED_SHARE < room:
+        if room is None or left * RESERVATION_THRESHOLD_DIVISOR < room:
             return
         if left <= room:
             needed = yield from reserve(self._core, self._id, left, deadline, room)
@@ -325,7 +325,7 @@ class Upload:
             return
         outcome = yield from self._execute(self._record(State.OPEN), deadline)
         if type(outcome) is Conflict:
-            raise self._given_up()
+            raise self._expired_error()
         if type(outcome) is not Done:
             raise self._failure(outcome)
         if self._record_version != ABSENT:
@@ -346,9 +346,9 @@ class Upload:
         """
         found = yield from self._execute(Get(upload_key(self._id)), deadline)
         if type(found) is not Found or record_version(found.record) != self._record_version:
-            raise self._given_up()
+            raise self._expired_error()
 
-    def _given_up(self) -> Unavailable:
+    def _expired_error(self) -> Unavailable:
         return Unavailable(
             f"{self._what}: the nodes heard nothing of this upload for five minutes and gave it "
             "up; nothing was written; start it again"

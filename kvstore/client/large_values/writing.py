@@ -181,6 +181,7 @@ class Writing:
             yield from self._upload.abandon(self._core.now() + seconds)
 
     def _store(self, timeout_s: float) -> Flow[None]:
+        """Upload the buffered parts. The first call begins the upload."""
         now = self._core.now
         if self._has_gap:
             raise Unavailable(

@@ -108,9 +108,9 @@ async def transact(
         if tx is not None:
             check_middle(tx._attempt)
             return (await _join(driver, function, tx._attempt)).result()
-        return await _repeat(driver, function, deadline)
+        return await _run_separately(driver, function, deadline)
     except KVError as error:
-        _limit_claim(error)
+        _reword_as_not_committed(error)
         raise
 
 
@@ -148,7 +148,9 @@ class _Run(Generic[T]):
             self.error = None  # avoid a reference cycle through the traceback
 
 
-async def _repeat(driver: AsyncDriver, function: TransactionFunction[T], deadline: float) -> T:
+async def _run_separately(
+    driver: AsyncDriver, function: TransactionFunction[T], deadline: float
+) -> T:
     """Run a function as a separate transaction, retrying on conflict.
 
     If a run shows that the function depends on an enclosing transaction (`parent_for`), the
@@ -234,7 +236,7 @@ async def _send(driver: AsyncDriver, flow: Flow[T]) -> T:
         is_own_request.set(False)
 
 
-def _limit_claim(error: KVError) -> None:
+def _reword_as_not_committed(error: KVError) -> None:
     """Replace "nothing was written" in an error message by "the transaction was not committed".
 
     The original claim could be false: the user's transaction function may have written directly

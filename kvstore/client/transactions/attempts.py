@@ -119,7 +119,7 @@ class Attempt:
         """Whether the function must run again, even if it catches the conflict error."""
         self.changed: bytes | None = None
         """The key that caused the conflict at the commit, if the node has named it."""
-        self.spoiled: set[bytes] = set()
+        self.invalidated_keys: set[bytes] = set()
         """The keys in `reads` that the function itself has then changed through the client."""
         self.joined_keys: set[bytes] = set()
         """The keys that joined functions have written."""
@@ -130,10 +130,10 @@ class Attempt:
         """Whether the run was dropped by `stop_joining`."""
         self.implicit_keys: set[bytes] = set()
         """The keys in `writes` that implicitly joined functions have written."""
-        self.spoiled_before: frozenset[bytes] = frozenset()
-        """The keys in `spoiled` of earlier runs."""
+        self.invalidated_before: frozenset[bytes] = frozenset()
+        """The keys in `invalidated_keys` of earlier runs."""
         self.refused_key: bytes | None = None
-        """The key with which an inner transaction was about to spoil the commit again."""
+        """The key with which an inner transaction was about to invalidate this attempt again."""
         self.must_join = False
         """Whether the function was stopped because it passes an enclosing transaction as ``tx``."""
         self.changed_outer: Attempt | None = None
@@ -161,10 +161,7 @@ class Attempt:
 
     @property
     def root(self) -> Attempt:
-        """The attempt of the outermost transaction, which commits for all nested transactions.
-
-        This class represents an outermost attempt, so it returns `self`.
-        """
+        """The attempt of the outermost transaction, which commits for all nested transactions."""
         return self
 
     @property
@@ -194,7 +191,7 @@ class Attempt:
 
     def add_guard(self, key: Key, guard: Guard) -> None:
         """Make the commit conditional on the version of `key` that `guard` expects."""
-        self.guards[self._admit(key)] = guard
+        self.guards[self._register_key(key)] = guard
 
     def note_implicit_join(self, inner: Attempt) -> None:
         """Record that a nested transaction, called without ``tx=``, is merged into this attempt.
@@ -223,12 +220,12 @@ class Attempt:
 
         This happens when the function calls the client directly instead of its ``tx`` argument.
         """
-        if self.is_spoiled_by(key, deletes=deletes):
-            self.spoiled.add(key)
+        if self.is_invalidated_by(key, deletes=deletes):
+            self.invalidated_keys.add(key)
         else:
-            self.spoiled.discard(key)
+            self.invalidated_keys.discard(key)
 
-    def is_spoiled_by(self, key: bytes, *, deletes: bool) -> bool:
+    def is_invalidated_by(self, key: bytes, *, deletes: bool) -> bool:
         """Whether a write to `key` from outside this transaction would invalidate its read set."""
         return key in self.reads and not (deletes and self.reads[key] is None)
 
@@ -248,7 +245,7 @@ class Attempt:
 
     def get_many(self, keys: Iterable[Key], convert: Converter | None) -> Flow[dict[Any, Any]]:
         """Return the values of the keys that exist, taking the buffered writes into account."""
-        raw_keys = {key: self._admit(key) for key in flows.checked_keys(keys)}
+        raw_keys = {key: self._register_key(key) for key in flows.checked_keys(keys)}
         yield from self._read(raw_keys.values())
         self._is_read_current |= dict.fromkeys(raw_keys.values(), True)
         writes = {key: self._pending(key) for key in raw_keys.values()}
@@ -345,7 +342,7 @@ class Attempt:
         return self.has_implicit_join and len(self._tags) > 1
 
     def _write(self, key: Key, write: Put | Delete) -> None:
-        if not self._is_read_current.get(self._admit(key), True):
+        if not self._is_read_current.get(self._register_key(key), True):
             raise self.stop_joining()  # this write could overwrite that of a joined function
         self.note([write])
 
@@ -359,7 +356,7 @@ class Attempt:
             return replace(write, ttl_ms=earlier.ttl_ms if isinstance(earlier, Put) else 0)
         return write
 
-    def _admit(self, key: Key) -> bytes:
+    def _register_key(self, key: Key) -> bytes:
         """Validate a key, count it against the transaction's limits, and return it as bytes."""
         self.check_open()
         raw_key = check_key(key)
@@ -388,7 +385,7 @@ class Attempt:
         while not self._reading.acquire(blocking=False):  # tasks or threads read one at a time
             yield Pause(_READ_WAIT_S)
         try:
-            yield from self.request(self._read_alone(keys))
+            yield from self.request(self._read_locked(keys))
         except BadRequest as error:
             if self._is_joined_across_tags:
                 raise self.stop_joining() from error
@@ -396,7 +393,7 @@ class Attempt:
         finally:
             self._reading.release()
 
-    def _read_alone(self, keys: Iterable[bytes]) -> Flow[None]:
+    def _read_locked(self, keys: Iterable[bytes]) -> Flow[None]:
         unknown = [key for key in keys if key not in self.reads and key not in self.writes]
         if not unknown:
             return

@@ -5,9 +5,9 @@ a busy key are served in order, at two levels:
 
 - The transactions of one client wait in its `WaitingLine`. That needs no request, and a caller that
   is cancelled or interrupted leaves at once.
-- If the first in the line still loses, the rival is another client. For a while the line's first
-  caller then asks the node for a *turn* at that key (`cluster.operations.Get`), as an update does.
-  `SharedKeys` decides at which keys.
+- If the first transaction in the line still has a conflict, the other writer is another client. For
+  a while the line's first caller then asks the node for a *turn* at that key, which is a short
+  reservation (`cluster.operations.Get`), as an update does. `SharedKeys` decides at which keys.
 
 A transaction inside another one's function stays out of the line: it could wait for its own caller.
 """
@@ -63,11 +63,11 @@ class Attempts:
         """Whether the last attempt has waited in the line, which explains a conflict."""
         self._allows_joining = True
         self._failed_validations = 0
-        self._spoiled: set[bytes] = set()
+        self._invalidated_keys: set[bytes] = set()
         self._contended: list[bytes] = []
         """The keys that the function reads and writes, as of its last run that had any."""
         self._turn_ms = 0
-        self._asking: bytes | None = None
+        self._requested_turn_key: bytes | None = None
         """The key for whose turn a request is under way."""
         self._turn: Check | None = None
         """The key at which it is this caller's turn, with its version when the turn began."""
@@ -86,7 +86,7 @@ class Attempts:
         self._has_waited = False
         attempt = Attempt(self._core, self._deadline, allows_joining=self._allows_joining)
         attempt.pauses_writers = self._failed_validations >= VALIDATIONS_WITHOUT_PAUSE_MAX
-        attempt.spoiled_before = frozenset(self._spoiled)
+        attempt.invalidated_before = frozenset(self._invalidated_keys)
         self._place.attempt = attempt
         return attempt
 
@@ -99,7 +99,7 @@ class Attempts:
                 return False
             if self._turn is None:
                 with suppress(Unavailable):  # the turn is optional; keep time for the commit
-                    yield from self._take_turn(attempt, (self._core.now() + self._deadline) / 2)
+                    yield from self._acquire_turn(attempt, (self._core.now() + self._deadline) / 2)
                 turn = self._turn
                 if turn and attempt.is_outdated_by(turn):
                     attempt.changed = turn.key
@@ -132,7 +132,7 @@ class Attempts:
         if self._place.attempt is not None:
             self._place.attempt.end()
         self._line.leave(self._place)
-        key = self._asking
+        key = self._requested_turn_key
         if key is None and self._turn is not None:
             key = self._turn.key
         if key is not None:
@@ -141,8 +141,8 @@ class Attempts:
             self._shared.forget(key)
 
     def _prepare_retry(self, last: Attempt) -> Flow[None]:
-        spoiled_twice = self._spoiled & last.spoiled
-        key = last.refused_key or min(spoiled_twice, default=None)
+        invalidated_twice = self._invalidated_keys & last.invalidated_keys
+        key = last.refused_key or min(invalidated_twice, default=None)
         if key:
             yield from self.end_turn()
             raise _conflicts_with_itself(last, key)
@@ -150,10 +150,10 @@ class Attempts:
         if outer is not None and not outer.is_over:
             yield from self.end_turn()
             # The outer retry will restart this transaction, so pass its conflict history on.
-            outer.spoiled |= last.spoiled
+            outer.invalidated_keys |= last.invalidated_keys
             outer.has_stopped_joining |= last.has_stopped_joining
             raise outer.drop("an inner transaction that has used it must run again")
-        self._spoiled |= last.spoiled
+        self._invalidated_keys |= last.invalidated_keys
         if last.has_failed_validation:
             self._failed_validations += 1
         pause = self.conflicts.pause(last.what)
@@ -162,13 +162,13 @@ class Attempts:
             return  # no other writer caused this retry, so no backoff is needed
         yield from self._wait_in_line(last)
         if not self._has_waited:
-            if self._contended and not last.spoiled:
+            if self._contended and not last.invalidated_keys:
                 key = last.changed if last.changed in self._contended else self._contended[0]
-                self._shared.note_loss(key, self._core.now())
+                self._shared.note_conflict(key, self._core.now())
             if self._turn is None:
                 yield pause
         if self._turn is None:
-            yield from self._take_turn(last, self._deadline)
+            yield from self._acquire_turn(last, self._deadline)
 
     def _wait_in_line(self, attempt: Attempt) -> Flow[bool]:
         """Wait for this client's earlier transactions that read a key which `attempt` writes.
@@ -198,7 +198,7 @@ class Attempts:
         place.expires_at = self._core.now() + RUN_S_MAX
         return is_outdated
 
-    def _take_turn(self, attempt: Attempt, until: float) -> Flow[None]:
+    def _acquire_turn(self, attempt: Attempt, until: float) -> Flow[None]:
         """If a key is contended, queue at its node for a short reservation of it (a turn)."""
         key = self._shared.needing_turn(self._contended, self._core.now())
         if key is None:
@@ -206,7 +206,7 @@ class Attempts:
         needed_ms = max(flows.UPDATE_TURN_MS_MIN, int(2_000 * self._run_s))
         self._turn_ms = min(max(needed_ms, 2 * self._turn_ms), int(1_000 * RUN_S_MAX))
         self._place.expires_at = until
-        self._asking = key
+        self._requested_turn_key = key
         try:
             read = Get(key, turn_ms=self._turn_ms)
             outcome = yield from attempt.request(self._core.execute_one(read, key, until))
@@ -214,7 +214,7 @@ class Attempts:
             self._place.expires_at = self._core.now() + RUN_S_MAX
         record = flows.record_of(outcome, text_key(key))
         self._turn = Check(key, version_of(record))
-        self._asking = None
+        self._requested_turn_key = None
 
     @staticmethod
     def _too_busy(attempt: Attempt) -> DeadlineExceeded:

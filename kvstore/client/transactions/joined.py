@@ -55,13 +55,13 @@ class JoinedAttempt(Attempt):
         if alone.has_conflict:
             return False
         try:
-            yield from self._read([self._admit(key) for key in alone.reads])
+            yield from self._read([self._register_key(key) for key in alone.reads])
         except VersionConflict:
             return False
         if any(self._pending(key) or self.reads[key] != seen for key, seen in alone.reads.items()):
             return False
-        self.writes = {self._admit(key): write for key, write in alone.writes.items()}
-        self.guards = {self._admit(key): guard for key, guard in alone.guards.items()}
+        self.writes = {self._register_key(key): write for key, write in alone.writes.items()}
+        self.guards = {self._register_key(key): guard for key, guard in alone.guards.items()}
         return True
 
     def merge(self) -> bool:
@@ -184,9 +184,9 @@ def check_commit(alone: Attempt, outers: list[Attempt]) -> None:
     """
     for outer in outers:
         root = outer.root
-        for key in sorted(root.spoiled_before.intersection(alone.writes)):
+        for key in sorted(root.invalidated_before.intersection(alone.writes)):
             is_delete = isinstance(alone.writes[key], Delete)
-            if not root.is_over and root.is_spoiled_by(key, deletes=is_delete):
+            if not root.is_over and root.is_invalidated_by(key, deletes=is_delete):
                 root.refused_key = key
                 raise root.drop("an inner transaction conflicts with it")
 

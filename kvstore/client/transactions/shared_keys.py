@@ -1,8 +1,9 @@
 """Tracks the contended keys, for which a client asks the node for a turn before it commits.
 
-A turn at the node costs a request, so a transaction asks for one only where there are rivals. A
-client learns of rivals by losing to them. A client that always wins would never learn that others
-wait, so it also asks for a turn after a few commits to the same key.
+A turn is a short reservation of a key. It costs a request, so a transaction asks for a turn only if
+other clients write the key too. A client learns of them from its conflicts. A client that always
+commits first has no conflicts, and would never learn that others wait. So it also asks for a turn
+after a few commits to the same key.
 
 An entry that is lost, at the size limit or by a race between threads, is learned again.
 """
@@ -50,7 +51,7 @@ class SharedKeys:
         for key in keys:
             self._commits[key] = self._commits.get(key, 0) + 1
 
-    def note_loss(self, key: bytes, now: float) -> None:
+    def note_conflict(self, key: bytes, now: float) -> None:
         """Mark a key as contended for `SHARED_S`, after a conflict with another writer."""
         if len(self._shared_until) >= _KEYS_MAX:
             self._shared_until = {}

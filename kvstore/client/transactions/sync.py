@@ -109,9 +109,9 @@ def transact(
         if tx is not None:
             check_middle(tx._attempt)
             return (_join(driver, function, tx._attempt)).result()
-        return _repeat(driver, function, deadline)
+        return _run_separately(driver, function, deadline)
     except KVError as error:
-        _limit_claim(error)
+        _reword_as_not_committed(error)
         raise
 
 
@@ -147,7 +147,7 @@ class _Run(Generic[T]):
             self.error = None  # avoid a reference cycle through the traceback
 
 
-def _repeat(driver: Driver, function: TransactionFunction[T], deadline: float) -> T:
+def _run_separately(driver: Driver, function: TransactionFunction[T], deadline: float) -> T:
     """Run a function as a separate transaction, retrying on conflict.
 
     If a run shows that the function depends on an enclosing transaction (`parent_for`), the
@@ -233,7 +233,7 @@ def _send(driver: Driver, flow: Flow[T]) -> T:
         is_own_request.set(False)
 
 
-def _limit_claim(error: KVError) -> None:
+def _reword_as_not_committed(error: KVError) -> None:
     """Replace "nothing was written" in an error message by "the transaction was not committed".
 
     The original claim could be false: the user's transaction function may have written directly

@@ -74,16 +74,15 @@ class Place:
 
     def __init__(self, left: Waitable) -> None:
         self.number = 0
-        """Its position in the order; 0 until it enters."""
+        """The transaction's position in the line; 0 until it enters the line."""
         self.reads: set[bytes] = set()
         self.writes: set[bytes] = set()
-        """The keys of all its attempts so far."""
+        """With `reads`: the keys that the transaction's attempts have used so far."""
         self.committed: frozenset[bytes] = frozenset()
-        """The keys that its commit has written."""
+        """The keys that the transaction's commit has written."""
         self.expires_at = -inf
-        """From then on nobody waits for this place, on the core's clock."""
+        """Time on the core's clock after which no other transaction waits for this one."""
         self.attempt: Attempt | None = None
-        """Its latest attempt."""
         self.left = left
         """Set when the transaction has ended."""
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client.clock import monotonic
 from kvstore.client.transport.names import resolve
 from kvstore.client.transport.polling import READABLE, WRITABLE
-from kvstore.client.transport.silence import SILENCE_S
+from kvstore.client.transport.silence import UNRESPONSIVE_AFTER_S
 from kvstore.client.transport.tls_socket import secure
 from kvstore.errors import error_text
 from kvstore.setting_values import split_address
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 RECEIVE_BYTES: Final = 262_144
 
-_ON_ITS_WAY: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
+_CONNECT_IN_PROGRESS: Final = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
 
 
 class RefusedByNode(Exception):
@@ -73,14 +73,18 @@ class Connecting:
         self._limit = monotonic() + seconds
         if not isinstance(address, LocalAddress):
             self._host, port = split_address(address)
-            self._places = resolve(self._host, port, min(seconds, SILENCE_S))
+            self._address_infos = resolve(self._host, port, min(seconds, UNRESPONSIVE_AFTER_S))
         self.greeting: Greeting
         self.greeted_at = 0.0
         self.sock: socket.socket
         self.wants: int
         self.moved_at: float
         self.due = self._limit
-        self._steps = self._use(address) if isinstance(address, LocalAddress) else self._reach()
+        self._steps = (
+            self._connect_unix(address)
+            if isinstance(address, LocalAddress)
+            else self._connect_tcp()
+        )
         self.advance()
 
     def advance(self) -> bool:
@@ -101,49 +105,49 @@ class Connecting:
         self.moved_at = now
         return False
 
-    def _reach(self) -> Generator[int, None, None]:
+    def _connect_tcp(self) -> Generator[int, None, None]:
         """Connect to the host, trying its addresses in order. Yield the poll events to wait for."""
         while True:
             now = monotonic()
-            self.due = now + max(0.0, self._limit - now) / len(self._places)
-            family, kind, protocol, _, place = self._places.pop(0)
+            self.due = now + max(0.0, self._limit - now) / len(self._address_infos)
+            family, kind, protocol, _, socket_address = self._address_infos.pop(0)
             self.sock = socket.socket(family, kind, protocol)
             try:
-                yield from self._connect(place)
+                yield from self._connect(socket_address)
                 return
             except OSError as error:
                 self.sock.close()
-                pass_on_time_limit(error)
-                if not self._places:
+                reraise_signal_timeout(error)
+                if not self._address_infos:
                     raise
             except BaseException:  # a refusal, or what a signal handler raises
                 self.sock.close()
                 raise
 
-    def _use(self, address: LocalAddress) -> Generator[int, None, None]:
+    def _connect_unix(self, address: LocalAddress) -> Generator[int, None, None]:
         """Connect through a Unix socket, which does not block, and perform the handshake."""
         self.sock = address.connect()
         try:
-            yield from self._say_hello()
+            yield from self._greet_node()
         except BaseException:
             self.sock.close()
             raise
 
-    def _connect(self, place: tuple[object, ...]) -> Generator[int, None, None]:
+    def _connect(self, socket_address: tuple[object, ...]) -> Generator[int, None, None]:
         self.sock.setblocking(False)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        error = self.sock.connect_ex(place)
-        if error in _ON_ITS_WAY:
+        error = self.sock.connect_ex(socket_address)
+        if error in _CONNECT_IN_PROGRESS:
             yield WRITABLE
             error = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if error:
             raise OSError(error, error_text(error))
         if self._context is not None:
             self.sock = secured = secure(self.sock, self._context, self._host)
-            yield from _shake_hands(secured)
-        yield from self._say_hello()
+            yield from _tls_handshake(secured)
+        yield from self._greet_node()
 
-    def _say_hello(self) -> Generator[int, None, None]:
+    def _greet_node(self) -> Generator[int, None, None]:
         self.greeting = self._greet(self._address)
         self.greeted_at = monotonic()
         self.sock.sendall(self.greeting.first_bytes())
@@ -160,7 +164,7 @@ class Connecting:
                 raise RefusedByNode(refusal, self.greeting)
 
 
-def pass_on_time_limit(error: Exception) -> None:
+def reraise_signal_timeout(error: Exception) -> None:
     """Re-raise a `TimeoutError` that came from the caller's signal handler, not from a socket.
 
     A signal handler may raise a `TimeoutError` at any moment. Timeouts from the operating system
@@ -170,7 +174,7 @@ def pass_on_time_limit(error: Exception) -> None:
         raise error
 
 
-def _shake_hands(secured: ssl.SSLSocket) -> Generator[int, None, None]:
+def _tls_handshake(secured: ssl.SSLSocket) -> Generator[int, None, None]:
     while True:
         try:
             secured.do_handshake()

@@ -42,12 +42,12 @@ async def dial_async(
     host, port = split_address(address)
     name = None if context is None else host
     if not is_numeric(host):
-        places = await resolve_async(host, port)
-        if len(places) > 1:
+        address_infos = await resolve_async(host, port)
+        if len(address_infos) > 1:
             from aiohappyeyeballs import start_connection  # most clients never need it
 
-            sock = await start_connection(places, happy_eyeballs_delay=NEXT_ADDRESS_S)
+            sock = await start_connection(address_infos, happy_eyeballs_delay=NEXT_ADDRESS_S)
             return await loop.create_connection(make, sock=sock, ssl=context, server_hostname=name)
-        *_, socket_address = places[0]
+        *_, socket_address = address_infos[0]
         host = str(socket_address[0])
     return await loop.create_connection(make, host, port, ssl=context, server_hostname=name)

@@ -8,7 +8,7 @@ from kvstore.client.exchange import NotSent
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import MAGIC, PROTOCOL_VERSION, Hello, Refused, Welcome
 
-_FOR_NOW: Final = frozenset(("overloaded", "slow"))
+_TEMPORARY_REFUSALS: Final = frozenset(("overloaded", "slow"))
 """Reasons for a refused handshake that are temporary. Any other refusal would be repeated."""
 
 NO_PAUSED_READS: Final = NotSent("the node runs a release without paused reads")
@@ -54,7 +54,7 @@ class Greeting:
     @property
     def is_final(self) -> bool:
         """Whether the node would refuse this client again."""
-        return self.has_failed and self.refused not in _FOR_NOW
+        return self.has_failed and self.refused not in _TEMPORARY_REFUSALS
 
     @property
     def is_denied(self) -> bool:

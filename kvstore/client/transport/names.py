@@ -30,7 +30,7 @@ from kvstore.client.clock import monotonic
 from kvstore.system import after_fork_in_child
 
 if TYPE_CHECKING:
-    Places = list[tuple[Any, ...]]
+    AddressInfos = list[tuple[Any, ...]]
 
 SLOW_S: Final = 1.0
 """Duration of a DNS lookup, in seconds, above which its result is cached."""
@@ -42,7 +42,7 @@ class _Lookup:
     """A DNS lookup that callers share, and its result."""
 
     def __init__(self) -> None:
-        self.answer: Future[Places] = Future()
+        self.answer: Future[AddressInfos] = Future()
         self.until = inf
         """Monotonic time at which the cached result expires."""
 
@@ -52,7 +52,7 @@ _lookups: dict[tuple[str, int], _Lookup] = {}
 it held. A race costs at most one extra lookup."""
 
 
-def resolve(host: str, port: int, seconds: float) -> Places:
+def resolve(host: str, port: int, seconds: float) -> AddressInfos:
     """Return the addresses of a host, as `socket.getaddrinfo` does.
 
     Raises:
@@ -67,7 +67,7 @@ def resolve(host: str, port: int, seconds: float) -> Places:
     return list(answer.result())
 
 
-async def resolve_async(host: str, port: int) -> Places:
+async def resolve_async(host: str, port: int) -> AddressInfos:
     """Return the addresses of a host. The caller sets the time limit.
 
     Raises:
@@ -99,11 +99,11 @@ def is_numeric(host: str) -> bool:
     return True
 
 
-def _looked_up(host: str, port: int) -> Future[Places]:
+def _looked_up(host: str, port: int) -> Future[AddressInfos]:
     if not sys.is_finalizing():  # Python 3.11 would wait for ever for the thread to start
         with suppress(RuntimeError):  # Python 3.12 refuses it in `atexit` functions
             return _shared_lookup(host, port).answer
-    answer: Future[Places] = Future()
+    answer: Future[AddressInfos] = Future()
     answer.set_result(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
     return answer
 
@@ -127,11 +127,11 @@ def _shared_lookup(host: str, port: int) -> _Lookup:
 
 
 def _look_up(host: str, port: int, lookup: _Lookup) -> None:
-    places: Places = []
+    address_infos: AddressInfos = []
     failure: Exception | None = None
     began = monotonic()
     try:
-        places = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         failure = error
     now = monotonic()
@@ -140,7 +140,7 @@ def _look_up(host: str, port: int, lookup: _Lookup) -> None:
     else:
         _lookups.pop((host, port), None)
     if failure is None:
-        lookup.answer.set_result(places)
+        lookup.answer.set_result(address_infos)
     else:
         lookup.answer.set_exception(failure)
 

@@ -14,7 +14,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvstore import system
-from kvstore.client.retry import ANSWER_S_MAX, ATTEMPT_S
+from kvstore.client.retry import ATTEMPT_S, REPLY_MARGIN_S_MAX
 from kvstore.wire.protocol import Request, RouteQuery
 
 if TYPE_CHECKING:
@@ -22,32 +22,35 @@ if TYPE_CHECKING:
 
     from kvstore.client.exchange import Question
 
-SILENCE_S: Final = ATTEMPT_S + ANSWER_S_MAX
+UNRESPONSIVE_AFTER_S: Final = ATTEMPT_S + REPLY_MARGIN_S_MAX
 """Seconds without progress after which a connection attempt counts as unresponsive."""
 
-STILL_S: Final = 0.5
+STALL_TIMEOUT_S: Final = 0.5
 """Stall timeout of a transfer, in seconds: at least one byte must arrive within this time."""
 
-WAY_S_MAX: Final = 2.0
+ROUND_TRIP_ALLOWANCE_S_MAX: Final = 2.0
 
-FLIGHT_BYTES: Final = 16_384
+INITIAL_WINDOW_BYTES: Final = 16_384
 """Number of bytes that any connection sends without waiting for an acknowledgement. They arrive
 after one network delay, or are lost."""
 
 
-def way_s(handshake_s: float) -> float:
+def round_trip_allowance_s(handshake_s: float) -> float:
     """Return the seconds to allow for a network round trip, given the duration of the handshake."""
-    return min(max(ANSWER_S_MAX, 2 * handshake_s), WAY_S_MAX)
+    return min(max(REPLY_MARGIN_S_MAX, 2 * handshake_s), ROUND_TRIP_ALLOWANCE_S_MAX)
 
 
-def answer_s(question: Question, way: float) -> float:
-    """Return the idle timeout for a request's reply, in seconds. `way` is the round trip time."""
+def reply_timeout_s(question: Question, allowance_s: float) -> float:
+    """Return the idle timeout for a request's reply, in seconds.
+
+    `allowance_s` is the time allowed for the network, from `round_trip_allowance_s`.
+    """
     if isinstance(question, Request):
-        return question.timeout_ms / 1_000 + way
-    return ATTEMPT_S + way if isinstance(question, RouteQuery) else inf
+        return question.timeout_ms / 1_000 + allowance_s
+    return ATTEMPT_S + allowance_s if isinstance(question, RouteQuery) else inf
 
 
 def unsent_bytes(sock: socket.socket) -> int:
-    """Return the bytes in the kernel's send queue; 0 if unknown or at most `FLIGHT_BYTES`."""
+    """Return the size of the kernel's send queue; 0 if unknown or within `INITIAL_WINDOW_BYTES`."""
     size = system.unsent_bytes(sock)
-    return size if size > FLIGHT_BYTES else 0
+    return size if size > INITIAL_WINDOW_BYTES else 0

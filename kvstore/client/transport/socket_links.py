@@ -24,7 +24,7 @@ from kvstore.client.transport.connecting import (
     RECEIVE_BYTES,
     Connecting,
     RefusedByNode,
-    pass_on_time_limit,
+    reraise_signal_timeout,
 )
 from kvstore.client.transport.greeting import GIVEN_UP
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
@@ -76,7 +76,7 @@ class _Link:
         """Queue a frame."""
         self._out += encode_frame(frame)
 
-    def converse(self, events: int) -> list[Frame]:
+    def send_and_receive(self, events: int) -> list[Frame]:
         """Send and receive without blocking, and return the frames that arrived.
 
         Raises:
@@ -93,9 +93,9 @@ class _Link:
         with suppress(BlockingIOError):
             while self._out:
                 del self._out[: self.sock.send(self._out)]
-        return self._pull() if events & ~WRITABLE else []
+        return self._receive() if events & ~WRITABLE else []
 
-    def _pull(self) -> list[Frame]:
+    def _receive(self) -> list[Frame]:
         try:
             data = self.sock.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -188,7 +188,7 @@ class SocketLinks:
             try:
                 link = _Link(Connecting(address, self._greet, self._connect_timeout, self._context))
             except OSError as error:
-                pass_on_time_limit(error)
+                reraise_signal_timeout(error)
                 return LinkLost("", f"{address}: {reason_of(error)}")
             self._links[address] = link
         link.send(frame)
@@ -213,25 +213,25 @@ class SocketLinks:
             for address, link in list(self._links.items()):
                 events = ready.get(link.sock.fileno(), 0)
                 if events or now >= link.due:
-                    self._converse(address, link, events, arrivals)
+                    self._serve_link(address, link, events, arrivals)
             if arrivals or now >= end:
                 return
 
-    def _converse(self, address: str, link: _Link, events: int, arrivals: list[Arrival]) -> None:
+    def _serve_link(self, address: str, link: _Link, events: int, arrivals: list[Arrival]) -> None:
         """Send and receive on one connection, and append the received frames to `arrivals`.
 
         If the connection fails or is refused, close it and append a `LinkLost`. `events` is the
         socket's poll event mask; 0 means that the connection attempt has timed out.
         """
         try:
-            frames = link.converse(events)
+            frames = link.send_and_receive(events)
         except RefusedByNode as error:
             refused = error.greeting.refused
             arrivals.append((address, LinkLost(refused, f"{address}: {error}", silent=True)))
             self._drop(address)
             return
         except (OSError, FrameError) as error:
-            pass_on_time_limit(error)
+            reraise_signal_timeout(error)
             detail = f"{address}: {reason_of(error)}"
             arrivals.append((address, LinkLost("", detail, silent=not events)))
             self._drop(address)

@@ -39,18 +39,18 @@ from kvstore.client.transport.connecting import (
     RECEIVE_BYTES,
     Connecting,
     RefusedByNode,
-    pass_on_time_limit,
+    reraise_signal_timeout,
 )
 from kvstore.client.transport.fifo_semaphore import FifoSemaphore
 from kvstore.client.transport.forks import in_child
 from kvstore.client.transport.greeting import NO_PAUSED_READS, Greeting
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
 from kvstore.client.transport.silence import (
-    SILENCE_S,
-    STILL_S,
-    answer_s,
+    STALL_TIMEOUT_S,
+    UNRESPONSIVE_AFTER_S,
+    reply_timeout_s,
+    round_trip_allowance_s,
     unsent_bytes,
-    way_s,
 )
 from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 CONNECTIONS_PER_NODE_MAX: Final = 16
 """Maximum number of connections to one node that are in use at the same time."""
-IDLE_UNASKED_S: Final = 0.01
+LIVENESS_CHECK_AFTER_S: Final = 0.01
 """Idle time, in seconds, below which a connection is reused without a liveness check. If the node
 has just closed it, the request fails and is retried with the same operation id."""
 
@@ -77,12 +77,14 @@ _silent_at: Final = attrgetter("silent_at")
 class _Connection:
     """A socket after its handshake, and the requests in flight on it."""
 
-    def __init__(self, address: str, sock: socket.socket, greeting: Greeting, way: float) -> None:
+    def __init__(
+        self, address: str, sock: socket.socket, greeting: Greeting, allowance_s: float
+    ) -> None:
         self.address = address
         self.sock = sock
         self.greeting = greeting
         self.decoder = greeting.decoder
-        self.way_s = way
+        self.round_trip_allowance_s = allowance_s
         self.secured = sock if isinstance(sock, TlsSocket) else None
         self.readable = make_poller()
         """Poller for this socket alone. It is created once, to save that work in every call."""
@@ -94,7 +96,7 @@ class _Connection:
         """When the connection was last returned to the pool, on the client's clock."""
         self.asked_at = 0.0
         """When the newest requests were sent."""
-        self.answer_s = 0.0
+        self.reply_timeout_s = 0.0
         """Seconds to wait for the replies to the newest requests while no bytes move."""
         self.silent_at = 0.0
         """Time at which the connection counts as unresponsive, unless bytes move before then."""
@@ -108,7 +110,7 @@ class _Connection:
         except BlockingIOError:
             return True
         except OSError as error:
-            pass_on_time_limit(error)
+            reraise_signal_timeout(error)
             return False
         return False
 
@@ -118,11 +120,11 @@ class _Connection:
         `question` is the first request of the batch. It determines the length of the timeout.
         """
         self.asked_at = monotonic()
-        self.answer_s = answer_s(question, self.way_s)
-        self.silent_at = self.asked_at + self.answer_s
+        self.reply_timeout_s = reply_timeout_s(question, self.round_trip_allowance_s)
+        self.silent_at = self.asked_at + self.reply_timeout_s
         self.sent_bytes = self._unsent_bytes = 0
 
-    def look(self, now: float) -> None:
+    def check_progress(self, now: float) -> None:
         """Check whether the connection is unresponsive, and store the result in `is_silent`.
 
         It is unresponsive if its idle timeout has passed and sending has made no progress: the
@@ -133,9 +135,9 @@ class _Connection:
         unsent = len(self.out) + unsent_bytes(self.sock)
         self.is_silent = unsent == self._unsent_bytes
         self._unsent_bytes = unsent
-        self.silent_at = now + (STILL_S if unsent else self.answer_s)
+        self.silent_at = now + (STALL_TIMEOUT_S if unsent else self.reply_timeout_s)
 
-    def push(self) -> None:
+    def flush(self) -> None:
         """Send as much of the output buffer as is possible without blocking."""
         while self.out:
             try:
@@ -145,7 +147,7 @@ class _Connection:
             self.sent_bytes += taken
             self.out = self.out[taken:]
 
-    def pull(self, replies: list[Reply | None]) -> None:
+    def receive(self, replies: list[Reply | None]) -> None:
         """Read what has arrived, and store the answers in `replies`."""
         self._read(replies)
         if self.secured is not None:
@@ -175,11 +177,11 @@ class _Pool:
 
     def __init__(self) -> None:
         self.permits = FifoSemaphore(CONNECTIONS_PER_NODE_MAX)
-        self.late_answers = FifoSemaphore(CONNECTIONS_PER_NODE_MAX // 2)
+        self.turn_permits = FifoSemaphore(CONNECTIONS_PER_NODE_MAX // 2)
         """Limits requests that may wait in the node's queue to half of the pool, so that other
         requests always find a connection."""
         self.idle: list[_Connection] = []
-        self.coming: list[Connecting] = []
+        self.unfinished: list[Connecting] = []
         """Unfinished connection attempts that earlier requests have started."""
 
 
@@ -242,7 +244,7 @@ class SocketTransport:
         Failures are returned, not raised. See `kvstore.client.exchange.Transport`.
         """
         if sends[0].waits_for_turn:
-            return self._exchange_late(sends, deadline)
+            return self._exchange_waiting_for_turn(sends, deadline)
         if len(sends) == 1:
             reply = self.ask(sends[0].address, sends[0].frame, deadline)
             if reply is not None:
@@ -267,7 +269,7 @@ class SocketTransport:
         reply = None
         try:
             if pool.permits.acquire(loan, 0.0):
-                loan.connection = self._take_idle(pool)
+                loan.connection = self._pop_idle(pool)
             if loan.connection is not None:
                 reply = _ask(loan.connection, request, deadline)
             self._end_loan(loan)
@@ -294,13 +296,13 @@ class SocketTransport:
         for links in list(self._links):
             links.close()
         for pool in list(self._pools.values()):
-            for unused in (pool.idle, pool.coming):
+            for unused in (pool.idle, pool.unfinished):
                 with suppress(IndexError):  # other threads may take from the list, too
                     while True:
                         unused.pop().sock.close()
 
-    def _exchange_late(self, sends: list[Send], deadline: float) -> list[Reply]:
-        late = self._pool(sends[0].address).late_answers
+    def _exchange_waiting_for_turn(self, sends: list[Send], deadline: float) -> list[Reply]:
+        late = self._pool(sends[0].address).turn_permits
         ticket = object()
         # Not inside the `try`: on Python 3.13.0 its handler misses an interrupt of a comprehension.
         at_once = [Send(send.address, send.frame) for send in sends]
@@ -334,9 +336,9 @@ class SocketTransport:
             if not pool.permits.acquire(loan, max(0.0, deadline - monotonic())):
                 self._end_loan(loan)
                 detail = f"all {CONNECTIONS_PER_NODE_MAX} connections to {address} are in use"
-                _file(indices, replies, NotSent(detail))
+                _store_failure(indices, replies, NotSent(detail))
                 continue
-            loan.connection = self._take_idle(pool)
+            loan.connection = self._pop_idle(pool)
             if loan.connection is None:
                 lacking[address] = pool  # connecting takes time, so it comes after the sending
             else:
@@ -344,31 +346,31 @@ class SocketTransport:
         new_connections = self._connect(lacking, deadline) if lacking else ()
         for address, connected in new_connections:
             if isinstance(connected, NotSent):
-                _file(by_address[address], replies, connected)
+                _store_failure(by_address[address], replies, connected)
             else:
                 loans[address].connection = connected
                 _send(connected, by_address[address], sends, replies)
         connections = [loan.connection for loan in loans.values() if loan.connection is not None]
-        _converse(connections, replies, deadline)
+        _await_replies(connections, replies, deadline)
         return replies
 
     def _pool(self, address: str) -> _Pool:
         pool = self._pools.get(address)
         if pool is None:
             for other in list(self._pools.values()):  # drop the connections of nodes that are gone
-                if (connection := self._take_idle(other)) is not None:
+                if (connection := self._pop_idle(other)) is not None:
                     other.idle.append(connection)
             pool = self._pools.setdefault(address, _Pool())
         return pool
 
-    def _take_idle(self, pool: _Pool) -> _Connection | None:
+    def _pop_idle(self, pool: _Pool) -> _Connection | None:
         while pool.idle:
             try:
                 connection = pool.idle.pop()
             except IndexError:  # another thread was faster
                 return None
             idle_s = monotonic() - connection.used_at
-            is_open = idle_s < IDLE_UNASKED_S or connection.is_usable()
+            is_open = idle_s < LIVENESS_CHECK_AFTER_S or connection.is_usable()
             if is_open and not (self._given_up and connection.greeting.is_given_up):
                 return connection
             connection.sock.close()
@@ -382,42 +384,42 @@ class SocketTransport:
         A slow connection attempt is left in the pool, for the next exchange to continue.
         """
         begun = monotonic()
-        coming: dict[str, Connecting] = {}
+        in_progress: dict[str, Connecting] = {}
         try:
             for address, pool in pools.items():
                 try:
-                    coming[address] = self._begin(address, pool)
+                    in_progress[address] = self._begin(address, pool)
                 except OSError as error:
                     yield address, _failure(address, error)
-            while coming:
+            while in_progress:
                 silent_at = {
-                    address: max(begun, connecting.moved_at) + SILENCE_S
-                    for address, connecting in coming.items()
+                    address: max(begun, connecting.moved_at) + UNRESPONSIVE_AFTER_S
+                    for address, connecting in in_progress.items()
                 }
-                until = min([deadline, *silent_at.values(), *[c.due for c in coming.values()]])
+                until = min([deadline, *silent_at.values(), *[c.due for c in in_progress.values()]])
                 poller = make_poller()
-                for connecting in coming.values():
+                for connecting in in_progress.values():
                     poller.register(connecting.sock.fileno(), connecting.wants)
                 ready = dict(poller.poll(max(0.0, until - monotonic()) * 1_000))
                 now = monotonic()
-                for address, connecting in list(coming.items()):
+                for address, connecting in list(in_progress.items()):
                     if connecting.sock.fileno() in ready or now >= connecting.due:
                         made = self._advance(address, connecting)
                         if made is None:
                             continue
-                        del coming[address]
+                        del in_progress[address]
                         yield address, made
                     elif now >= min(deadline, silent_at[address]):
-                        pools[address].coming.append(coming.pop(address))
+                        pools[address].unfinished.append(in_progress.pop(address))
                         yield address, NotSent(f"{address}: connecting takes long", silent=True)
         finally:
-            for connecting in coming.values():  # after an interrupt, their state is unknown
+            for connecting in in_progress.values():  # after an interrupt, their state is unknown
                 connecting.sock.close()
 
     def _begin(self, address: str, pool: _Pool) -> Connecting:
         """Resume an unfinished connection attempt from the pool, or start a new attempt."""
         with suppress(IndexError):
-            return pool.coming.pop()
+            return pool.unfinished.pop()
         context = self._credentials.context
         connecting = Connecting(address, self._greet, self._connect_timeout, context)
         self._connections.add(ref(connecting, self._connections.discard))
@@ -440,8 +442,8 @@ class SocketTransport:
             return NotSent(detail, greeting.is_final, of_credentials=greeting.is_denied)
         greeting = connecting.greeting
         self._cluster_id = greeting.cluster_id
-        way = way_s(monotonic() - connecting.greeted_at)
-        connection = _Connection(address, connecting.sock, greeting, way)
+        allowance_s = round_trip_allowance_s(monotonic() - connecting.greeted_at)
+        connection = _Connection(address, connecting.sock, greeting, allowance_s)
         self._connections.add(ref(connection, self._connections.discard))
         return connection
 
@@ -459,7 +461,7 @@ class SocketTransport:
         elif connection.waiting or connection.out or self._closed:
             connection.sock.close()
             if connection.is_silent:
-                self._drop_unheard(connection.asked_at)
+                self._close_idle_connections(connection.asked_at)
         else:
             connection.used_at = monotonic()
             pool.idle.append(connection)
@@ -467,7 +469,7 @@ class SocketTransport:
                 self.close()
         pool.permits.release(loan)
 
-    def _drop_unheard(self, since: float) -> None:
+    def _close_idle_connections(self, since: float) -> None:
         """Close the idle connections that have received nothing after the time `since`.
 
         A network fault that broke one connection has often broken all of them.
@@ -508,7 +510,7 @@ def _ask(connection: _Connection, request: Question, deadline: float) -> Reply:
         _fail(connection, replies, error)
     if replies[0] is None:
         connection.out = memoryview(data)[connection.sent_bytes :]
-        _converse([connection], replies, deadline)
+        _await_replies([connection], replies, deadline)
     return replies[0] or NotSent("not sent")
 
 
@@ -517,18 +519,21 @@ def _send(
 ) -> None:
     """Start sending the frames at `indices`. On an error, store the failure as their replies."""
     if type(sends[indices[0]].frame) is PausedRead and not connection.greeting.knows_transactions:
-        _file(indices, replies, NO_PAUSED_READS)  # it is always the only frame of its exchange
+        # A `PausedRead` is always the only frame of its exchange.
+        _store_failure(indices, replies, NO_PAUSED_READS)
         return
     connection.out = memoryview(b"".join([encode_frame(sends[i].frame) for i in indices]))
     connection.begin(sends[indices[0]].frame)
     connection.waiting = {sends[i].frame.id: i for i in indices}
     try:
-        connection.push()
+        connection.flush()
     except OSError as error:
         _fail(connection, replies, error)
 
 
-def _converse(connections: list[_Connection], replies: list[Reply | None], deadline: float) -> None:
+def _await_replies(
+    connections: list[_Connection], replies: list[Reply | None], deadline: float
+) -> None:
     """Flush the connections' output, and read until every request has a reply or has failed."""
     poller = make_poller()
     by_descriptor: dict[int, _Connection] = {}
@@ -540,13 +545,13 @@ def _converse(connections: list[_Connection], replies: list[Reply | None], deadl
         until = min(deadline, *map(_silent_at, by_descriptor.values()))
         for descriptor, events in poller.poll(max(0.0, until - monotonic()) * 1_000):
             connection = by_descriptor[descriptor]
-            connection.silent_at = monotonic() + connection.answer_s  # bytes move
+            connection.silent_at = monotonic() + connection.reply_timeout_s  # bytes move
             try:
                 if connection.out:
-                    connection.push()
+                    connection.flush()
                     poller.modify(descriptor, _events(connection))
                 if events & ~WRITABLE:
-                    connection.pull(replies)
+                    connection.receive(replies)
             except BlockingIOError:
                 continue
             except (OSError, FrameError) as error:
@@ -558,13 +563,13 @@ def _converse(connections: list[_Connection], replies: list[Reply | None], deadl
         if now < until:
             continue
         for descriptor, connection in list(by_descriptor.items()):
-            connection.look(now)
+            connection.check_progress(now)
             if connection.is_silent or now >= deadline:
                 poller.unregister(descriptor)
                 del by_descriptor[descriptor]
                 detail = f"{connection.address} did not answer in time"
                 failure = TimedOut(detail) if connection.sent_bytes else NotSent(detail)
-                _file(connection.waiting.values(), replies, failure)
+                _store_failure(connection.waiting.values(), replies, failure)
 
 
 def _events(connection: _Connection) -> int:
@@ -578,16 +583,16 @@ def _fail(
 
     If no byte was sent, the node cannot have seen the requests.
     """
-    pass_on_time_limit(error)
+    reraise_signal_timeout(error)
     detail = f"{connection.address}: {reason_of(error)}"
     failure = Broken(detail) if connection.sent_bytes else NotSent(detail)
-    _file(connection.waiting.values(), replies, failure)
+    _store_failure(connection.waiting.values(), replies, failure)
     connection.sock.close()
 
 
 def _failure(address: str, error: OSError) -> NotSent:
     """Convert the error of a connection attempt into a `NotSent` reply."""
-    pass_on_time_limit(error)
+    reraise_signal_timeout(error)
     return NotSent(
         f"{address}: {reason_of(error)}",
         permanent=isinstance(error, CannotShare),
@@ -596,6 +601,6 @@ def _failure(address: str, error: OSError) -> NotSent:
     )
 
 
-def _file(indices: Iterable[int], replies: list[Reply | None], failure: Failure) -> None:
+def _store_failure(indices: Iterable[int], replies: list[Reply | None], failure: Failure) -> None:
     for index in indices:
         replies[index] = failure

@@ -151,10 +151,10 @@ class StreamLinks:
             unsent_frames.append(frame)
         else:
             receiver = self.receivers[address] = Receiver(self, address)
-            task = asyncio.get_running_loop().create_task(self._make(address, receiver))
+            task = asyncio.get_running_loop().create_task(self._open_link(address, receiver))
             self._opening[address] = (task, [frame])
 
-    async def _make(self, address: str, receiver: Receiver) -> None:
+    async def _open_link(self, address: str, receiver: Receiver) -> None:
         opened = await self._open(address, receiver)
         if receiver.is_dropped:
             if not isinstance(opened, LinkLost):

@@ -27,11 +27,11 @@ from kvstore.client.exchange import Answer, Broken, LinkLost, NotSent, Reply, Se
 from kvstore.client.transport.dialling import dial_async
 from kvstore.client.transport.greeting import GIVEN_UP, NO_PAUSED_READS, Greeting
 from kvstore.client.transport.silence import (
-    SILENCE_S,
-    STILL_S,
-    answer_s,
+    STALL_TIMEOUT_S,
+    UNRESPONSIVE_AFTER_S,
+    reply_timeout_s,
+    round_trip_allowance_s,
     unsent_bytes,
-    way_s,
 )
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.errors import is_certificate_error, system_reason
@@ -110,9 +110,9 @@ class _Connection(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._waiting: dict[int, _Waiting] = {}
         """The requests that await a reply, by frame id."""
-        self._way_s = 0.0
-        self._heard_at = self._greeted_at = now()
-        self._unheard_since = inf
+        self._round_trip_allowance_s = 0.0
+        self._received_at = self._greeted_at = now()
+        self._unanswered_since = inf
         """Send time of the oldest request that timed out; infinity if data has arrived since."""
         self._unsent_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -132,18 +132,20 @@ class _Connection(asyncio.Protocol):
         self._greeted_at = self._now()
 
     def data_received(self, data: bytes) -> None:
-        self._heard_at = self._now()
+        self._received_at = self._now()
         try:
             if not self._greeting.welcomed:
                 refusal = self._greeting.feed(data)
-                self._way_s = way_s(self._heard_at - self._greeted_at)
+                self._round_trip_allowance_s = round_trip_allowance_s(
+                    self._received_at - self._greeted_at
+                )
                 if (refusal or self._greeting.welcomed) and not self.welcome.done():
                     self.welcome.set_result(refusal)
                 return
             self._received_bytes += len(data)
             for frame in self._decoder.feed(data):
                 if self._receiver is not None:
-                    self._pass_on(frame, self._receiver)
+                    self._forward_to_watch(frame, self._receiver)
                 elif isinstance(frame, Answer):
                     waiting = self._waiting.pop(frame.id, None)
                     if waiting is not None and not waiting.answer.done():
@@ -154,7 +156,7 @@ class _Connection(asyncio.Protocol):
         except FrameError as error:
             self.close(str(error))
 
-    def _pass_on(self, frame: Frame, receiver: Receiver) -> None:
+    def _forward_to_watch(self, frame: Frame, receiver: Receiver) -> None:
         if self._greeting.is_given_up:
             self.close(GIVEN_UP)
         elif isinstance(frame, Watched | Routes):
@@ -164,7 +166,7 @@ class _Connection(asyncio.Protocol):
             receiver.receive(LinkLost.ended_by(frame), size_bytes=0)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._give_up(self.lost or (str(exc) if exc else "closed by the node"))
+        self._fail_requests(self.lost or (str(exc) if exc else "closed by the node"))
 
     def pause_writing(self) -> None:
         self.is_full = True
@@ -203,16 +205,16 @@ class _Connection(asyncio.Protocol):
         now = self._now()
         limit = deadline
         if is_attempt:
-            limit = min(deadline, now + answer_s(frame, self._way_s))
+            limit = min(deadline, now + reply_timeout_s(frame, self._round_trip_allowance_s))
         self._waiting[frame.id] = _Waiting(future, now, limit, deadline)
         if limit < self._timer_at:
-            self._look_at(limit)
+            self._set_timer(limit)
         if not self._out:
             self._loop.call_soon(self._flush)
         self._out.append(data)
         return future
 
-    def _look_at(self, limit: float) -> None:
+    def _set_timer(self, limit: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = limit
@@ -223,28 +225,28 @@ class _Connection(asyncio.Protocol):
         """Fail the requests that have timed out, and set the timer for the next timeout."""
         now = self._now()
         late = {number: each for number, each in self._waiting.items() if each.limit <= now}
-        moves = bool(late) and self._moves(now)
+        is_transferring = bool(late) and self._is_transferring(now)
         for number, each in late.items():
-            if moves and now < each.deadline:
-                limit = min(each.deadline, now + STILL_S)
+            if is_transferring and now < each.deadline:
+                limit = min(each.deadline, now + STALL_TIMEOUT_S)
                 self._waiting[number] = each._replace(limit=limit)
                 continue
             del self._waiting[number]
-            self._unheard_since = min(self._unheard_since, each.asked_at)
+            self._unanswered_since = min(self._unanswered_since, each.asked_at)
             if not each.answer.done():
                 each.answer.set_result(TimedOut(f"{self._address} did not answer in time"))
-        if self._heard_at >= self._unheard_since:
-            self._unheard_since = inf
+        if self._received_at >= self._unanswered_since:
+            self._unanswered_since = inf
         self._timer = None
         self._timer_at = inf
-        if now - self._unheard_since >= SILENCE_S and not moves:
+        if now - self._unanswered_since >= UNRESPONSIVE_AFTER_S and not is_transferring:
             self.close("no answer")
             if self._on_silence is not None:
-                self._on_silence(self._unheard_since)
+                self._on_silence(self._unanswered_since)
         elif self._waiting:
-            self._look_at(min([each.limit for each in self._waiting.values()]))
+            self._set_timer(min([each.limit for each in self._waiting.values()]))
 
-    def _moves(self, now: float) -> bool:
+    def _is_transferring(self, now: float) -> bool:
         """Whether a partly sent or partly received frame is making progress."""
         transport = self._transport
         unsent = 0
@@ -252,11 +254,13 @@ class _Connection(asyncio.Protocol):
             unsent = transport.get_write_buffer_size() + unsent_bytes(peer)
         is_sending = unsent != self._unsent_bytes
         self._unsent_bytes = unsent
-        return is_sending or (bool(self._decoder.buffer) and now - self._heard_at < STILL_S)
+        return is_sending or (
+            bool(self._decoder.buffer) and now - self._received_at < STALL_TIMEOUT_S
+        )
 
-    def drop_if_unheard(self, since: float) -> None:
+    def close_if_idle_since(self, since: float) -> None:
         """Close the connection if it is idle and has received nothing after the time `since`."""
-        if not self._waiting and self._heard_at < since:
+        if not self._waiting and self._received_at < since:
             self.close("unused")
 
     def drop_if_given_up(self) -> None:
@@ -282,7 +286,7 @@ class _Connection(asyncio.Protocol):
 
     def close(self, why: str) -> None:
         """Close at once; all waiting requests fail."""
-        self._give_up(why)
+        self._fail_requests(why)
         if self._transport is not None and not self._loop.is_closed():
             self._transport.abort()
 
@@ -307,7 +311,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None and not self.lost:
             self._transport.write(out[0] if len(out) == 1 else b"".join(out))
 
-    def _give_up(self, why: str) -> None:
+    def _fail_requests(self, why: str) -> None:
         self.lost = self.lost or why
         self.resume_writing()
         if self._receiver is not None and self.welcome.done():
@@ -361,7 +365,7 @@ class StreamTransport:
         self._cluster_id = ""
         self._given_up = set() if given_up is None else given_up
         self._closed = False
-        self._finalizer = finalize(self, _free, self._connections)
+        self._finalizer = finalize(self, _close_dropped, self._connections)
         self._finalizer.atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -376,7 +380,7 @@ class StreamTransport:
         if self._free_permits:
             self._free_permits -= 1
         else:
-            adjusted = await self._permit(sends, deadline)
+            adjusted = await self._acquire_permit(sends, deadline)
             if adjusted is None:
                 limit = self._in_flight_max
                 detail = f"this client has {limit:,} calls under way, the most at a time"
@@ -394,7 +398,7 @@ class StreamTransport:
                     delivery.cancel()
         finally:
             if self._queue:
-                self._end_permit()
+                self._release_permit()
             else:  # the usual case, without a Python call
                 self._free_permits += 1
 
@@ -412,11 +416,11 @@ class StreamTransport:
             return await connection.send(request, deadline)
         finally:
             if self._queue:
-                self._end_permit()
+                self._release_permit()
             else:  # the usual case, without a Python call
                 self._free_permits += 1
 
-    def _end_permit(self) -> None:
+    def _release_permit(self) -> None:
         """Release a concurrency permit, handing it to the longest-waiting request if any."""
         while self._queue:
             waiting = self._queue.popleft()
@@ -456,7 +460,9 @@ class StreamTransport:
         self._connections.clear()
         await asyncio.sleep(0)  # let the loop close the sockets
 
-    async def _permit(self, sends: list[Send], deadline: float) -> tuple[list[Send], float] | None:
+    async def _acquire_permit(
+        self, sends: list[Send], deadline: float
+    ) -> tuple[list[Send], float] | None:
         """Wait for a concurrency permit; return the requests and deadline, adjusted for the wait.
 
         Return None on timeout.
@@ -478,7 +484,7 @@ class StreamTransport:
                 await permit
         except BaseException as error:
             if not permit.cancelled():  # the permit came meanwhile
-                self._end_permit()
+                self._release_permit()
             if isinstance(error, TimeoutError):
                 return None
             raise
@@ -497,7 +503,9 @@ class StreamTransport:
         address = send.address
         connection = self._connections.get(address)
         if connection is None or connection.lost:
-            limit = min(deadline, self._now() + SILENCE_S) if send.is_attempt else deadline
+            limit = (
+                min(deadline, self._now() + UNRESPONSIVE_AFTER_S) if send.is_attempt else deadline
+            )
             dialled = await self._dial(address, limit)
             if isinstance(dialled, NotSent):
                 return dialled
@@ -525,7 +533,7 @@ class StreamTransport:
     async def _connect(
         self, address: str, greeting: Greeting, receiver: Receiver | None = None
     ) -> _Connection | NotSent:
-        on_silence = partial(_drop_unheard, self._connections)
+        on_silence = partial(_close_idle_connections, self._connections)
         make = partial(_Connection, address, greeting, self._now, receiver, on_silence)
         connection: _Connection | None = None
         try:
@@ -569,16 +577,16 @@ class StreamTransport:
             connection.close(why)
 
 
-def _drop_unheard(connections: dict[str, _Connection], since: float) -> None:
+def _close_idle_connections(connections: dict[str, _Connection], since: float) -> None:
     """Close the idle connections that have received nothing after the time `since`.
 
     A network fault that broke one connection has often broken all of them.
     """
     for connection in connections.values():
-        connection.drop_if_unheard(since)
+        connection.close_if_idle_since(since)
 
 
-def _free(connections: dict[str, _Connection]) -> None:
+def _close_dropped(connections: dict[str, _Connection]) -> None:
     """Close the connections of a transport that was dropped without `close`, from any thread."""
     opened = [connection for connection in connections.values() if connection.is_open]
     for connection in opened:

@@ -84,8 +84,8 @@ class WatchQueue:
         self._parts: dict[int, int] = {}
         """By slot: how many changes of the next operation were delivered."""
         self._items: deque[Operation | SlotProgress | Reset | State] = deque()
-        self._taken: tuple[Operation | Reset | State, int] | None = None
-        """The item that `take` returned last, and the index of the change within it."""
+        self._last_returned: tuple[Operation | Reset | State, int] | None = None
+        """The item that `deliver_next` returned last, and the index of the change within it."""
 
     def resume(self, token: str, prefix: bytes, cluster_id: str, slot_count: int) -> None:
         """Restore the delivery position from a resume token.
@@ -122,7 +122,7 @@ class WatchQueue:
             return
         self._items.append(item)
 
-    def take(self) -> Item | None:
+    def deliver_next(self) -> Item | None:
         """Return the next item, or None if the queue is empty.
 
         From now on, a resume token continues after this item.
@@ -138,17 +138,17 @@ class WatchQueue:
                 self._skip(item)
                 continue
             self.delivered_count += 1
-            self._taken = item, at
+            self._last_returned = item, at
             if isinstance(item, Operation):
                 return KeyChange(item.version, *item.changes[at])
             return item
         return None
 
     def settle(self) -> None:
-        """Mark the item that `take` returned last as delivered, so that it is not repeated."""
-        if self._taken is None:
+        """Mark the last item from `deliver_next` as delivered, so that it is not repeated."""
+        if self._last_returned is None:
             return
-        item, at = self._taken
+        item, at = self._last_returned
         if self._items and self._items[0] is item:
             if not isinstance(item, Operation):
                 if isinstance(item, Reset):
@@ -160,11 +160,11 @@ class WatchQueue:
                 self._parts[item.slot] = at + 1
             else:
                 self._skip(item)
-        self._taken = None
+        self._last_returned = None
 
     def put_back(self) -> None:
-        """Undo the last `take`, because the caller did not receive the item."""
-        self._taken = None
+        """Undo the last `deliver_next`, because the caller did not receive the item."""
+        self._last_returned = None
 
     def _skip(self, first: Operation | SlotProgress) -> None:
         self.delivered[first.slot - self.first] = first.sequence

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 WatchFlow = Generator[Step | Listen, Any, T]
 
-SILENCE_S: Final = 3.0
+HEARTBEAT_TIMEOUT_S: Final = 3.0
 """Seconds without data after which a watch's connection counts as failed. A node sends a heartbeat
 every second (`kvstore.node.watching.HEARTBEAT_MS`)."""
 
@@ -60,10 +60,10 @@ BACKOFF_S_MIN: Final = 0.004
 """Initial backoff, in seconds, before subscribing to a slot again."""
 BACKOFF_S_MAX: Final = 3.0
 
-ROUTES_S: Final = 1.0
+ROUTES_INTERVAL_S: Final = 1.0
 """Seconds between requests for the routing table while some slots are not being watched."""
 
-FETCH_S_MIN: Final = 0.5
+FETCH_TIMEOUT_S_MIN: Final = 0.5
 """Minimum timeout, in seconds, for fetching a page of a slot's state, even if the caller's timeout
 is shorter. A fetch that times out has to start over."""
 
@@ -94,12 +94,13 @@ class WatchSession:
         self._prefix = prefix
         self._resume = resume
         self._error: KVError | None = None
-        self._why = ""
-        self._full = ""
+        self._last_failure = ""
+        self._watch_limit_refusal = ""
         """The refusal message of a node that has reached its limit of watches, or empty."""
         self._first = 0
         self._arrived: list[int] = []
-        self._asked: list[str] = []
+        """For each slot, the sequence number of the last operation that was received."""
+        self._subscribed_to: list[str] = []
         """For each slot, the node at which it was last subscribed. That node sends the slot's
         events, unless the slot is in `_waits`."""
         self._waits: dict[int, float] = {}
@@ -108,7 +109,7 @@ class WatchSession:
         self._unstarted: set[int] = set()
         self._arrived_at: dict[str, float] = {}
         """Time of the last frame from each node, by address."""
-        self._left_at = self._routes_at = self._fetch_at = core.now()
+        self._listened_until = self._routes_at = self._fetch_at = core.now()
         self._frame_ids = count(1)
         self._resets: dict[int, int] = {}
         """Slots whose changes were missed, and the sequence to continue after."""
@@ -127,16 +128,18 @@ class WatchSession:
             AuthError: the caller may not read these keys.
         """
         yield from self.core.ready(deadline)
-        if not self._asked:
+        if not self._subscribed_to:
             self._open()
         while self._unstarted and self._error is None:
-            if self._full:
-                raise Overloaded(f"watch of {self._prefix!r:.80}: {self._full}", BACKOFF_S_MAX)
+            if self._watch_limit_refusal:
+                raise Overloaded(
+                    f"watch of {self._prefix!r:.80}: {self._watch_limit_refusal}", BACKOFF_S_MAX
+                )
             until = deadline
             if self._skips and self.core.now() >= deadline:
                 if self._begin_without_the_rest():
                     return
-                until += SILENCE_S
+                until += HEARTBEAT_TIMEOUT_S
             if self.core.now() >= until:
                 raise self._not_begun()
             yield from self._listen(until)
@@ -157,15 +160,16 @@ class WatchSession:
         position here: the caller has to wait for the answer.
         """
         for slot in self._waits:
-            self._go_on_behind(slot, 0)
+            self._continue_after(slot, 0)
         return all(self._arrived[slot - self._first] != FROM_NOW for slot in self._unstarted)
 
     def _not_begun(self) -> Unavailable:
-        waiting = f"watch of {self._prefix!r:.80}: {len(self._unstarted):,} of {len(self._asked):,}"
-        if not self._why:
+        total = len(self._subscribed_to)
+        waiting = f"watch of {self._prefix!r:.80}: {len(self._unstarted):,} of {total:,}"
+        if not self._last_failure:
             why = "did not begin in time, as the nodes are busy: try again"
             return Unavailable(f"{waiting} slots {why}")
-        why = f"have no reachable primary with a quorum ({self._why})"
+        why = f"have no reachable primary with a quorum ({self._last_failure})"
         missing = slots_named(self._unstarted)
         return SlotsMissing(f"{waiting} slots {why}; it lacks {missing}", self._unstarted)
 
@@ -177,7 +181,7 @@ class WatchSession:
                 before.
         """
         listened = False
-        while (item := self.queue.take()) is None:
+        while (item := self.queue.deliver_next()) is None:
             if self._error is not None:
                 raise self._error
             now = self.core.now()
@@ -196,7 +200,7 @@ class WatchSession:
         Raises:
             BadRequest: the watch has not begun.
         """
-        if not self._asked:
+        if not self._subscribed_to:
             raise BadRequest("this watch has not begun, so it has no token yet")
         return self.queue.token(self._prefix, self.core.table.cluster_id, self.slot_count)
 
@@ -210,10 +214,10 @@ class WatchSession:
         if self._resume is not None:
             self.queue.resume(self._resume, self._prefix, table.cluster_id, self.slot_count)
         self._arrived = list(self.queue.delivered)
-        self._asked = [NOBODY] * len(slots)
+        self._subscribed_to = [NOBODY] * len(slots)
         self._waits = dict.fromkeys(slots, now)
         self._unstarted = set(self._waits)
-        self._left_at = now
+        self._listened_until = now
 
     def _listen(self, deadline: float) -> WatchFlow[None]:
         """Send the due requests, then process the frames that arrive. Safe to cancel."""
@@ -221,23 +225,23 @@ class WatchSession:
         try:
             arrivals = yield step
         finally:
-            self._left_at = self.core.now()
-        self._take(arrivals)
+            self._listened_until = self.core.now()
+        self._on_arrivals(arrivals)
 
     def _step(self, deadline: float) -> Listen:
         now = self.core.now()
-        away = now - self._left_at  # the caller's own time does not count as silence
+        away = now - self._listened_until  # the caller's own time does not count as silence
         self._arrived_at = {address: at + away for address, at in self._arrived_at.items()}
-        silent = [a for a, at in self._arrived_at.items() if now - at >= SILENCE_S]
+        silent = [a for a, at in self._arrived_at.items() if now - at >= HEARTBEAT_TIMEOUT_S]
         for address in silent:
-            self._lose(address, LinkLost("", f"{address} is silent", silent=True))
+            self._on_link_lost(address, LinkLost("", f"{address} is silent", silent=True))
         sends: list[tuple[str, Watch | RouteQuery]] = list(self._requests(now))
-        if self._waits and now - self._routes_at > ROUTES_S and self._arrived_at:
+        if self._waits and now - self._routes_at > ROUTES_INTERVAL_S and self._arrived_at:
             self._routes_at = now
             sends.append((next(iter(self._arrived_at)), RouteQuery(next(self._frame_ids))))
-        wake_at = min(deadline, *self._waits.values(), now + SILENCE_S)
+        wake_at = min(deadline, *self._waits.values(), now + HEARTBEAT_TIMEOUT_S)
         if self._arrived_at:
-            wake_at = min(wake_at, min(self._arrived_at.values()) + SILENCE_S)
+            wake_at = min(wake_at, min(self._arrived_at.values()) + HEARTBEAT_TIMEOUT_S)
         return Listen(silent, sends, wake_at)
 
     def _requests(self, now: float) -> Iterable[tuple[str, Watch]]:
@@ -246,23 +250,23 @@ class WatchSession:
         groups: defaultdict[str, list[int]] = defaultdict(list)
         for slot in [slot for slot, due in self._waits.items() if due <= now]:
             del self._waits[slot]
-            asked = self._asked[slot - self._first]
+            asked = self._subscribed_to[slot - self._first]
             attempts = self._attempts.get(slot, 0)
             not_again = asked if attempts % 2 else NOBODY  # the hint for this slot may stay wrong
             groups[table.resolve(table.primaries[slot], now, not_again=not_again)].append(slot)
         for address, slots in groups.items():
             self._arrived_at.setdefault(address, now)
             for slot in slots:
-                self._asked[slot - self._first] = address
+                self._subscribed_to[slot - self._first] = address
             after = [self._arrived[slot - self._first] for slot in slots]
             relay = address not in table.addresses  # the nodes' own addresses are unreachable
             yield address, Watch(self._prefix, slots, after, relay)
 
-    def _take(self, arrivals: list[Arrival]) -> None:
+    def _on_arrivals(self, arrivals: list[Arrival]) -> None:
         now = self.core.now()
         for address, item in arrivals:
             if isinstance(item, LinkLost):
-                self._lose(address, item)
+                self._on_link_lost(address, item)
             elif isinstance(item, Routes):
                 self.core.table.load(item, now)
             else:
@@ -273,12 +277,12 @@ class WatchSession:
                     if isinstance(news, SlotChanged):
                         self._on_changed(news)
                     else:
-                        self._on_news(news, now)
+                        self._on_state(news, now)
 
     def _is_sent_by(self, slot: int, address: str) -> bool:
         """Whether this node is the one that now sends the events of a slot."""
         at = slot - self._first
-        if not 0 <= at < len(self._asked) or self._asked[at] != address:
+        if not 0 <= at < len(self._subscribed_to) or self._subscribed_to[at] != address:
             return False
         return slot not in self._waits and slot not in self._resets
 
@@ -297,24 +301,24 @@ class WatchSession:
         else:
             self.queue.put(SlotProgress(news.slot, sequence))
 
-    def _on_news(self, news: SlotTold, now: float) -> None:
+    def _on_state(self, news: SlotTold, now: float) -> None:
         slot = news.slot
         attempts = self._attempts.pop(slot, 0)
         match news.state:
             case WatchState.STARTED:
                 self._unstarted.discard(slot)
                 self._fetched.pop(slot, None)
-                self._go_on_behind(slot, news.sequence)
+                self._continue_after(slot, news.sequence)
             case WatchState.TOO_OLD:
                 self._unstarted.discard(slot)
                 self._resets[slot] = news.sequence
             case WatchState.MOVED | WatchState.MORE:
                 if news.leader:
                     self.core.table.learn_leads({slot: news.leader})
-                self._why = self._why or f"slot {slot} is changing its primary"
+                self._last_failure = self._last_failure or f"slot {slot} is changing its primary"
                 self._wait(slot, now, attempts, at_once=bool(news.leader))
 
-    def _go_on_behind(self, slot: int, sequence: int) -> None:
+    def _continue_after(self, slot: int, sequence: int) -> None:
         at = slot - self._first
         if sequence > self._arrived[at]:
             self._arrived[at] = sequence
@@ -327,7 +331,7 @@ class WatchSession:
         self._attempts[slot] = attempts + 1
         self._waits[slot] = now if at_once and not attempts else now + pause
 
-    def _lose(self, address: str, lost: LinkLost) -> None:
+    def _on_link_lost(self, address: str, lost: LinkLost) -> None:
         if self._arrived_at.pop(address, None) is None:  # already handled, as after a refusal
             return
         now = self.core.now()
@@ -337,11 +341,11 @@ class WatchSession:
             reason = "credentials" if lost.reason == "auth" else "forbidden"
             self._error = AuthError(f"{address}: {lost.detail}", reason=reason)
         elif lost.reason == "watches":  # a watch that has begun tries again instead
-            self._full = f"{address}: {lost.detail}"
-        self._why = lost.detail
+            self._watch_limit_refusal = f"{address}: {lost.detail}"
+        self._last_failure = lost.detail
         if lost.reason != "watches":  # or the client would send its other calls to other nodes
             self.core.table.note_failure(address, now, silent=lost.silent)
-        for at, asked in enumerate(self._asked):
+        for at, asked in enumerate(self._subscribed_to):
             slot = at + self._first
             if asked == address and self._is_sent_by(slot, address):
                 self._wait(slot, now, self._attempts.get(slot, 0), at_once=True)
@@ -363,7 +367,7 @@ class WatchSession:
             Scan(slot, self._prefix, self._window[slot], limit, values=True) for slot in slots
         ]
         now = self.core.now()
-        seconds = min(max(deadline - now, FETCH_S_MIN), SILENCE_S)
+        seconds = min(max(deadline - now, FETCH_TIMEOUT_S_MIN), HEARTBEAT_TIMEOUT_S)
         outcomes = yield from self.core.execute(ops, slots, now + seconds)
         now = self.core.now()
         for slot, page in zip(slots, outcomes, strict=True):
@@ -378,5 +382,5 @@ class WatchSession:
             if not page.more:
                 del self._window[slot]
                 sequence = self._resets.pop(slot)
-                self._go_on_behind(slot, sequence)
+                self._continue_after(slot, sequence)
                 self._waits[slot] = now

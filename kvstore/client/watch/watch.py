@@ -349,7 +349,7 @@ class AsyncWatch(Generic[V]):
         """Return the task that starts the watch, creating it on the first call."""
         if self._beginning is None:
             self._beginning = get_running_loop().create_task(self._begin())
-            self._beginning.add_done_callback(_note_end)
+            self._beginning.add_done_callback(_retrieve_exception)
         return self._beginning
 
     async def _begin(self) -> None:
@@ -422,7 +422,7 @@ async def _permit(permits: Semaphore) -> AsyncIterator[None]:
         over.cancel()
 
 
-def _note_end(task: Task[None]) -> None:
+def _retrieve_exception(task: Task[None]) -> None:
     """Retrieve a startup task's exception, so that asyncio does not log it as never retrieved."""
     if not task.cancelled():
         task.exception()
