@@ -571,8 +571,9 @@ class ClientCore:
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()
         silent = _is_silence(reply) or (isinstance(reply, NotSent) and reply.permanent)
+        # A node is not at fault if the client gave up before the node's reply was due.
         gave_up_early = isinstance(reply, TimedOut) and now - run.node_until <= REPLY_GRACE_S
-        if not gave_up_early:  # otherwise the node had no time to answer, and is not at fault
+        if not gave_up_early:
             self.table.note_failure(address, now, silent=silent)
         if isinstance(reply, TimedOut):
             self._budget.spend(now)

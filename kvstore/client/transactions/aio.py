@@ -211,7 +211,7 @@ async def _join(
             run: _Run[T] = _Run()
             await run.call(driver, function, attempt)
         else:
-            (alone, run) = earlier
+            alone, run = earlier
             earlier = None
             if not await _send(driver, attempt.adopt(alone)):
                 continue

@@ -208,7 +208,7 @@ def _join(
             run: _Run[T] = _Run()
             run.call(driver, function, attempt)
         else:
-            (alone, run) = earlier
+            alone, run = earlier
             earlier = None
             if not _send(driver, attempt.adopt(alone)):
                 continue
