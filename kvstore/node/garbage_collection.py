@@ -329,7 +329,7 @@ class GarbageCollection:
 
     async def _remove_files(self, left_over: Collection[bytes] = ()) -> None:
         """Delete unused content files, once the deletion of their database rows is durable."""
-        files = [*self._store.take_unused_files(), *left_over]
+        files = [*self._store.pop_unused_files(), *left_over]
         if files:
             durable = asyncio.get_running_loop().create_future()
             self._commit.write(self._engine.batch(), partial(_set_done, durable))

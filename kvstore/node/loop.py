@@ -204,7 +204,9 @@ class CoreLoop:
         if out.send:
             self._links.send_tick(out.send)
         if out.after_fsync or self._store.is_written:
-            self._commit.write(self._store.take(), partial(self._on_synced, out.after_fsync))
+            self._commit.write(
+                self._store.finish_batch(), partial(self._on_synced, out.after_fsync)
+            )
         if out.waited:
             router.on_waited(out.waited)  # before the answers, which may be to the same calls
         if out.answers:

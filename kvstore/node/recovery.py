@@ -78,7 +78,7 @@ def store_founding(engine: Engine, store: TickStore, topology: Topology, me: Nod
     if me in first_voters(topology):
         prefix = store.prefix(topology.system_slot, 0)
         store.write(prefix + TOPOLOGY_KEY, founding_record(topology))
-    batch = store.take()
+    batch = store.finish_batch()
     document = encode_topology(topology)
     batch.put(Table.META, keyspace.TOPOLOGY, document)
     batch.put(Table.META, keyspace.FOUNDING, document)  # for founders that come late

@@ -8,7 +8,7 @@ puts both together when it reads the row.
 
 - A file is durable before its row is written, so a row never lacks its content.
 - A file belongs to one row and never changes. It is deleted after the deletion of its row is
-  durable (`TickStore.take_unused_files`).
+  durable (`TickStore.pop_unused_files`).
 - After a crash there may be files without a row. `kvstore.node.garbage_collection` finds them when
   the node starts: only files of earlier runs, because a newer one may still get its row.
 
@@ -36,13 +36,13 @@ FOLDER: Final = "content"
 NUMBER_BYTES: Final = 8
 """Size of a file number: a random half chosen when the store is opened, then a counter."""
 
-_MARK: Final = b"\0\0\0\0\xff"
+_REFERENCE_PREFIX: Final = b"\0\0\0\0\xff"
 """Prefix that marks a row as a file reference.
 
 It cannot be confused with a record, whose fifth byte is its format and is never 0xff.
 """
 
-_HEAD_AT: Final = len(_MARK) + NUMBER_BYTES
+_HEAD_OFFSET: Final = len(_REFERENCE_PREFIX) + NUMBER_BYTES
 
 
 def make_reference(number: bytes, head: bytes) -> bytes:
@@ -50,7 +50,7 @@ def make_reference(number: bytes, head: bytes) -> bytes:
 
     The file holds the rest of the record.
     """
-    return _MARK + number + head
+    return _REFERENCE_PREFIX + number + head
 
 
 def split_reference(row: bytes) -> tuple[bytes, bytes] | None:
@@ -60,9 +60,9 @@ def split_reference(row: bytes) -> tuple[bytes, bytes] | None:
         The file's number and the record's first bytes; the file holds the rest of the record.
         None for an ordinary row, which holds the whole record.
     """
-    if not row.startswith(_MARK):
+    if not row.startswith(_REFERENCE_PREFIX):
         return None
-    return row[len(_MARK) : _HEAD_AT], row[_HEAD_AT:]
+    return row[len(_REFERENCE_PREFIX) : _HEAD_OFFSET], row[_HEAD_OFFSET:]
 
 
 class ContentFiles:
@@ -74,7 +74,7 @@ class ContentFiles:
 
     def __init__(self, database: Path) -> None:
         self._folder = str(database / FOLDER)
-        self._run = secrets.token_bytes(NUMBER_BYTES // 2)
+        self._run_id = secrets.token_bytes(NUMBER_BYTES // 2)
         self._counter = count()
         self.size_bytes = 0
         """The size of all files; those of earlier runs count once `earlier` has found them."""
@@ -111,7 +111,7 @@ class ContentFiles:
         return list(files)
 
     def _write(self, content: bytes, files: dict[bytes, int]) -> None:
-        number = self._run + next(self._counter).to_bytes(NUMBER_BYTES // 2, "big")
+        number = self._run_id + next(self._counter).to_bytes(NUMBER_BYTES // 2, "big")
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | OPEN_FLAGS
         try:
             file = os.open(self._path(number), flags, 0o600)
@@ -159,14 +159,15 @@ class ContentFiles:
 
     def earlier(self) -> set[bytes]:
         """Return the numbers of all files that were written before this store was opened."""
-        numbers, size = set(), 0
+        numbers = set()
+        size = 0
         with suppress(FileNotFoundError), os.scandir(self._folder) as entries:
             for entry in entries:
                 with suppress(FileNotFoundError):  # it was deleted meanwhile
                     size += entry.stat().st_size
                     numbers.add(bytes.fromhex(entry.name))
         self.size_bytes = size
-        return {number for number in numbers if not number.startswith(self._run)}
+        return {number for number in numbers if not number.startswith(self._run_id)}
 
     def _path(self, number: bytes) -> str:
         return f"{self._folder}/{number.hex()}"

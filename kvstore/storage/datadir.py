@@ -123,13 +123,13 @@ class DataDir:
         try:
             make_directory(path)
             _identity_or_none(path)
-            lock = _locked(path)
+            lock = _lock_directory(path)
         except OSError as exc:
             raise _unusable(path, exc) from exc
         try:
-            _close_to_others(path)
-            _settle_replacement(path)
-            _probe(path)
+            _restrict_to_owner(path)
+            _finish_or_undo_replacement(path)
+            _check_writable(path)
             # Check again: another process may have formatted it before this one had the lock.
             identity = _identity_or_none(path) or _format(path)
             _write(path / _PID, str(os.getpid()).encode())
@@ -206,7 +206,7 @@ class DataDir:
             self.database_path.rename(kept / _DATABASE)
             sync_folder(kept)
         finally:
-            _settle_replacement(self.path)
+            _finish_or_undo_replacement(self.path)
 
     def damaged_stores(self) -> list[Path]:
         """Return the directories with the stores that `replace_store` has taken out of use."""
@@ -230,7 +230,7 @@ class DataDir:
                 " ignore. Nothing was changed. Start it without --engine memory, or choose"
                 " another --data-dir"
             )
-        self.identity = msgspec.structs.replace(self.identity, member=_draw_member())
+        self.identity = msgspec.structs.replace(self.identity, member=_random_member_id())
 
     def mark_lost(self, reason: str) -> None:
         """Mark this disk as failed, if it is still writable, so that no node opens it again."""
@@ -296,7 +296,7 @@ def make_directory(path: Path) -> None:
         sync_folder(made.parent)
 
 
-def _settle_replacement(path: Path) -> None:
+def _finish_or_undo_replacement(path: Path) -> None:
     """Complete or roll back a pending `DataDir.replace_store`.
 
     The new store is moved into place if the old store was already moved away. Otherwise the new
@@ -310,7 +310,7 @@ def _settle_replacement(path: Path) -> None:
     shutil.rmtree(path / _PARTIAL, ignore_errors=True)
 
 
-def _close_to_others(path: Path) -> None:
+def _restrict_to_owner(path: Path) -> None:
     """Restrict the permissions of the directory and its contents to the owner."""
     if not HAS_OWNERS or not path.stat().st_mode & 0o077:
         return
@@ -396,10 +396,10 @@ def _parsed(file: Path) -> Identity:
     )
 
 
-def _locked(path: Path) -> filelock.FileLock:
+def _lock_directory(path: Path) -> filelock.FileLock:
     """Lock the directory, or raise `DataDirError` naming the process that holds the lock."""
     # Not bound to a thread: a node may be closed on another thread than it was opened on.
-    mode = 0o600 if HAS_OWNERS else -1  # as the folder has it
+    mode = 0o600 if HAS_OWNERS else -1  # -1: the permissions of the folder
     lock = filelock.FileLock(path / _LOCK, mode=mode, thread_local=False)
     try:
         lock.acquire(blocking=False)
@@ -422,14 +422,14 @@ def _in_use(path: Path) -> DataDirError:
     )
 
 
-def _probe(path: Path) -> None:
+def _check_writable(path: Path) -> None:
     """Write and delete a small file, so that an unwritable disk is detected at startup."""
     probe = path / _PROBE
     _write(probe, b"x")
     probe.unlink()
 
 
-def _draw_member() -> NodeId:
+def _random_member_id() -> NodeId:
     member = 0
     while member == 0:  # 0 comes before every ballot, so it is not an id
         member = secrets.randbits(NODE_ID_BITS)
@@ -438,7 +438,7 @@ def _draw_member() -> NodeId:
 
 def _format(path: Path) -> Identity:
     created = datetime.now(UTC).isoformat(timespec="seconds")
-    identity = Identity(FORMAT_WITHOUT_TRANSACTIONS, _draw_member(), created, formatted=False)
+    identity = Identity(FORMAT_WITHOUT_TRANSACTIONS, _random_member_id(), created, formatted=False)
     _write_identity(path, identity)
     return identity
 
@@ -469,8 +469,8 @@ def _write(file: Path, content: bytes) -> None:
 
 
 def _unusable(path: Path, exc: OSError) -> DataDirError:
+    file = f" ({exc.filename})" if exc.filename and exc.filename != str(path) else ""
     return DataDirError(
-        f"the data directory {path} cannot be used: {exc.strerror or exc}"
-        f"{f' ({exc.filename})' if exc.filename and exc.filename != str(path) else ''}. Check its"
+        f"the data directory {path} cannot be used: {exc.strerror or exc}{file}. Check its"
         " owner, its permissions and the space on its disk, or choose another directory"
     )

@@ -20,10 +20,10 @@ CHECK_INTERVAL_MS: Final = 250
 Even the fastest disk writes only a fraction of the engine's buffers in this time.
 """
 
-LARGE_WRITES_MAX: Final = 0.5
+DELAY_LARGE_WRITES_ABOVE: Final = 0.5
 """Value of `Engine.backlog` above which large writes are delayed."""
 
-WRITES_MAX: Final = 1.0
+STOP_WRITES_ABOVE: Final = 1.0
 """Value of `Engine.backlog` above which all writes are refused."""
 
 
@@ -52,7 +52,8 @@ class DiskBacklog:
         is_unchanged = batches == self._batches and not self._backlog
         if is_unchanged or now_ms - self._checked_ms < CHECK_INTERVAL_MS:
             return
-        self._batches, self._checked_ms = batches, now_ms
+        self._batches = batches
+        self._checked_ms = now_ms
         self._backlog = self._engine.backlog()
-        self.delays_large_writes = self._backlog > LARGE_WRITES_MAX
-        self.stops_writes = self._backlog > WRITES_MAX
+        self.delays_large_writes = self._backlog > DELAY_LARGE_WRITES_ABOVE
+        self.stops_writes = self._backlog > STOP_WRITES_ABOVE

@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
 MIB: Final = 1_048_576
 
-_RESUME_SHARE: Final = 8
-_RESERVE_SHARE: Final = 10
+_HYSTERESIS_DIVISOR: Final = 8
+"""Free space that has fallen below a threshold must exceed it by an eighth to count as above."""
+_RESERVE_DIVISOR: Final = 10
+"""The default reserve is a tenth of the disk."""
 
 
 class DiskSpace:
@@ -54,15 +56,16 @@ class DiskSpace:
         reserve_bytes: int | None,
         free_bytes: Callable[[], int] | None = None,
         setting: str = "--disk-reserve-bytes",
-        merge_bytes: Callable[[], int] = int,
+        merge_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         self.path = path
         if reserve_bytes is None:
-            reserve_bytes = min(disk_usage(path)[0] // _RESERVE_SHARE, DISK_RESERVE_BYTES_MAX)
+            disk_bytes, _ = disk_usage(path)
+            reserve_bytes = min(disk_bytes // _RESERVE_DIVISOR, DISK_RESERVE_BYTES_MAX)
         self.reserve_bytes = reserve_bytes
         self._setting = setting
         self._merge_bytes = merge_bytes
-        self._kept_bytes = 0
+        self._compaction_bytes = 0
         """Bytes that compactions need beyond half of the reserve; they do not count as free."""
         self.full = False
         self.spent = False
@@ -74,18 +77,18 @@ class DiskSpace:
         self._free_bytes = free_bytes or self._from_file_system
         self.free_bytes = self._free_bytes()
 
-    def look(self) -> bool:
+    def measure(self) -> bool:
         """Check the free space; returns whether the disk is full now."""
         self.gone = False
         try:
-            self._kept_bytes = max(0, self._merge_bytes() - self.reserve_bytes // 2)
-            self.free_bytes = max(0, self._free_bytes() - self._kept_bytes)
+            self._compaction_bytes = max(0, self._merge_bytes() - self.reserve_bytes // 2)
+            self.free_bytes = max(0, self._free_bytes() - self._compaction_bytes)
         except FileNotFoundError:
             self.gone = True
         except OSError:
             pass  # writes report a disk that has failed
-        self.full = self._is_below(self.reserve_bytes, was=self.full)
-        self.spent = self._is_below(self.reserve_bytes // 2, was=self.spent)
+        self.full = self._is_below(self.reserve_bytes, was_below=self.full)
+        self.spent = self._is_below(self.reserve_bytes // 2, was_below=self.spent)
         return self.full
 
     @property
@@ -103,17 +106,22 @@ class DiskSpace:
 
     def describe(self) -> str:
         """Return a suffix for messages, in parentheses: how much space is free and reserved."""
-        merges = f" besides {self._kept_bytes // MIB:,} MiB for merges" if self._kept_bytes else ""
+        merges = ""
+        if self._compaction_bytes:
+            merges = f" besides {self._compaction_bytes // MIB:,} MiB for merges"
         return (
             f" ({self.free_bytes // MIB:,} MiB free{merges}, {self.reserve_bytes // MIB:,} MiB are"
             f" kept in reserve; {self._setting} changes that)"
         )
 
-    def _is_below(self, level_bytes: int, *, was: bool) -> bool:
-        return self.free_bytes < level_bytes + was * level_bytes // _RESUME_SHARE
+    def _is_below(self, threshold_bytes: int, *, was_below: bool) -> bool:
+        if was_below:
+            threshold_bytes += threshold_bytes // _HYSTERESIS_DIVISOR
+        return self.free_bytes < threshold_bytes
 
     def _from_file_system(self) -> int:
-        return disk_usage(self.path)[1]
+        _, free_bytes = disk_usage(self.path)
+        return free_bytes
 
 
 def _disk_id(path: Path) -> int:

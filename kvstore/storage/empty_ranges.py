@@ -37,7 +37,8 @@ class EmptyRanges:
         self._first = first
         self._last = last
         self.bounds: list[bytes] = []
-        """The begin and the end of each range, in ascending order."""
+        """The begin and the end of each range, in ascending order. So a key is inside a range if
+        `bisect_right` returns an odd index for it."""
         self._cuts: set[bytes] = set()
         """The bounds that were made by puts."""
 
@@ -48,21 +49,25 @@ class EmptyRanges:
 
     def first_key(self, begin: bytes, end: bytes) -> bytes | None:
         """Return the lowest key with ``begin <= key < end``, or None."""
-        low, found = begin, None
-        while found is None and (low := self.skip(low)) < end:
+        low = self.skip(begin)
+        found = None
+        while found is None and low < end:
             at = bisect_right(self.bounds, low)
             high = min(self.bounds[at], end) if at < len(self.bounds) else end
-            found, low = self._first(low, high), high
+            found = self._first(low, high)
+            low = self.skip(high)
         self._add(begin, end if found is None else found)
         return found
 
     def last_key(self, begin: bytes, end: bytes) -> bytes | None:
         """Return the highest key with ``begin <= key < end``, or None."""
-        high, found = end, None
+        high = end
+        found = None
         while found is None and high > begin:
             at = bisect_left(self.bounds, high)
             low = max(self.bounds[at - 1], begin) if at else begin
-            if not at & 1 and self.first_key(low, high) is not None:
+            is_known_empty = at & 1
+            if not is_known_empty and self.first_key(low, high) is not None:
                 found = self._last(high)
             high = low
         self._add(begin if found is None else found + b"\0", end)
@@ -75,11 +80,17 @@ class EmptyRanges:
         shortens that half: the gap between the two puts is no longer cached. If every put split
         its range, ascending keys such as a queue's jobs would each add a range to the cache.
         """
-        bounds, cuts = self.bounds, self._cuts
+        bounds = self.bounds
+        cuts = self._cuts
         for key, value in rows:
-            if value is None or not (at := bisect_right(bounds, key)) & 1:
+            if value is None:
                 continue
-            begin, end, above = bounds[at - 1], bounds[at], key + b"\0"
+            at = bisect_right(bounds, key)
+            if not at & 1:
+                continue
+            begin = bounds[at - 1]
+            end = bounds[at]
+            above = key + b"\0"
             kept: list[bytes] = []
             if begin < key and begin not in cuts:
                 kept += begin, key
@@ -94,7 +105,8 @@ class EmptyRanges:
             return
         if len(self.bounds) >= 2 * RANGES_MAX:
             self._replace(0, len(self.bounds), [])
-        low, high = bisect_left(self.bounds, begin), bisect_right(self.bounds, end)
+        low = bisect_left(self.bounds, begin)
+        high = bisect_right(self.bounds, end)
         if low & 1:
             low -= 1
             begin = self.bounds[low]

@@ -62,7 +62,7 @@ class ExpiryIndex:
         with suppress(EngineError):  # indexing the records again does no harm
             self._built_up_to = engine.get(Table.META, INDEXED_UP_TO) or b""
         if not self._built_up_to and not keyspace.may_have_rows(engine, Table.RECORDS):
-            self._note_built(batch, ABOVE_ALL)
+            self._record_progress(batch, ABOVE_ALL)
 
     @property
     def is_complete(self) -> bool:
@@ -77,15 +77,15 @@ class ExpiryIndex:
             if record is None or (len(record) > RECORD_HEAD_BYTES and record[FLAGS_AT] & EXPIRES)
         ]
         if changed and (self._has_rows or any(at_ms for _, at_ms in changed)):
-            self._set(batch, changed)
+            self._set_expiries(batch, changed)
 
     def move(self, batch: Batch, record_key: bytes, from_ms: int, to_ms: int) -> None:
         """Move a key's index entry to another expiry time, or remove it if `to_ms` is 0."""
-        self._set(batch, [(record_key, to_ms)])
+        self._set_expiries(batch, [(record_key, to_ms)])
         if from_ms != to_ms:  # also if the row by key was unreadable
             batch.delete(_EXPIRY, _time_row(record_key, from_ms.to_bytes(_TIME_BYTES, "big")))
 
-    def _set(self, batch: Batch, changed: list[tuple[bytes, int]]) -> None:
+    def _set_expiries(self, batch: Batch, changed: list[tuple[bytes, int]]) -> None:
         self._has_rows = True
         key_rows = [key[:PREFIX_BYTES] + _BY_KEY + key[PREFIX_BYTES:] for key, _ in changed]
         try:
@@ -126,8 +126,10 @@ class ExpiryIndex:
         Raises:
             EngineError: the index cannot be read.
         """
-        begin, end = prefix + _BY_TIME, keyspace.prefix_end(prefix + _BY_TIME)
-        time_at, limit = len(begin), 2  # mostly one key is due, and the caller wants the next time
+        begin = prefix + _BY_TIME
+        end = keyspace.prefix_end(prefix + _BY_TIME)
+        time_at = len(begin)
+        limit = 2  # mostly one key is due, and the caller wants the next time
         key_at = time_at + _TIME_BYTES
         while self._has_rows:
             rows = self._engine.scan(_EXPIRY, begin, end, limit=limit)
@@ -135,7 +137,8 @@ class ExpiryIndex:
                 yield int.from_bytes(row[time_at:key_at], "big"), row[key_at:]
             if len(rows) < limit:
                 return
-            begin, limit = rows[-1][0] + b"\0", min(8 * limit, _PAGE_ROWS_MAX)
+            begin = rows[-1][0] + b"\0"
+            limit = min(8 * limit, _PAGE_ROWS_MAX)
 
     def build(self, batch: Batch) -> set[int]:
         """Add the next chunk of existing records to the expiry index; return their slot numbers.
@@ -153,17 +156,21 @@ class ExpiryIndex:
             try:
                 records, up_to = self._read(begin, end)
             except EngineCorruption:  # the scrub replaces this slot by an indexed copy
-                records, up_to = [], end
+                records = []
+                up_to = end
         self.update(batch, records)
-        self._note_built(batch, up_to)
+        self._record_progress(batch, up_to)
         return {int.from_bytes(key[:2], "big") for key, _ in records}
 
     def _read(self, begin: bytes, end: bytes) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Read the next chunk of records to index; return them and the key to continue from."""
         records = self._engine.scan(Table.RECORDS, begin, end, limit=BUILD_ROWS, size=BUILD_BYTES)
-        return records, records[-1][0] + b"\0" if records else end
+        if not records:
+            return records, end
+        last_key, _ = records[-1]
+        return records, last_key + b"\0"
 
-    def _note_built(self, batch: Batch, up_to: bytes) -> None:
+    def _record_progress(self, batch: Batch, up_to: bytes) -> None:
         self._built_up_to = up_to
         batch.put(Table.META, INDEXED_UP_TO, up_to)
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     OnError = Callable[[Exception], None]
 
 
-NOTE_S: Final = 0.02
+MARK_DELAY_S: Final = 0.02
 """Delay after a sync before the synced log sizes are recorded (`storage.synced_mark`)."""
 
 
@@ -106,9 +106,9 @@ class GroupCommit:
         self._ended = asyncio.Event()
         self._failure: Exception | None = None
         self._stopped = False
-        self._noted = 0
+        self._marked = 0
         """Number of batches that the synced mark on disk covers."""
-        self._is_note_due = False
+        self._is_mark_due = False
         self._timer: asyncio.TimerHandle | None = None
         self._to_thread = Bell(blocks=True)
         self._to_loop = Bell(blocks=False)
@@ -151,12 +151,13 @@ class GroupCommit:
             stop = self._closing  # read before the counter: nothing is written after it
             covered = self.batches
             is_new = covered > self._durable
-            if is_new or self._is_note_due:
+            if is_new or self._is_mark_due:
                 begin = perf_counter()
                 try:
-                    if self._is_note_due:
-                        self._engine.sync_and_note()
-                        self._noted, self._is_note_due = covered, False
+                    if self._is_mark_due:
+                        self._engine.sync_and_mark()
+                        self._marked = covered
+                        self._is_mark_due = False
                     else:
                         self._engine.sync()
                 except Exception as exc:
@@ -164,7 +165,8 @@ class GroupCommit:
                     stop = True
                 else:
                     self.sync_seconds_total += perf_counter() - begin
-                    self.syncs += is_new
+                    if is_new:
+                        self.syncs += 1
                     self._durable = covered
             if stop:
                 self._stopped = True
@@ -188,21 +190,21 @@ class GroupCommit:
             self._fail(self._failure)
         if stopped:
             self._release()
-        elif self._noted < self._durable and self._timer is None:
-            self._timer = self._loop.call_later(NOTE_S, self._note)
+        elif self._marked < self._durable and self._timer is None:
+            self._timer = self._loop.call_later(MARK_DELAY_S, self._request_mark)
 
-    def _note(self) -> None:
+    def _request_mark(self) -> None:
         """Ask the fsync thread to also store how many bytes of each write-ahead log are durable.
 
         A timer calls this method. Normally the thread stores these sizes with its next fsync. If it
         has not done so when the timer fires again, it is woken for an extra fsync.
         """
         self._timer = None
-        if self._is_note_due:
+        if self._is_mark_due:
             self._to_thread.ring()
-        elif self._noted < self._durable:
-            self._is_note_due = True
-            self._timer = self._loop.call_later(NOTE_S, self._note)
+        elif self._marked < self._durable:
+            self._is_mark_due = True
+            self._timer = self._loop.call_later(MARK_DELAY_S, self._request_mark)
 
     def _fail(self, exc: Exception) -> None:
         self._failed = True

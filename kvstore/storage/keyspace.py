@@ -197,7 +197,9 @@ def drop_log(batch: Batch, prefix: bytes, first: int, end: int) -> None:
     if end - first > DELETES_MAX:  # rare: a long log is replaced
         batch.delete_range(Table.LOG, log_key(prefix, first), log_key(prefix, end))
         return
-    delete, pack, log = batch.delete, _SEQUENCE.pack, Table.LOG
+    delete = batch.delete
+    pack = _SEQUENCE.pack
+    log = Table.LOG
     for sequence in range(first, end):
         delete(log, prefix + pack(sequence))
 
@@ -222,9 +224,9 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
         document = engine.get(Table.META, TOPOLOGY)
         if fresh or document is None:
             _refuse_unless_new(engine, fresh=fresh)
-            _mark(engine, member, FORMAT_WITHOUT_TRANSACTIONS)
+            _write_format_and_member(engine, member, FORMAT_WITHOUT_TRANSACTIONS)
         elif decode_topology(document).node(member) is not None:
-            _mark(engine, member, _FORMAT_UNMARKED)
+            _write_format_and_member(engine, member, _FORMAT_UNMARKED)
         else:
             return  # removed from its cluster, or of another one: `membership.arrival` says so
     check_format(engine)
@@ -235,7 +237,7 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
             " nodes were mixed. Put them back as they were; nothing was changed"
         )
     if _format_of(engine) < FORMAT_WITHOUT_TRANSACTIONS:
-        _mark(engine, member, FORMAT_WITHOUT_TRANSACTIONS)
+        _write_format_and_member(engine, member, FORMAT_WITHOUT_TRANSACTIONS)
 
 
 def uses_transactions(engine: Engine) -> bool:
@@ -285,7 +287,7 @@ def _refuse_unless_new(engine: Engine, *, fresh: bool) -> None:
         )
 
 
-def _mark(engine: Engine, member: NodeId, version: int) -> None:
+def _write_format_and_member(engine: Engine, member: NodeId, version: int) -> None:
     batch = engine.batch()
     batch.put(Table.META, FORMAT, version.to_bytes(2, "big"))
     batch.put(Table.META, MEMBER_ID, member.to_bytes(NODE_ID_BITS // 8, "big"))

@@ -23,8 +23,12 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import BinaryIO
 
-_WHOLE, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+_WHOLE: Final = 1
+_LAST: Final = 4
+"""The record types that end a batch. The first and the middle fragments have types 2 and 3."""
+
 _CHECKSUM_OFFSET: Final = 0xA282EAD8
+_CRC32C_POLYNOMIAL: Final = 0x82F63B78
 
 
 def torn_logs(path: Path) -> dict[str, int]:
@@ -33,7 +37,9 @@ def torn_logs(path: Path) -> dict[str, int]:
     These are the first write-ahead log that ends in zeros, and all newer logs. The result is empty
     if truncating would lose synced data.
     """
-    synced, kept, is_torn = synced_sizes(path), {}, False
+    synced = synced_sizes(path)
+    kept: dict[str, int] = {}
+    is_torn = False
     for log in sorted(path.glob("*.log")):
         if is_torn:
             if synced.get(log.name):
@@ -53,8 +59,8 @@ def _readable_bytes(log: Path) -> int | None:
     """Return the offset after the last complete batch if the log ends in zeros, else None."""
     size = log.stat().st_size
     with log.open("rb") as file:
-        zeros = _zeros_begin(file, size)
-        if zeros == size:
+        zeros_at = _zeros_begin(file, size)
+        if zeros_at == size:
             return None
         complete = 0
         for begin in range(0, size, BLOCK_BYTES):
@@ -65,8 +71,9 @@ def _readable_bytes(log: Path) -> int | None:
                 end = at + HEADER_BYTES + int.from_bytes(block[at + 4 : at + 6], "little")
                 kind = block[at + 6]
                 if end > len(block) or not _WHOLE <= kind <= _LAST:
-                    return complete if begin + at + HEADER_BYTES > zeros else None
-                if begin + end > zeros and not _is_intact(block[at:end]):
+                    header_reaches_zeros = begin + at + HEADER_BYTES > zeros_at
+                    return complete if header_reaches_zeros else None
+                if begin + end > zeros_at and not _is_intact(block[at:end]):
                     return complete
                 at = end
                 if kind in (_WHOLE, _LAST):
@@ -90,20 +97,20 @@ def _is_intact(record: bytes) -> bool:
     """Whether a log record's checksum is valid: RocksDB's masked CRC-32C of type and data."""
     crc = 0xFFFFFFFF
     for byte in record[HEADER_BYTES - 1 :]:
-        crc = _TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
+        crc = _CRC_TABLE[(crc ^ byte) & 0xFF] ^ (crc >> 8)
     crc ^= 0xFFFFFFFF
     masked = ((crc >> 15 | crc << 17) + _CHECKSUM_OFFSET) & 0xFFFFFFFF
     return masked == int.from_bytes(record[:4], "little")
 
 
-def _table() -> tuple[int, ...]:
+def _crc_table() -> tuple[int, ...]:
     table = []
     for byte in range(256):
         crc = byte
         for _ in range(8):
-            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
+            crc = (crc >> 1) ^ _CRC32C_POLYNOMIAL if crc & 1 else crc >> 1
         table.append(crc)
     return tuple(table)
 
 
-_TABLE: Final = _table()
+_CRC_TABLE: Final = _crc_table()

@@ -193,7 +193,7 @@ class MemoryEngine:
         """Protect all batches written so far from a crash."""
         self.sync_through(self.written)
 
-    def sync_and_note(self) -> None:
+    def sync_and_mark(self) -> None:
         """Protect all batches written so far from a crash."""
         self.sync()
 
@@ -228,8 +228,9 @@ class MemoryEngine:
         if begin >= end:
             return []
         found: list[tuple[bytes, bytes]] = []
-        left, whole = size, self._reader(table)
-        for key in islice(rows.irange(begin, end, (True, False), reverse), limit):
+        left = size
+        whole = self._reader(table)
+        for key in islice(rows.irange(begin, end, inclusive=(True, False), reverse=reverse), limit):
             value = whole(rows[key])
             if left is not None:
                 if left <= 0:
@@ -240,9 +241,11 @@ class MemoryEngine:
 
     def unused(self, table: Table, beginnings: list[bytes], used_max: int) -> list[bytes]:
         """Return the prefixes that no key starts with; see `Engine.unused`."""
-        rows, found = self._table(table), list[bytes]()
-        for looked, begin in enumerate(beginnings):
-            if looked - len(found) >= used_max:
+        rows = self._table(table)
+        found: list[bytes] = []
+        for checked, begin in enumerate(beginnings):
+            used = checked - len(found)
+            if used >= used_max:
                 break
             if not next(rows.irange(begin), b"").startswith(begin):
                 found.append(begin)
@@ -298,7 +301,10 @@ class MemoryEngine:
     def _set(self, table: Table, key: bytes, value: bytes | None) -> bytes | None:
         """Set or remove (None) a key; returns its former value."""
         rows = self._tables[table]
-        old: bytes | None = rows.pop(key, None) if value is None else rows.get(key)
-        if value is not None:
+        old: bytes | None
+        if value is None:
+            old = rows.pop(key, None)
+        else:
+            old = rows.get(key)
             rows[key] = value
         return old

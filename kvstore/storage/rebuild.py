@@ -182,8 +182,10 @@ def _copy_readable(old: RocksEngine, new: RocksEngine, table: Table, prefix: byt
     """Copy the rows before the first and after the last bad block; return True if undamaged."""
     end = prefix_end(prefix)
     last, is_complete = _copy_range(old, new, table, prefix, end)
-    if not is_complete and (rest := first_key_behind_damage(old, table, last or prefix, end)):
-        _copy_range(old, new, table, rest, end)
+    if not is_complete:
+        rest = first_key_behind_damage(old, table, last or prefix, end)
+        if rest:
+            _copy_range(old, new, table, rest, end)
     return is_complete
 
 
@@ -192,14 +194,17 @@ def _copy_range(
 ) -> tuple[bytes, bool]:
     """Copy rows up to the first damage; return the last key, and whether all were readable."""
     rows: list[tuple[bytes, bytes]] = []
-    key, size, is_complete = b"", 0, True
+    key = b""
+    size = 0
+    is_complete = True
     try:
         for key, value in old.raw_rows(table, begin, end):
             rows.append((key, value))
             size += len(key) + len(value)
             if size >= BATCH_BYTES:
                 _write(new, table, rows)
-                rows, size = [], 0
+                rows = []
+                size = 0
     except EngineCorruption:
         is_complete = False
     _write(new, table, rows)
@@ -220,7 +225,8 @@ def _sequence_bound(old: RocksEngine, prefix: bytes, known: int) -> int:
         return 0 if newest is None else keyspace.log_sequence(newest[0])
     # The log ends before the first entry that is certainly absent. Bloom filters mostly
     # answer that without the bad block.
-    sequence, unreadable = known, 0
+    sequence = known
+    unreadable = 0
     while known and unreadable < UNREADABLE_ENTRIES_MAX:
         try:
             if old.get(Table.LOG, log_key(prefix, sequence + 1)) is None:

@@ -15,7 +15,7 @@ from kvstore.system import open_files_limits
 _DEFAULTS: Final = Path(__file__).with_name("rocksdb_defaults")
 """A directory with a file of options for which `rocksdict` has no method."""
 
-_WRITE_BUFFERS_SHARE = 3
+_WRITE_BUFFERS_DIVISOR = 3
 """Up to a third of the cache may be write buffers before the largest one is flushed."""
 
 _WRITE_BUFFER_BYTES = 8 * 1_048_576
@@ -38,29 +38,31 @@ would block the event loop, so this limit is never reached: the node accepts few
 before (`Engine.backlog`).
 """
 
-_MERGED_FILES = 8
+_LEVEL0_COMPACTION_TRIGGER = 8
 """Number of level-0 files that triggers a compaction.
 
 With fewer, each row is rewritten more often; with more, a read checks more Bloom filters.
 """
 
-UNFLUSHED_BYTES_MIN = 64 * 1_048_576
+UNFLUSHED_LIMIT_BYTES_MIN = 64 * 1_048_576
 """Lower bound for the limit on unflushed bytes in `Engine.backlog`, however small the cache."""
 
-UNMERGED_FILES_MAX = 8 * _MERGED_FILES
+LEVEL0_FILES_MAX = 8 * _LEVEL0_COMPACTION_TRIGGER
 """Number of level-0 files at which RocksDB delays writes, because reads search all of them."""
 
-_MERGE_BYTES_MAX = 256 * 1_048_576
+_COMPACTION_BYTES_MAX = 256 * 1_048_576
 """Maximum size of one compaction.
 
 RocksDB writes new files before it deletes the old ones, so this has to fit into half of the disk's
 reserve (`kvstore.storage.disk_space`).
 """
 
-_MERGE_DISK_SHARE = 20
+_COMPACTION_DISK_DIVISOR = 20
 """Limits a compaction to 1/20 of a small disk. Table files and the log shrink in proportion."""
 
-_RECLAIM = (1_000, 500, 0.5)
+_DELETIONS_WINDOW = 1_000
+_DELETIONS_TRIGGER = 500
+_DELETIONS_RATIO = 0.5
 """A file is compacted soon if 500 of 1,000 neighbouring entries are deletions, or half of all.
 Otherwise RocksDB compacts only after eight files, or 64 MiB, of changes, and a small store would
 never give back the space of deleted records."""
@@ -80,7 +82,7 @@ def write_buffers(cache_bytes: int) -> int:
 
     When the buffers reach this size together, RocksDB flushes the largest one.
     """
-    return cache_bytes // _WRITE_BUFFERS_SHARE
+    return cache_bytes // _WRITE_BUFFERS_DIVISOR
 
 
 def make_options(
@@ -108,12 +110,13 @@ def make_options(
     options.create_missing_column_families(True)
     options.set_paranoid_checks(True)
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
-    merge_bytes = min(_MERGE_BYTES_MAX, disk_bytes // _MERGE_DISK_SHARE)
-    options.set_max_compaction_bytes(merge_bytes)
-    options.set_max_bytes_for_level_base(merge_bytes)
-    options.set_target_file_size_base(merge_bytes // 4)
-    options.set_max_total_wal_size(merge_bytes // 2)  # a restart replays it in about a second
-    options.set_max_open_files(min(_OPEN_FILES_MAX, open_files_limits()[0] // 2))
+    compaction_bytes = min(_COMPACTION_BYTES_MAX, disk_bytes // _COMPACTION_DISK_DIVISOR)
+    options.set_max_compaction_bytes(compaction_bytes)
+    options.set_max_bytes_for_level_base(compaction_bytes)
+    options.set_target_file_size_base(compaction_bytes // 4)
+    options.set_max_total_wal_size(compaction_bytes // 2)  # a restart replays it in about a second
+    files_limit, _ = open_files_limits()
+    options.set_max_open_files(min(_OPEN_FILES_MAX, files_limit // 2))
     options.set_max_background_jobs(2)
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_allow_concurrent_memtable_write(False)  # one thread writes: this saves 0.5 us a key
@@ -124,14 +127,14 @@ def make_options(
             write_buffers_bytes, False, cache
         )
     )
-    buffer_bytes = min(_WRITE_BUFFER_BYTES, write_buffers_bytes // 2, merge_bytes // 32)
+    buffer_bytes = min(_WRITE_BUFFER_BYTES, write_buffers_bytes // 2, compaction_bytes // 32)
     options.set_write_buffer_size(buffer_bytes)
     options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
 
     # A stalled write blocks the event loop, so slow writes down late; reads search some more files.
-    options.set_level_zero_file_num_compaction_trigger(_MERGED_FILES)
-    options.set_level_zero_slowdown_writes_trigger(UNMERGED_FILES_MAX)
-    options.set_level_zero_stop_writes_trigger(2 * UNMERGED_FILES_MAX)
+    options.set_level_zero_file_num_compaction_trigger(_LEVEL0_COMPACTION_TRIGGER)
+    options.set_level_zero_slowdown_writes_trigger(LEVEL0_FILES_MAX)
+    options.set_level_zero_stop_writes_trigger(2 * LEVEL0_FILES_MAX)
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
     # Write tables back continuously (`_DEFAULTS`), but the log only with an fsync: the event
@@ -162,7 +165,9 @@ def records_options(cache: rocksdict.Cache, cache_bytes: int, disk_bytes: int) -
     do not use that trigger, because every write deletes old log entries.
     """
     options = make_options(cache, cache_bytes, disk_bytes, table="default")
-    options.add_compact_on_deletion_collector_factory(*_RECLAIM)
+    options.add_compact_on_deletion_collector_factory(
+        _DELETIONS_WINDOW, _DELETIONS_TRIGGER, _DELETIONS_RATIO
+    )
     return options
 
 

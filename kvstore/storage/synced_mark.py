@@ -10,8 +10,8 @@ one of two logs left a gap.
 So the sizes that the logs had at the beginning of a sync are written into a small file beside them,
 fifty times a second while there are writes (`kvstore.storage.group_commit`). When the store is
 opened, each log must have at least this size, and nothing within it may look like an interrupted
-write. Otherwise the disk counts as lost (rule 12). The note itself is not synced. After a kill or a
-power cut it may be an older one, which promises less, never more.
+write. Otherwise the disk counts as lost (rule 12). The file itself is not synced. After a kill or a
+power cut it may have older sizes, which promise less, never more.
 
 The logs have RocksDB's format: blocks of 32 KiB with records that never cross a block. A record
 begins with a header of seven bytes (checksum, length, type). RocksDB verifies the checksums. Only
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MARK_NAME: Final = "SYNCED"
 
-_NOTE_BYTES: Final = 4_096
+_MARK_BYTES_MAX: Final = 4_096
 BLOCK_BYTES: Final = 32_768
 HEADER_BYTES: Final = 7
 _RECORD_TYPES: Final = (1, 2, 3, 4)
@@ -48,7 +48,7 @@ class SyncedMark:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._note = os.open(path / MARK_NAME, os.O_CREAT | os.O_RDWR | OPEN_FLAGS, 0o600)
+        self._descriptor = os.open(path / MARK_NAME, os.O_CREAT | os.O_RDWR | OPEN_FLAGS, 0o600)
         self._sizes: dict[str, int] = {}
         """The last result of `sizes`."""
 
@@ -59,18 +59,20 @@ class SyncedMark:
         only if that log has not grown, because doing so takes the GIL from the event loop many
         times.
         """
-        newest = max(self._sizes, default="")
-        with suppress(OSError):
-            if newest and (size := os.stat(f"{self._path}/{newest}").st_size) > self._sizes[newest]:
-                self._sizes[newest] = size
-                return self._sizes
-        self._sizes = sizes = {}
+        if self._sizes:
+            newest = max(self._sizes)
+            with suppress(OSError):
+                size = os.stat(f"{self._path}/{newest}").st_size
+                if size > self._sizes[newest]:
+                    self._sizes[newest] = size
+                    return self._sizes
+        self._sizes = {}
         with suppress(OSError), os.scandir(self._path) as entries:  # too many open files, perhaps
             for entry in entries:
                 if entry.name.endswith(".log"):
                     with suppress(FileNotFoundError):
-                        sizes[entry.name] = entry.stat().st_size
-        return sizes
+                        self._sizes[entry.name] = entry.stat().st_size
+        return self._sizes
 
     def write(self, sizes: dict[str, int]) -> None:
         """Record the log sizes that a successful sync covered.
@@ -80,21 +82,21 @@ class SyncedMark:
         """
         text = " ".join([f"{name}:{size}" for name, size in sorted(sizes.items())]).encode()
         line = b"%08x %b\n" % (crc32(text), text)
-        if sizes and len(line) <= _NOTE_BYTES and self._note >= 0:
+        if sizes and len(line) <= _MARK_BYTES_MAX and self._descriptor >= 0:
             with suppress(OSError):
-                write_beginning(self._note, line)
+                write_beginning(self._descriptor, line)
 
     def flush_drive(self) -> None:
         """Flush the drive's write cache, which RocksDB does not do on macOS."""
-        flush_drive(self._note)
+        flush_drive(self._descriptor)
 
     def close(self) -> None:
         """Sync and close the `SYNCED` file, if it is still open."""
-        if self._note >= 0:
+        if self._descriptor >= 0:
             with suppress(OSError):
-                sync_file(self._note)
-            os.close(self._note)
-            self._note = -1
+                sync_file(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
 
 
 def synced_sizes(path: Path) -> dict[str, int]:
@@ -137,13 +139,15 @@ def _is_readable(log: Path, synced: int) -> bool:
     with log.open("rb") as file:
         for begin in range(0, synced, BLOCK_BYTES):
             block = file.read(BLOCK_BYTES)
-            at, size = 0, len(block)
+            at = 0
+            size = len(block)
             while at + HEADER_BYTES <= size:
                 end = at + HEADER_BYTES + (block[at + 4] | block[at + 5] << 8)
                 if end > size or block[at + 6] not in _RECORD_TYPES:
                     break
                 at = end
             rest = size - at
-            if rest and (rest >= HEADER_BYTES or size < BLOCK_BYTES) and begin + at < synced:
+            is_padding = size == BLOCK_BYTES and rest < HEADER_BYTES
+            if rest and not is_padding and begin + at < synced:
                 return False
     return True

@@ -32,12 +32,12 @@ async def test_a_gathered_part_keeps_its_file_until_the_difference_ends(is_store
     content.receive(2, [Chunk(7, Ballot(1, 2), None, 1, b"", [(PART, RECORD)], more=True)])
     await content.close()
     content.end_offers()
-    assert store.take_unused_files() == []
+    assert store.pop_unused_files() == []
     assert store.offered_bytes >= FILE_BYTES_MIN
 
     if is_stored:
         store.write(store.prefix(7, 0) + PART, RECORD)
     gathered.clear()
     content.end_offers()
-    assert len(store.take_unused_files()) == (0 if is_stored else 1)
+    assert len(store.pop_unused_files()) == (0 if is_stored else 1)
     assert store.offered_bytes == 0

@@ -42,7 +42,7 @@ class CountedSlots:
         for key in range(keys):
             self.store.write(slot.prefix + b"%06d" % key, bytes(size))
         slot.sequence += 1
-        self.engine.write(self.store.take())
+        self.engine.write(self.store.finish_batch())
 
     def tick(self, times: int = 40) -> None:
         for _ in range(times):

@@ -33,7 +33,7 @@ async def test_the_size_is_right_within_a_factor_of_two(
         slot.holds_state, slot.sequence = True, rows
         keys = [part_key(b"{1}a-b", n) if are_parts else b"%d" % n for n in range(rows)]
         store.fill(slot.prefix, [(key, bytes(1_000)) for key in keys], ())
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     total = 1_000 * sum(rows_of_slots)
     stats = engine.stats()._replace(disk_bytes=int(disk_share * total))
     monkeypatch.setattr(engine, "stats", lambda: stats)

@@ -215,13 +215,13 @@ def files_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def files_go_before_their_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    take = TickStore.take_unused_files
+    take = TickStore.pop_unused_files
 
     def remove(store: TickStore) -> list[bytes]:
         store._engine.files.remove(take(store))
         return []
 
-    monkeypatch.setattr(TickStore, "take_unused_files", remove)
+    monkeypatch.setattr(TickStore, "pop_unused_files", remove)
 
 
 @pytest.mark.long

@@ -80,7 +80,7 @@ class SimNode:
                 self.table.assume_reachable(node)
         if not self.found:
             self.table.found(owners)
-            self.engine.write(self.store.take())
+            self.engine.write(self.store.finish_batch())
             self.engine.sync()
             self.found = True
         else:
@@ -110,7 +110,7 @@ class SimNode:
         for peer, messages in out.send.items():
             for message in messages:
                 self.world.send(self.me, peer, message)
-        batch = self.store.take()
+        batch = self.store.finish_batch()
         self.engine.write(batch)
         self.unsynced.append(out.after_fsync)
         for ticket, result in out.answers:

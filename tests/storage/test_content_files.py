@@ -53,18 +53,18 @@ def test_every_way_of_reading_returns_the_whole_record(engine: Engine) -> None:
     prefix = store.prefix(7, 0)
     store_part(store, engine, prefix)
     assert store.read(prefix + PART) == RECORD  # before it is written
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     assert store.read(prefix + PART) == RECORD
     assert store.scan(prefix, b"", 9, hidden=True) == [(PART, RECORD)]
     assert engine.cursor(Table.CONTENT).read() == (prefix + PART, RECORD)
-    assert store.take_unused_files() == []
+    assert store.pop_unused_files() == []
 
 
 def test_the_store_has_the_content_once(tmp_path: Path) -> None:
     engine = rocks(tmp_path)
     store = TickStore(engine)
     number = store_part(store, engine, store.prefix(7, 0))
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     (file,) = (tmp_path / "db" / FOLDER).iterdir()
     assert file.name == number.hex()
     assert file.read_bytes() == CONTENT
@@ -85,14 +85,14 @@ def test_a_file_without_a_row_is_unused(engine: Engine, way: str) -> None:
     else:
         number = store_part(store, engine, prefix)
         if way != "replaced at once":
-            engine.write(store.take())
-            assert store.take_unused_files() == []
+            engine.write(store.finish_batch())
+            assert store.pop_unused_files() == []
         if way == "dropped":
             store.drop(prefix)
         else:
             store.write(prefix + PART, None if way == "deleted" else RECORD)
-    assert store.take_unused_files() == [number]
-    assert store.take_unused_files() == []
+    assert store.pop_unused_files() == [number]
+    assert store.pop_unused_files() == []
     expected = RECORD if way.startswith("replaced") else None
     assert store.read(prefix + PART) == expected
 
@@ -102,7 +102,7 @@ def test_a_second_offer_ends_the_first(engine: Engine) -> None:
     (first,) = engine.files.write([CONTENT])
     store.offer_file(PART, first, CONTENT)
     store_part(store, engine, store.prefix(7, 0))
-    assert store.take_unused_files() == [first]
+    assert store.pop_unused_files() == [first]
 
 
 def test_a_part_that_was_offered_with_other_content_keeps_its_own(engine: Engine) -> None:
@@ -112,7 +112,7 @@ def test_a_part_that_was_offered_with_other_content_keeps_its_own(engine: Engine
     store.offer_file(PART, number, CONTENT[:-1] + b"?")
     store.write(prefix + PART, RECORD)
     store.end_offer(PART)
-    assert store.take_unused_files() == [number]
+    assert store.pop_unused_files() == [number]
     assert store.read(prefix + PART) == RECORD
 
 
@@ -137,7 +137,7 @@ def test_a_damaged_file_is_a_damaged_record(tmp_path: Path, damage: str) -> None
     store = TickStore(engine)
     prefix = store.prefix(7, 0)
     number = store_part(store, engine, prefix)
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     file = tmp_path / "db" / FOLDER / number.hex()
     file.write_bytes(CONTENT[:-1] if damage == "short" else CONTENT[:-1] + b"?")
     if damage == "missing":

@@ -39,7 +39,7 @@ class Clock(SystemClock):
 def test_a_disk_is_full_below_its_reserve_until_an_eighth_more_is_free(tmp_path: Path) -> None:
     free = iter((800, 800, 799, 800, 899, 900, 899, 800, 799))
     space = DiskSpace(tmp_path, 800, free.__next__)
-    seen = [space.look() for _ in range(8)]
+    seen = [space.measure() for _ in range(8)]
     assert seen == [False, True, True, True, False, False, False, True]
     assert space.free_bytes == 799
 
@@ -47,7 +47,7 @@ def test_a_disk_is_full_below_its_reserve_until_an_eighth_more_is_free(tmp_path:
 def test_the_reserve_counts_as_spent_when_half_of_it_is_used(tmp_path: Path) -> None:
     free = iter((800, 400, 399, 449, 450))
     space = DiskSpace(tmp_path, 800, free.__next__)
-    assert [(space.look(), space.spent) for _ in range(4)] == [
+    assert [(space.measure(), space.spent) for _ in range(4)] == [
         (True, False),
         (True, True),
         (True, True),
@@ -58,7 +58,7 @@ def test_the_reserve_counts_as_spent_when_half_of_it_is_used(tmp_path: Path) -> 
 def test_what_the_engine_needs_beyond_half_of_the_reserve_is_not_free(tmp_path: Path) -> None:
     merges = iter((400, 500, 2_000, 0))
     space = DiskSpace(tmp_path, 800, lambda: 1_000, merge_bytes=merges.__next__)
-    assert [(space.look(), space.free_bytes) for _ in range(4)] == [
+    assert [(space.measure(), space.free_bytes) for _ in range(4)] == [
         (False, 1_000),
         (False, 900),
         (True, 0),
@@ -67,7 +67,7 @@ def test_what_the_engine_needs_beyond_half_of_the_reserve_is_not_free(tmp_path: 
 
 
 def test_without_a_reserve_a_disk_is_never_full(tmp_path: Path) -> None:
-    assert not DiskSpace(tmp_path, 0, lambda: 0).look()
+    assert not DiskSpace(tmp_path, 0, lambda: 0).measure()
 
 
 def test_a_small_disk_has_a_small_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,9 +80,9 @@ def test_a_small_disk_has_a_small_reserve(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_a_real_disk_is_full_only_with_a_reserve_beyond_its_size(tmp_path: Path) -> None:
     space = DiskSpace(tmp_path, 1)
-    assert not space.look()
+    assert not space.measure()
     assert space.free_bytes > 1
-    assert DiskSpace(tmp_path, 1 << 60).look()
+    assert DiskSpace(tmp_path, 1 << 60).measure()
 
 
 def test_a_disk_that_does_not_answer_keeps_its_figure(tmp_path: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_disk_that_does_not_answer_keeps_its_figure(tmp_path: Path) -> None:
     space = DiskSpace(disk, 1)
     before = space.free_bytes
     disk.rmdir()
-    assert not space.look()
+    assert not space.measure()
     assert space.free_bytes == before
 
 

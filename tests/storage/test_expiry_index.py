@@ -90,7 +90,7 @@ def test_a_put_without_a_time_to_live_neither_reads_nor_writes_more():
     store.flush()
     engine.get = engine.get_many = engine.scan = None
     store.write(PREFIXES[0] + b"stays", record(0))
-    assert len(store.take()) == 1
+    assert len(store.finish_batch()) == 1
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -43,7 +43,7 @@ class SteppedEngine(MemoryEngine):
             raise self.sync_error
         self.sync_through(covered)
 
-    def sync_and_note(self) -> None:
+    def sync_and_mark(self) -> None:
         if self.synced < self.written:
             self.sync()
 

@@ -222,7 +222,7 @@ def test_a_damaged_write_ahead_log_is_a_lost_disk(directory, is_cut):
         batch = engine.batch()
         batch.put(Table.RECORDS, key(0, 0), noise("logged"))
         engine.write(batch)
-        engine.sync_and_note()
+        engine.sync_and_mark()
         killed = files(directory.database_path)
     shutil.rmtree(directory.database_path)
     directory.database_path.mkdir()

@@ -39,7 +39,7 @@ for number in range({BATCHES}):
     if number == 150:
         engine._tables[0].flush()
     engine.sync()
-engine.sync_and_note()
+engine.sync_and_mark()
 print("done", flush=True)
 sys.stdin.read()
 """

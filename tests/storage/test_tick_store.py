@@ -37,7 +37,7 @@ def fill(store: TickStore, slot: int, rows: int) -> None:
 
 def rows(engine: Engine, store: TickStore, slot: int) -> tuple[int, int]:
     prefix = store.prefix(slot, 0)
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     found = (store.scan(prefix, b"", 10_000), store.log_entries(prefix, 0))
     return len(found[0]), len(found[1])
 
@@ -51,7 +51,7 @@ def test_a_drop_removes_the_whole_slot_and_no_other(
     fill(store, SLOT, count)
     fill(store, OTHER, 2)
     if flushed:
-        engine.write(store.take())
+        engine.write(store.finish_batch())
     store.drop(store.prefix(SLOT, 0))
     assert store.read(store.prefix(SLOT, 0) + b"000000") is None
     assert rows(engine, store, SLOT) == (0, 0)
@@ -126,7 +126,7 @@ def test_a_drop_removes_earlier_writes_of_its_tick_and_keeps_later_ones(engine: 
     store = TickStore(engine)
     prefix = store.prefix(SLOT, 0)
     fill(store, SLOT, 3)
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     store.write(prefix + b"more", b"v")
     store.drop(prefix)
     store.write(prefix + b"again", b"v")
@@ -147,10 +147,10 @@ def test_a_drop_writes_nothing_before_its_tick_ends(engine: Engine) -> None:
     store = TickStore(engine)
     prefix = store.prefix(SLOT, 0)
     fill(store, SLOT, 3)
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     store.drop(prefix)
     store.drop(store.prefix(OTHER, 1))
     assert engine.get(Table.RECORDS, prefix + b"000000") is not None
     store.set_slot(SLOT, b"row")
-    engine.write(store.take())
+    engine.write(store.finish_batch())
     assert engine.get(Table.RECORDS, prefix + b"000000") is None

@@ -126,7 +126,7 @@ class Node:
 
     def end_tick(self) -> None:
         out = self.table.take()
-        batch = self.store.take()
+        batch = self.store.finish_batch()
         if len(batch):
             self.engine.write(batch)
         for peer, messages in out.send.items():

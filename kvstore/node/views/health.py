@@ -123,7 +123,7 @@ class Health:
         self._checked_ms = now_ms
         before = (space.full, space.spent)
         was_gone = space.gone
-        space.look()
+        space.measure()
         if space.gone and not was_gone:
             log.error(_gone(space))
         self._table.set_full(
