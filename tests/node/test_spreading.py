@@ -193,7 +193,7 @@ async def test_an_isolated_node_logs_once_that_it_cannot_read_the_topology(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It retries as long as the other nodes are away, perhaps for days."""
-    monkeypatch.setattr(spreading, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(spreading, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(spreading, "READ_TIMEOUT_MS", 50)
     tries = 0
 
