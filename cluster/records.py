@@ -189,7 +189,8 @@ def value_at(record: bytes) -> int:
 
     Only the header is read, so ``record`` need not include the value.
     """
-    flags, at = record[FLAGS_AT], RECORD_HEAD_BYTES
+    flags = record[FLAGS_AT]
+    at = RECORD_HEAD_BYTES
     if flags & EXPIRES:
         at += 8
     return at + 1 + record[at] if flags & _CONTENT_TYPE else at
@@ -234,8 +235,10 @@ def decode_record(record: bytes, record_format: int = RECORD_FORMAT) -> Record:
             raise RecordError("this is a large value, which is read in parts")
         found = record[_FORMAT_AT]
         raise RecordError(f"record format {found} is not known here (only {record_format})")
-    flags, at = record[FLAGS_AT], RECORD_HEAD_BYTES
-    expiry, content_type = 0, ""
+    flags = record[FLAGS_AT]
+    at = RECORD_HEAD_BYTES
+    expiry = 0
+    content_type = ""
     if flags & EXPIRES:
         expiry = int.from_bytes(record[at : at + 8], "big")
         at += 8

@@ -81,9 +81,11 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         """Return this member's entry after applying ``update``, which must take precedence."""
         assert self.loses_to(update), "a belief is only replaced by a stronger one"
         since_ms = self.state_since_ms if update.state is self.state else now_ms
-        refuted_ms, refutations = self.refuted_ms, self.refutations
+        refuted_ms = self.refuted_ms
+        refutations = self.refutations
         if update.state is MemberState.ALIVE:
-            refuted_ms, refutations = now_ms, self._refutations(now_ms) + 1
+            refuted_ms = now_ms
+            refutations = self._refutations(now_ms) + 1
         return Member(update.incarnation, update.state, since_ms, refuted_ms, refutations)
 
 

@@ -135,7 +135,8 @@ class Swim:
 
     def take_events(self) -> list[MemberEvent]:
         """Return the changes of state since the last call, in order."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def next_due_ms(self) -> int:
@@ -151,7 +152,8 @@ class Swim:
 
     def join(self, nodes: Iterable[NodeId], now_ms: int) -> None:
         """Add members that the topology names; they are presumed alive."""
-        alive, known = presumed_alive(now_ms), self._members
+        alive = presumed_alive(now_ms)
+        known = self._members
         new_members = {node: alive for node in nodes if node not in known}
         self._members |= new_members
         self._order.add(new_members)
@@ -204,7 +206,8 @@ class Swim:
 
     def _judge_suspects(self, now_ms: int) -> None:
         """Declare overdue suspects dead, and note which suspect will be overdue next."""
-        soon_ms, self._nearly_dead = now_ms + self._suspicion_ms(), None
+        soon_ms = now_ms + self._suspicion_ms()
+        self._nearly_dead = None
         for due_ms, node in sorted((s.due_ms, node) for node, s in self._suspicions.items()):
             if due_ms > now_ms:
                 self._nearly_dead = node if due_ms <= soon_ms else None
@@ -246,7 +249,8 @@ class Swim:
         return None
 
     def _probe(self, target: NodeId, now_ms: int, *, direct: bool = True) -> Sends:
-        stretch_ms, extra_ms = self._awareness.stretch_ms, self._answers.extra_ms
+        stretch_ms = self._awareness.stretch_ms
+        extra_ms = self._answers.extra_ms
         wait_ms = stretch_ms(self._settings.probe_timeout_ms) + extra_ms if direct else 0
         number = self._next_number()
         due_ms = now_ms + stretch_ms(self._settings.probe_interval_ms) + 3 * extra_ms
@@ -277,7 +281,8 @@ class Swim:
             return [ping]
         again_ms = (probe.indirect_due_ms + probe.due_ms) // 2
         sends = self._ask_helpers(number, probe)
-        probe.is_repeated, probe.indirect_due_ms = True, again_ms
+        probe.is_repeated = True
+        probe.indirect_due_ms = again_ms
         return [*sends, ping]
 
     def _judge(self, probe: Probe, now_ms: int) -> None:
@@ -371,7 +376,8 @@ class Swim:
             self._broadcasts.put_detail(self._update(node, accuser), sends=sends)
 
     def _believe(self, update: MemberUpdate, now_ms: int) -> None:
-        node, before = update.node, self._members[update.node]
+        node = update.node
+        before = self._members[update.node]
         self._members[node] = member = before.after(update, now_ms)
         if member.state is not before.state:
             self._events.append(MemberEvent(node, member.state))
@@ -389,7 +395,8 @@ class Swim:
             self._period_due_ms = min(self._period_due_ms, next_ms)  # an idle node wakes up
 
     def _suspicion(self, accuser: NodeId, now_ms: int) -> Suspicion:
-        settings, timeout_ms = self._settings, self._suspicion_ms()
+        settings = self._settings
+        timeout_ms = self._suspicion_ms()
         others = len(self._members) - len(self._down) - 2
         return Suspicion(
             accuser,
@@ -441,7 +448,8 @@ class Swim:
 
     def _helpers(self, target: NodeId | None = None) -> list[NodeId]:
         """Choose a few random live members other than ``target``, such as for indirect probes."""
-        alive, count = MemberState.ALIVE, self._settings.indirect_probes
+        alive = MemberState.ALIVE
+        count = self._settings.indirect_probes
         return self._order.sample(count, lambda node: node != target and self.state(node) is alive)
 
     def _probed(self) -> set[NodeId]:

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.placement.ring import Seat
     from kvstore.cluster.placement.spread import Group, PlacedNode
 
-LOAD_MIN, LOAD_MAX = 0.95, 1.05
+LOAD_MIN = 0.95
+LOAD_MAX = 1.05
 """Bounds on a node's load, as multiples of its share. A node outside them takes slots or gives some
 away. The tolerance saves moves: with 1 % instead of 5, adding the hundredth node moved 2.5 times as
 much."""
@@ -143,7 +144,8 @@ class _Owners:
         self.shares = dict(zip(self.zones, shares, strict=True))
         self.quotas = self._quotas(self.spread.cluster, len(before) * copies)
         others = max(copies - 1, 2)
-        self.enough, self.most = PARTNERS * others, PARTNERS_MAX * others
+        self.enough = PARTNERS * others
+        self.most = PARTNERS_MAX * others
         self.floors = {seat: floor(LOAD_MIN * share) for seat, share in self.shares.items()}
         self.limits = {
             seat: max(self.quotas[seat], floor(LOAD_MAX * share), ceil(share - ROUNDING))

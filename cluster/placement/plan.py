@@ -58,7 +58,8 @@ class Plan(msgspec.Struct, frozen=True):
             copy_bytes_per_s: Copy rate limit of each sending node; 0 for no limit.
             unit_ms: Duration of one step (`scheduling.waves.Waves.unit_ms`).
         """
-        bytes_s = steps_s = 0.0
+        bytes_s = 0.0
+        steps_s = 0.0
         for share in self.shares:
             steps_s = max(steps_s, (share.changes + share.sends) * unit_ms / 1_000)
             if copy_bytes_per_s:
@@ -74,9 +75,13 @@ def plan(before: Sequence[tuple[NodeId, ...]], after: Sequence[tuple[NodeId, ...
     (1, 1, [3])
     """
     assert len(before) == len(after)
-    held_before, held_after = Counter[NodeId](), Counter[NodeId]()
-    led_before, led_after = Counter[NodeId](), Counter[NodeId]()
-    receives, sends, changes = Counter[NodeId](), Counter[NodeId](), Counter[NodeId]()
+    held_before = Counter[NodeId]()
+    held_after = Counter[NodeId]()
+    led_before = Counter[NodeId]()
+    led_after = Counter[NodeId]()
+    receives = Counter[NodeId]()
+    sends = Counter[NodeId]()
+    changes = Counter[NodeId]()
     slots = 0
     for old, new in zip(before, after, strict=True):
         held_before.update(old)

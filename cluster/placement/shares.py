@@ -40,7 +40,8 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
         shares = fill(weights, [float(slot_count)] * len(weights), total)
         yield from zip((node.seat for node in group.nodes), shares, strict=True)
         return
-    low, high = 0.0, slot_count / min(weights)
+    low = 0.0
+    high = slot_count / min(weights)
     for _ in range(_BISECTIONS):
         level = (low + high) / 2
         if sum(_share_at(level, part, slot_count) for part in group.parts) < total:

@@ -113,7 +113,8 @@ def on_ask(slot: Slot, sender: NodeId, message: Ask, ctx: Context) -> None:
 
 def answer_delayed_ask(slot: Slot, ctx: Context) -> None:
     """Answer the pre-vote request that was deferred while this node could reach the primary."""
-    asked, slot.delayed_ask = slot.delayed_ask, None
+    asked = slot.delayed_ask
+    slot.delayed_ask = None
     if asked is not None:
         on_ask(slot, *asked, ctx)
 
@@ -185,10 +186,12 @@ def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
     (R18). Returns None if a damaged replica is ahead of all undamaged ones, and the undamaged ones
     are not a quorum by themselves. The candidate must then wait for another undamaged replica.
     """
-    best, position = me, promises[me].position
+    best = me
+    position = promises[me].position
     for node, promise in promises.items():
         if promise.position > position and not promise.damaged:
-            best, position = node, promise.position
+            best = node
+            position = promise.position
     whole = {node for node, promise in promises.items() if not promise.damaged}
     missed = len(whole) < len(promises) and any(p.position > position for p in promises.values())
     return None if missed and not is_quorum(whole, promises[best].config) else best
@@ -207,7 +210,8 @@ def on_pull(slot: Slot, sender: NodeId, message: Pull, ctx: Context) -> None:
     """Send this replica's state to a candidate, if no higher ballot was promised since (R11)."""
     # R21: the copy may have become incomplete since it promised
     if slot.holds_state and not slot.damaged and slot.promised == message.ballot:
-        base, common = message.position, message.common
+        base = message.position
+        common = message.common
         send_content(slot, message.ballot, sender, base, common, message.keys, ctx)
 
 
@@ -238,7 +242,8 @@ def establish(slot: Slot, ctx: Context) -> None:
     candidate = slot.role
     assert isinstance(candidate, Candidate)
     assert slot.promised == candidate.ballot
-    ballot, base = shared_ballot(candidate.ballot), slot.position
+    ballot = shared_ballot(candidate.ballot)
+    base = slot.position
     slot.role = primary = Primary(ballot, base, slot.config, ctx.now_ms)
     slot.promised = slot.established = ballot
     slot.runs = add_run(slot.log, ballot)

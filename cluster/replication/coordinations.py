@@ -99,7 +99,8 @@ class Coordination:
 
     def check(self) -> None:
         """Assert the invariants of the current phase."""
-        primary, phase = self.home.primary, self.phase
+        primary = self.home.primary
+        phase = self.phase
         assert phase in OPEN or phase in RECORDED, "the others are forgotten at once"
         assert (phase in OPEN) == (self.call is not None) == (not self.key)
         assert self.id.ballot == primary.ballot or phase in RECORDED

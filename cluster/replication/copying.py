@@ -45,7 +45,8 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
         return
     if not _may_replace_content(slot, sender, chunk, ctx):
         return
-    copy, has_to_wait = slot.copy, ctx.disks.goes_on_waiting(slot.number, ctx.now_ms)
+    copy = slot.copy
+    has_to_wait = ctx.disks.goes_on_waiting(slot.number, ctx.now_ms)
     if copy is not None and (copy.ballot, copy.source) != (chunk.ballot, sender):
         copy = slot.copy = None
     if chunk.head is not None and (copy is None or chunk.head.position != copy.content.position):
@@ -89,7 +90,8 @@ def _take_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
         ctx.store.fill(copy.content.prefix, chunk.changes, ())
         _note_stored(copy, size, ctx)
         if chunk.more:
-            copy.after, copy.taken_ms = chunk.changes[-1][0], ctx.now_ms
+            copy.after = chunk.changes[-1][0]
+            copy.taken_ms = ctx.now_ms
         else:
             switch(slot, copy, ctx)
     else:
@@ -113,7 +115,8 @@ def _count(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> Non
     if chunk.more:
         copy.counted_to = chunk.changes[-1][0]
     elif ctx.disks.has_room(copy.counted_bytes):
-        copy.counted_to, copy.fits = None, True
+        copy.counted_to = None
+        copy.fits = True
     else:
         _wait_for_room(slot, copy, copy.counted_bytes, ctx)
 
@@ -155,7 +158,9 @@ def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Contex
     content = Slot(slot.number, prefix)
     content.generation = slot.generation + 1
     content.established, content.sequence = head.position
-    content.config, content.runs, content.long_begin = head.config, head.runs, head.long_begin
+    content.config = head.config
+    content.runs = head.runs
+    content.long_begin = head.long_begin
     if not slot.holds_state:
         slot.save(ctx)  # so that a restarted node can find the unfinished copy
     copy = Copy(chunk.ballot, source, content, ctx.now_ms)
@@ -195,12 +200,16 @@ def switch(slot: Slot, copy: Copy, ctx: Context) -> None:
         assert content.position >= slot.position or not taking_over
         ctx.store.drop(slot.prefix)
     slot.holds_state = True
-    slot.generation, slot.prefix = content.generation, content.prefix
+    slot.generation = content.generation
+    slot.prefix = content.prefix
     slot.has_leftovers = False
-    slot.sequence, slot.runs, slot.long_begin = content.sequence, content.runs, content.long_begin
+    slot.sequence = content.sequence
+    slot.runs = content.runs
+    slot.long_begin = content.long_begin
     ctx.disks.waiting.pop(slot.number, None)
     slot.config = shared(content.config)
-    slot.established, slot.left_at = shared_ballot(content.established), NO_POSITION
+    slot.established = shared_ballot(content.established)
+    slot.left_at = NO_POSITION
     slot.promised = shared_ballot(copy.ballot)
     if slot.damaged:
         slot.damaged = False

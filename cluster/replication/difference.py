@@ -53,7 +53,8 @@ class Difference:
         self.records: dict[bytes, bytes | None] = {}
         self.read_at = 0
         """The source's sequence when it read the newest page."""
-        self.content_bytes = self.taken_ms = 0
+        self.content_bytes = 0
+        self.taken_ms = 0
 
     @property
     def size_bytes(self) -> int:
@@ -76,7 +77,8 @@ class Difference:
         self.content_bytes += stored_bytes(page.changes, page.entries) - stored_bytes(replaced, [])
         self.entries += page.entries
         records.update(page.changes)
-        self.read_at, self.taken_ms = page.position.sequence, now_ms
+        self.read_at = page.position.sequence
+        self.taken_ms = now_ms
 
 
 def stored_bytes(
@@ -99,7 +101,8 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 
     The caller has checked that the page is meant for this replica's position.
     """
-    page, differences = message.content, ctx.differences
+    page = message.content
+    differences = ctx.differences
     if page.after is None and page.is_last:
         differences.pop(slot.number, None)
         size = stored_bytes(page.changes, [])
@@ -152,7 +155,8 @@ def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
             waits until this much is free.
         ctx: The node's shared state, with all incomplete transfers.
     """
-    disks, differences = ctx.disks, ctx.differences
+    disks = ctx.disks
+    differences = ctx.differences
     if not disks.has_room(size):
         disks.wait(slot.number, whole_bytes, ctx.now_ms, ctx.now_ms)
         return False

@@ -53,7 +53,8 @@ if TYPE_CHECKING:
 Evaluation = tuple["list[Change] | None", Result]
 """The changes (None: nothing is written) and the answer."""
 
-INTEGER_MIN, INTEGER_MAX = -(2**63), 2**63 - 1
+INTEGER_MIN = -(2**63)
+INTEGER_MAX = 2**63 - 1
 
 
 def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
@@ -81,7 +82,9 @@ def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
 
 
 def _put(op: Put, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
-    existed, expires, ttl_ms = None, 0, op.ttl_ms
+    existed = None
+    expires = 0
+    ttl_ms = op.ttl_ms
     if op.expect is not None or ttl_ms == KEEP_TTL_MS:
         old = live_record(prefix, op.key, ctx)
         if op.expect is not None and not meets(op.expect, old):
@@ -136,7 +139,8 @@ def _incr(op: Incr, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
     if old is not None:
         try:
             record = decode_record(old)
-            number, expires = msgpack.unpackb(record.value), record.expires_at_ms
+            number = msgpack.unpackb(record.value)
+            expires = record.expires_at_ms
         except (RecordError, ValueError) as error:
             return None, Failed(Code.WRONG_TYPE, f"the stored value cannot be read: {error}")
     if type(number) is not int:

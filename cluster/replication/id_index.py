@@ -52,7 +52,8 @@ class IdIndex:
 
     def add(self, entries: list[tuple[int, bytes]]) -> None:
         """Index the operation ids of the next log entries, given as (sequence, encoded entry)."""
-        buckets, pack = self._buckets, _ROW.pack
+        buckets = self._buckets
+        pack = _ROW.pack
         for sequence, raw in entries:
             entry = decode_entry(raw)
             code = hash((entry.client, entry.number))
@@ -70,7 +71,8 @@ class IdIndex:
     def find(self, slot: Slot, wanted: OperationId, store: Store) -> tuple[int, LogEntry] | None:
         """Return the sequence and the entry of an operation, if the log still has it."""
         code = hash(wanted)
-        bucket, pattern = self._buckets[code % BUCKETS], (code & _HASH_MASK).to_bytes(_HASH_BYTES)
+        bucket = self._buckets[code % BUCKETS]
+        pattern = (code & _HASH_MASK).to_bytes(_HASH_BYTES)
         at = -1
         while (at := bucket.find(pattern, at + 1)) >= 0:
             if at % _ROW.size or (sequence := _ROW.unpack_from(bucket, at)[1]) < slot.log_begin:

@@ -168,7 +168,8 @@ def common_sequence(source: Outline, receiver: Outline) -> int | None:
 
     Returns None if the logs have no common point, so that a full copy is needed.
     """
-    ours, others = _spans(source), _spans(receiver)
+    ours = _spans(source)
+    others = _spans(receiver)
     best = 0 if source.begin == receiver.begin == 1 else None
     for ballot in ours.keys() & others.keys():
         last = min(ours[ballot][1], others[ballot][1])

@@ -88,7 +88,8 @@ class Leaders:
         newest = []
         for number, position in positions.items():
             if position[:BALLOT_BYTES] >= self.positions.get(number, b"")[:BALLOT_BYTES]:
-                self.announced[number], self.positions[number] = node, position
+                self.announced[number] = node
+                self.positions[number] = position
                 newest.append(number)
         self.changed.update(newest, lost)
         return newest, lost

@@ -48,7 +48,8 @@ def load(slot: Slot, primary: Primary, ctx: Context) -> None:
     for held in intents:
         locks_of(slot, primary, ctx).add(held)
     for key, decision in decisions.items():
-        home, versions = home_of(slot, primary, ctx), dict(decision.versions)
+        home = home_of(slot, primary, ctx)
+        versions = dict(decision.versions)
         home.coordinations[decision.id] = home.decisions[key] = Coordination(
             home,
             decision.id,
@@ -69,7 +70,8 @@ def _read(slot: Slot, ctx: Context) -> tuple[list[HeldIntent], dict[bytes, Decis
     for key, record in _records(slot, ctx):
         try:
             if key.startswith(INTENTS):
-                intent, version = decode_intent(record), record_version(record)
+                intent = decode_intent(record)
+                version = record_version(record)
                 intents.append(HeldIntent(intent, key, version, len(record), ctx.now_ms))
             else:
                 decisions[key] = decode_decision(record)

@@ -115,9 +115,14 @@ def on_drop(slot: Slot, drop: Drop, ctx: Context) -> None:
     ctx.store.drop(slot.prefix)
     if slot.has_leftovers:  # an unfinished copy
         ctx.store.drop(ctx.store.prefix(slot.number, slot.generation + 1))
-        slot.copy, slot.has_leftovers = None, False
-    slot.holds_state = slot.damaged = False
-    slot.established, slot.sequence, slot.long_begin = NO_BALLOT, 0, 0
-    slot.config, slot.runs = NO_CONFIG, ()
+        slot.copy = None
+        slot.has_leftovers = False
+    slot.holds_state = False
+    slot.damaged = False
+    slot.established = NO_BALLOT
+    slot.sequence = 0
+    slot.long_begin = 0
+    slot.config = NO_CONFIG
+    slot.runs = ()
     slot.left_at = drop.position  # `promised` stays: that is the stub
     slot.save(ctx)

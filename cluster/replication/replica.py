@@ -92,7 +92,8 @@ def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
 
 def step_down(slot: Slot, ctx: Context) -> None:
     """Stop being candidate or primary. Unfinished operations go to the next primary (R4)."""
-    role, slot.role = slot.role, None
+    role = slot.role
+    slot.role = None
     if not isinstance(role, Primary):
         return
     ctx.out.redirects += [Redirect(waiting.ticket, started=True) for waiting in role.waiting]

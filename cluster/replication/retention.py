@@ -200,7 +200,8 @@ class Retention:
         return segments[0] if segments and self.may_trim(slot, segments[0].end) else None
 
     def _end_segment(self, slot: Slot, primary: Primary, segments: Segments, now_ms: int) -> None:
-        before, now = segments.open, _totals(slot, primary, now_ms)
+        before = segments.open
+        now = _totals(slot, primary, now_ms)
         entries = now.end - before.end
         size = now.size_bytes - before.size_bytes + entries * ENTRY_OVERHEAD_BYTES
         batch_bytes = now.batch_bytes - before.batch_bytes
@@ -213,7 +214,8 @@ class Retention:
             self._add(slot, now.end, now_ms, size, batch_bytes)
 
     def _add(self, slot: Slot, end: int, now_ms: int, size: int, batch_bytes: int) -> None:
-        segments, copies = self.logs[slot.number], len(slot.config.members)
+        segments = self.logs[slot.number]
+        copies = len(slot.config.members)
         segments.append(Segment(end, now_ms, copies * size, copies * batch_bytes))
         self._count(segments, copies * size, copies * batch_bytes)
 

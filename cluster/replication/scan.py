@@ -54,11 +54,13 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     Raises:
         Damage: a record on the page fails its checksum (R18).
     """
-    (begin, stop), limit = op.bounds(), op.keys_max
+    begin, stop = op.bounds()
+    limit = op.keys_max
     keys: list[bytes] = []
     records: list[bytes] = []
     expired: list[bytes] = []
-    room, more = SCAN_PAGE_BYTES_MAX, True
+    room = SCAN_PAGE_BYTES_MAX
+    more = True
     enough = min(limit + 1, PAGE_KEYS_MAX)
     expired_max = FEW_EXPIRED_KEYS if _is_mass_delete_in_flight(ctx) else EXPIRY_TICK_KEYS_MAX
     while more and room > 0 and len(keys) < enough and len(expired) < expired_max:
@@ -78,7 +80,8 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
         if gone:
             allowed = expired_max - len(expired)
             if len(gone) > allowed:  # the page ends before the first key that it does not delete
-                rows, more = rows[: rows.index(gone[allowed])], True
+                rows = rows[: rows.index(gone[allowed])]
+                more = True
             deleted = {key for key, _ in gone[:allowed]}
             expired += sorted(deleted)
             rows = [row for row in rows if row[0] not in deleted]

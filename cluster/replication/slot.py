@@ -337,12 +337,20 @@ class Slot:
             sequence: The sequence number of the newest key-log entry, 0 if there is none.
         """
         assert row.format == SLOT_ROW_FORMAT, "formats are checked when the store is opened"
-        self.generation, self.holds_state = row.generation, row.holds_state
-        self.promised, self.established = row.promised, row.established
-        self.config, self.runs, self.left_at = row.config, row.runs, row.left_at
-        self.damaged, self.has_leftovers = row.damaged, True
-        self.prefix, self.sequence, self.role = prefix, sequence, None
-        self.copy, self.long_begin = None, row.long_begin
+        self.generation = row.generation
+        self.holds_state = row.holds_state
+        self.promised = row.promised
+        self.established = row.established
+        self.config = row.config
+        self.runs = row.runs
+        self.left_at = row.left_at
+        self.damaged = row.damaged
+        self.has_leftovers = True
+        self.prefix = prefix
+        self.sequence = sequence
+        self.role = None
+        self.copy = None
+        self.long_begin = row.long_begin
 
     def save(self, ctx: Context) -> None:
         """Write the slot's metadata (`SlotRow`) to the store, in this tick's atomic batch."""

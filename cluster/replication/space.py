@@ -109,7 +109,8 @@ class Disks:
     def set_own(self, *, full: bool, spare_bytes: int, detail: str) -> bool:
         """Record this node's own disk state; return whether its `report` has changed."""
         before = self.report()
-        self.spare_bytes, self._detail = spare_bytes, detail
+        self.spare_bytes = spare_bytes
+        self._detail = detail
         self.learn(self._me, Space(full, full and spare_bytes <= 0))
         return self.report() != before
 

@@ -86,7 +86,8 @@ def plan_rescues(
             holders[copy.slot][node] = copy
             round_max = max(round_max, copy.promised.round)
     era = round_max // ERA_ROUNDS + 1
-    rescues, damaged = [], []
+    rescues = []
+    damaged = []
     for number in range(slot_count):
         held = holders[number]
         if _can_elect(held):
@@ -129,8 +130,10 @@ def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
     slot.sequence = max(order.era * ERA_SEQUENCES, slot.sequence + 1)
     entry = encode_entry(LogEntry(ballot.round, ballot.node, 0, 0, []))
     ctx.store.apply(slot.prefix, slot.sequence, entry, ())
-    slot.holds_state, slot.copy = True, None
+    slot.holds_state = True
+    slot.copy = None
     slot.promised = slot.established = ballot
     slot.config = shared(SlotConfig((order.members,)))
-    slot.runs, slot.long_begin = ((ballot, slot.sequence),), 0  # R20: it has nothing older
+    slot.runs = ((ballot, slot.sequence),)
+    slot.long_begin = 0  # R20: it has nothing older
     slot.save(ctx)

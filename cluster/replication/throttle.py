@@ -42,7 +42,8 @@ class Throttle:
         """Return whether something may be sent now."""
         if self.bytes_per_s is None:
             return True
-        elapsed_ms, self._at_ms = now_ms - self._at_ms, now_ms
+        elapsed_ms = now_ms - self._at_ms
+        self._at_ms = now_ms
         self._tokens = min(self._burst(), self._tokens + self.bytes_per_s * elapsed_ms / 1_000)
         return self._tokens > 0
 

@@ -87,10 +87,12 @@ def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[t
     trip each.
     """
     entries: list[tuple[int, bytes]] = []
-    count, room = max(count, key_log.KEY_LOG_ENTRIES_MAX), PAGE_BYTES
+    count = max(count, key_log.KEY_LOG_ENTRIES_MAX)
+    room = PAGE_BYTES
     while len(entries) < count and room > 0 and (more := log_page(slot, above, ctx.store, room)):
         entries += more
-        above, room = more[-1][0], room - sum([len(raw) for _, raw in more])
+        above = more[-1][0]
+        room = room - sum([len(raw) for _, raw in more])
     return entries
 
 
@@ -191,7 +193,8 @@ def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
     if fetch.logged is None:
         changes, more = page(slot, fetch.after, ctx)
     else:
-        changes, more = [], True
+        changes = []
+        more = True
         entries = next_entries(slot, fetch.logged, ctx)
     ctx.out.send[sender].append(
         Chunk(slot.number, fetch.ballot, None, slot.sequence, fetch.after, changes, more, entries)
@@ -236,10 +239,12 @@ def install(
     store.fill(slot.prefix, content.changes, (e for e in content.entries if e[0] >= begin))
     slot.copy = None
     ctx.disks.waiting.pop(slot.number, None)
-    slot.sequence, slot.long_begin = sequence, content.long_begin
+    slot.sequence = sequence
+    slot.long_begin = content.long_begin
     slot.config = shared(content.config)
     slot.runs = content.runs
-    slot.promised, slot.established = shared_ballot(promised), shared_ballot(established)
+    slot.promised = shared_ballot(promised)
+    slot.established = shared_ballot(established)
     slot.save(ctx)
 
 
@@ -326,7 +331,8 @@ def send_content(
 
 def on_install(slot: Slot, sender: NodeId, message: Install, ctx: Context) -> None:
     """Apply a state transfer from the primary and adopt its ballot, in one atomic step (R11)."""
-    ballot, content = message.ballot, message.content
+    ballot = message.ballot
+    content = message.content
     if slot.promised > ballot:
         ctx.out.send[sender].append(Refuse(slot.number, slot.promised))
         return

@@ -89,7 +89,8 @@ class Watches:
         Returns:
             The approximate size in bytes of the missed changes that are sent to the watcher.
         """
-        out, slot = self._ctx.out, self._slots[number]
+        out = self._ctx.out
+        slot = self._slots[number]
         primary = slot.serving if slot is not None else None
         if slot is None or primary is None or not is_quorum(self._ctx.reachable, slot.config):
             out.watch_events.append(WatchNotice(watcher, number, WatchState.MOVED, 0))
@@ -167,7 +168,8 @@ class Watches:
         is_all = not entries or entries[-1][0] == slot.sequence
         newest = {key: at for at, entry in entries for key in entry.keys}
         changed: list[CommittedChange] = []
-        size, last = 0, after
+        size = 0
+        last = after
         needs = 0 if is_all else slot.sequence
         for at, entry in entries:
             if size > REPLAY_BYTES:
@@ -183,12 +185,14 @@ class Watches:
                 if record:
                     check_intact(key, record)
                 if not is_all and _is_newer(record, at, is_deleted=key in deleted):
-                    size, record = size + len(record or b""), SUPERSEDED
+                    size = size + len(record or b"")
+                    record = SUPERSEDED
                 changes.append((key, record))
                 needs = max(needs, newest[key])
             version = pack_version(Ballot(entry.ballot_round, entry.ballot_node), at)
             changed.append(CommittedChange((watcher,), slot.number, version, changes))
-            size, last = size + size_bytes(changes), at
+            size = size + size_bytes(changes)
+            last = at
         state = WatchState.STARTED if last == slot.sequence else WatchState.MORE
         return _joining(watcher, slot, changed, max(last, needs), state, last)
 

@@ -77,7 +77,9 @@ def write(slot: Slot, primary: Primary, call: Call, ctx: Context) -> Result | Ob
         `Obstacle` means that the call must wait, because a transaction has locked or paused one
         of its keys (R23). None means that the answer is already sent or queued.
     """
-    op, client, number = call.operation, call.client, call.number
+    op = call.operation
+    client = call.client
+    number = call.number
     retried = call.retry or (bool(primary.retried_ids) and (client, number) in primary.retried_ids)
     if (
         retried
@@ -279,7 +281,9 @@ def propose(
 
     Only this function assigns sequences: for client writes, expiry and changes of members.
     """
-    ballot, sequence, out = primary.ballot, slot.sequence + 1, ctx.out
+    ballot = primary.ballot
+    sequence = slot.sequence + 1
+    out = ctx.out
     if type(result) is Done:  # the version follows from the entry's ballot and sequence
         result = None if result.existed is None else Done(b"", result.existed)
     round_, node = ballot
@@ -322,7 +326,8 @@ def propose(
 
 def accept(slot: Slot, sender: NodeId, message: Accept, ctx: Context) -> None:
     """Store the primary's next operation, or answer why this replica cannot (R2)."""
-    ballot, sequence = message.ballot, message.sequence
+    ballot = message.ballot
+    sequence = message.sequence
     in_ballot = slot.established == ballot == slot.promised and not slot.damaged  # R18
     if in_ballot and sequence <= slot.sequence + 1:
         if sequence == slot.sequence + 1:
@@ -355,7 +360,8 @@ def apply(slot: Slot, operation: Accept, ctx: Context) -> None:
         ctx.store.drop_log(slot.prefix, slot.log_begin, begin)
         slot.long_begin = operation.long_begin
     elif not slot.long_begin:
-        step, surplus = key_log.KEY_LOG_EVICTION_STEP, sequence - key_log.KEY_LOG_ENTRIES_MAX - 1
+        step = key_log.KEY_LOG_EVICTION_STEP
+        surplus = sequence - key_log.KEY_LOG_ENTRIES_MAX - 1
         if surplus > 0 and not surplus % step:  # `log_begin` has moved
             ctx.store.drop_log(slot.prefix, surplus - step + 1, surplus + 1)
     slot.sequence = sequence
@@ -394,7 +400,8 @@ def acknowledge(
     Returns:
         Whether a write was committed, or a new primary reached a quorum and began to serve.
     """
-    answers, has_progress = ctx.out.answers, False
+    answers = ctx.out.answers
+    has_progress = False
     for number, round_, sequence in acks:
         slot = slots[number]
         if (

@@ -97,7 +97,9 @@ class CatchingUp:
             self._proceed(peer)
 
     def _proceed(self, peer: NodeId) -> None:
-        slots, sent, at = self._slots, self.under_way[peer], self._next[peer]
+        slots = self._slots
+        sent = self.under_way[peer]
+        at = self._next[peer]
         end = min(at + LOOKS_MAX, len(slots))
         while at < end and len(sent) < UNDER_WAY_MAX:
             slot = slots[at]

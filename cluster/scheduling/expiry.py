@@ -139,7 +139,8 @@ class Expiry:
 
     def _is_in_flight(self, number: int) -> bool:
         """Return whether the last deletes in a slot still wait for a quorum."""
-        slot, last = self._slots[number], self._proposed.get(number)
+        slot = self._slots[number]
+        last = self._proposed.get(number)
         if slot is None or last is None or not isinstance(slot.role, Primary):
             return False
         return slot.role.ballot == last.established and slot.role.committed < last.sequence
@@ -158,7 +159,10 @@ def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
     Returns:
         The total cost of the records that were read.
     """
-    number, prefix, now_ms, work = due.slot.number, due.slot.prefix, ctx.unix_ms, 0
+    number = due.slot.number
+    prefix = due.slot.prefix
+    now_ms = ctx.unix_ms
+    work = 0
     ctx.expiries.pop(number, None)
     try:
         for listed_ms, key in ctx.store.expiring(prefix):

@@ -105,7 +105,8 @@ class Handovers:
             del self._planned[number]
             slot = self._slots[number]
             assert slot is not None
-            primary, successor = slot.role, preferred_leader(slot, ctx)
+            primary = slot.role
+            successor = preferred_leader(slot, ctx)
             if not isinstance(primary, Primary) or successor is None or successor == ctx.me:
                 continue
             if primary.serving and is_caught_up(primary, successor):
@@ -163,5 +164,6 @@ class Handovers:
             step_down(slot, self._ctx)
             return
         primary.handing_to = None
-        held, primary.held_calls = primary.held_calls, []
+        held = primary.held_calls
+        primary.held_calls = []
         self._replay(held)

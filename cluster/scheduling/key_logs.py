@@ -93,7 +93,8 @@ class KeyLogs:
         Measure their sizes, trim them if necessary and if ``may_write`` is set, and update their
         indexes of operation ids.
         """
-        ctx, kept = self._ctx, self.retention
+        ctx = self._ctx
+        kept = self.retention
         self._measure()
         self._has_trimmed = False
         is_due = kept.has_earlier or kept.size_bytes > kept.budget_bytes
@@ -104,7 +105,8 @@ class KeyLogs:
             self._look_after_index(number)
 
     def _measure(self) -> None:
-        kept, segments = self.retention, 0
+        kept = self.retention
+        segments = 0
         for number in list(islice(kept.unmeasured, MEASURED_SEGMENTS_MAX)):
             slot = self._slots[number]
             if slot is None or not slot.long_begin or not isinstance(slot.role, Primary):
@@ -134,7 +136,8 @@ class KeyLogs:
         The oldest segments go first, whichever slot they belong to, up to a limit per call. Return
         whether any segment was removed.
         """
-        kept, room = self.retention, TRIMMED_ENTRIES_MAX
+        kept = self.retention
+        room = TRIMMED_ENTRIES_MAX
         heap = [
             (oldest.ended_ms, slot.number, oldest.end, slot, primary)
             for slot, primary in self._writable()
@@ -171,7 +174,8 @@ class KeyLogs:
         Extend the index if writes wait for it, and resubmit them once it is complete. Otherwise
         drop it if it has long been unused, or extend it if it is in regular use and lags behind.
         """
-        ctx, slot = self._ctx, self._slots[number]
+        ctx = self._ctx
+        slot = self._slots[number]
         primary = slot.role if slot is not None else None
         if slot is None or not isinstance(primary, Primary) or primary.id_index is None:
             del ctx.id_indexes.numbers[number]
@@ -181,7 +185,8 @@ class KeyLogs:
             with suppress(Damage):  # R18: the writes meet it too, and report it
                 if not ctx.id_indexes.extend(slot, index):
                     return
-            held, primary.held_calls = primary.held_calls, []
+            held = primary.held_calls
+            primary.held_calls = []
             self._replay(held)
         elif ctx.now_ms - index.asked_ms > INDEX_UNUSED_MS:
             primary.id_index = None

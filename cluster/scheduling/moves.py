@@ -120,11 +120,13 @@ class Moves:
         """The slots in `active` that wait for a new member that is unreachable or full."""
         self._deferred: dict[tuple[int, NodeId], Gap | Fetch | More] = {}
         """Requests for content that wait for the throttle, or for another iteration."""
-        self._iteration_ms = self._iteration_bytes = 0
+        self._iteration_ms = 0
+        self._iteration_bytes = 0
         """The time of the last iteration that read content, and how much it has read."""
         self.incoming = IncomingCopies(slots, ctx, self._places)
         self._surpluses = Surpluses(ctx)
-        self._walked_at_ms = self._reminded_at_ms = 0
+        self._walked_at_ms = 0
+        self._reminded_at_ms = 0
         self._walk_ms = WALK_MS
         self._walk_at = 0
         """The next slot of the walk."""
@@ -132,7 +134,8 @@ class Moves:
         self.waves = Waves()
         self.is_surveyed = False
         """Whether every slot has been checked since the owners changed."""
-        self._copies_walked = self._copies_met = 0
+        self._copies_walked = 0
+        self._copies_met = 0
         """Copies that are still needed, according to the last walk and so far in this one."""
         self.paused = False
         self.done_total = 0
@@ -148,7 +151,9 @@ class Moves:
         assert len(owners) == len(self._slots)
         assert all(owners), "a slot has owners"
         self.wanted = owners
-        self._walk_at, self._walk_ms, self.is_surveyed = 0, WALK_MS, False
+        self._walk_at = 0
+        self._walk_ms = WALK_MS
+        self.is_surveyed = False
         self._walk(min(FIRST_LOOK, len(self._slots)))
 
     @property
@@ -185,7 +190,8 @@ class Moves:
         )
 
     def _view(self, slot: Slot) -> Move:
-        primary, config = slot.role, slot.config
+        primary = slot.role
+        config = slot.config
         assert isinstance(primary, Primary)
         stage = Stage.COPYING if config.learners else Stage.WAITING
         copied = primary.copy_progress.values()
@@ -205,7 +211,8 @@ class Moves:
         return isinstance(slot.role, Primary) and slot.role.serving
 
     def _is_urgent(self, slot: Slot) -> bool:
-        members, wanted = slot.config.members, self.wanted[slot.number]
+        members = slot.config.members
+        wanted = self.wanted[slot.number]
         return len(members) < len(wanted) or not self._ctx.reachable.issuperset(members)
 
     def on_leading(self, slot: Slot) -> None:
@@ -291,7 +298,8 @@ class Moves:
         for answer in sends.get(sender, [])[before:]:
             if isinstance(answer, Install | Pulled | Chunk):
                 page = answer if isinstance(answer, Chunk) else answer.content
-                changes, keys = page.changes, max(len(page.changes), len(page.entries))
+                changes = page.changes
+                keys = max(len(page.changes), len(page.entries))
                 self._iteration_bytes += SLOT_COST_BYTES + KEY_COST_BYTES * keys
                 self._iteration_bytes += sum(len(record) for _, record in changes if record)
 
@@ -302,7 +310,8 @@ class Moves:
         rate-limited.
         """
         if self._iteration_ms != self._ctx.now_ms:
-            self._iteration_ms, self._iteration_bytes = self._ctx.now_ms, 0
+            self._iteration_ms = self._ctx.now_ms
+            self._iteration_bytes = 0
         if self._iteration_bytes >= ITERATION_BYTES_MAX:
             return False
         return peer not in slot.config.learners or self._has_room()
@@ -367,14 +376,20 @@ class Moves:
         if self._walk_at == 0:
             self._surpluses.begin_walk()
             self._copies_met = 0
-        slots, wanted, me = self._slots, self.wanted, self._ctx.me
-        active, urgent, others, blocked = self.active, self._urgent, self._others, self._blocked
+        slots = self._slots
+        wanted = self.wanted
+        me = self._ctx.me
+        active = self.active
+        urgent = self._urgent
+        others = self._others
+        blocked = self._blocked
         for n in range(self._walk_at, end):
             slot = slots[n]
             if slot is None:
                 continue
             # No function call here: this runs for every slot, and nearly all have nothing to do.
-            role, config = slot.role, slot.config
+            role = slot.role
+            config = slot.config
             if role is None:
                 is_home = me in wanted[n] or not slot.holds_state
             else:
@@ -385,13 +400,18 @@ class Moves:
                 self._look_at(slot)
         self._walk_at = end
         if end == len(self._slots):
-            self._walk_at, self._copies_walked, self.is_surveyed = 0, self._copies_met, True
+            self._walk_at = 0
+            self._copies_walked = self._copies_met
+            self.is_surveyed = True
             busy = self.pending or self._surpluses.found_any
             self._walk_ms = WALK_MS if busy else QUIET_WALK_MS
         self._start_moves()
 
     def _look_at(self, slot: Slot) -> None:
-        ctx, number, wanted, role = self._ctx, slot.number, self.wanted[slot.number], slot.role
+        ctx = self._ctx
+        number = slot.number
+        wanted = self.wanted[slot.number]
+        role = slot.role
         self._stop_tracking(number)
         for queue in (self._urgent, self._others, self._blocked):
             queue.pop(number, None)

@@ -120,7 +120,9 @@ class Check:
         self.slot = slot
         self.primary = primary
         self.sequence = slot.sequence
-        self.begin, self.end, self.rows = question.begin, question.end, question.rows
+        self.begin = question.begin
+        self.end = question.end
+        self.rows = question.rows
         self.waiting: set[NodeId] = set()
         self.since_ms = now_ms
         self.answers: dict[NodeId, RangeDigest] = {}
@@ -132,7 +134,9 @@ class Scrub:
     def __init__(self, slots: Sequence[Slot | None], ctx: Context, handovers: Handovers) -> None:
         self.bytes_per_s = BYTES_PER_S_DEFAULT
         """The scrub rate; with 0, only ranges with known damage are compared."""
-        self.bytes_total = self.passes_total = self.found_total = 0
+        self.bytes_total = 0
+        self.passes_total = 0
+        self.found_total = 0
         self.findings: dict[tuple[int, NodeId], Finding] = {}
         """Open findings by slot and damaged node."""
         self.unrepairable: dict[int, Finding] = {}
@@ -144,10 +148,12 @@ class Scrub:
         self._ctx = ctx
         self._handovers = handovers
         self._checks: dict[tuple[int, bytes], Check] = {}
-        self._at, self._begin = 0, b""
+        self._at = 0
+        self._begin = b""
         self._allowance = 0.0
         self._is_burst = False  # True while the allowance is spent, False while it is saved
-        self._ticked_ms = self._rechecked_ms = 0
+        self._ticked_ms = 0
+        self._rechecked_ms = 0
         self._number = 0
         self._condemned: dict[int, tuple[Ballot, int]] = {}
         """Slot -> the newest Condemn that was carried out here."""
@@ -245,7 +251,8 @@ class Scrub:
     def _start(
         self, slot: Slot, primary: Primary, begin: bytes, end: bytes, rows: int, own: RangeDigest
     ) -> None:
-        ctx, config = self._ctx, slot.config
+        ctx = self._ctx
+        config = slot.config
         peers = {n for n in config.members if n != ctx.me and n in ctx.reachable}
         question = Compare(slot.number, primary.ballot, slot.sequence, begin, end, rows)
         check = self._checks[slot.number, begin] = Check(slot, primary, question, ctx.now_ms)
@@ -274,7 +281,8 @@ class Scrub:
 
     def answer_damaged(self, slot: Slot, call: Call, damage: Damage) -> None:
         """Retry a request that found damage, or fail it if no good copy exists."""
-        op, out = call.operation, self._ctx.out
+        op = call.operation
+        out = self._ctx.out
         begin = damage.key or (op.prefix if isinstance(op, Scan) else first_key(op))
         is_of_slot = is_transaction_key(damage.key)  # R32: any key may be locked
         if not self.on_damage(slot, begin, str(damage)):
@@ -379,7 +387,8 @@ class Scrub:
 
     def _conclude(self, check: Check) -> None:
         del self._checks[check.slot.number, check.begin]
-        slot, me = check.slot, self._ctx.me
+        slot = check.slot
+        me = self._ctx.me
         if slot.role is not check.primary or slot.serving is None:
             return
         verdict = judge(check.answers)
@@ -449,7 +458,8 @@ class Scrub:
         The report is deleted if it is obsolete, for example because the damaged replica no longer
         belongs to the slot.
         """
-        slot, ctx = self._slots[finding.slot], self._ctx
+        slot = self._slots[finding.slot]
+        ctx = self._ctx
         primary = None if slot is None else slot.serving
         if slot is not None and primary is not None:
             if finding.node not in (NOBODY, *slot.config.everyone):  # it has left the slot

@@ -29,7 +29,8 @@ class _Budget:
 
     def __init__(self) -> None:
         self._left = ASKED_MAX
-        self._behind = self._last = -1
+        self._behind = -1
+        self._last = -1
 
     def begin(self) -> None:
         self._behind = self._last if self._left == 0 else -1
@@ -48,7 +49,8 @@ class Surpluses:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
-        self._excluded, self._others = _Budget(), _Budget()
+        self._excluded = _Budget()
+        self._others = _Budget()
         self.found_any = False
         """Whether this walk has found any surplus slot."""
 
@@ -64,7 +66,8 @@ class Surpluses:
         Each pass over all slots sends a limited number of these queries (`ASKED_MAX`). A slot above
         the limit is left for a later pass.
         """
-        ctx, number = self._ctx, slot.number
+        ctx = self._ctx
+        number = slot.number
         leader = ctx.leaders.of(number)
         if leader is None:
             return

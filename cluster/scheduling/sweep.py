@@ -101,7 +101,8 @@ class Sweep:
             self._walk(self._next_part)
             self._next_part = (self._next_part + 1) % SWEEP_PARTS
             if self._next_part == 0:
-                self._is_quiet, self._found = not self._found, False
+                self._is_quiet = not self._found
+                self._found = False
 
     def _is_busy(self) -> bool:
         return (
@@ -110,13 +111,19 @@ class Sweep:
 
     def _note(self, found: bool) -> None:
         if found:
-            self._is_quiet, self._found = False, True
+            self._is_quiet = False
+            self._found = True
 
     def _walk(self, part: int) -> None:
-        takeovers, announced = self._takeovers, self._ctx.leaders.announced
-        reachable, me, now_ms = self._ctx.reachable, self._ctx.me, self._ctx.now_ms
+        takeovers = self._takeovers
+        announced = self._ctx.leaders.announced
+        reachable = self._ctx.reachable
+        me = self._ctx.me
+        now_ms = self._ctx.now_ms
         gives_away = me in self._ctx.retiring or me in self._ctx.disks.full
-        in_step, full, laggards = self._expected_in_step(), self._ctx.disks.full, self._laggards
+        in_step = self._expected_in_step()
+        full = self._ctx.disks.full
+        laggards = self._laggards
         lost: list[int] = []
         for number in range(part, len(self._slots), SWEEP_PARTS):
             slot = self._slots[number]
@@ -131,7 +138,8 @@ class Sweep:
             else:
                 if primary.handing_to is None and (slot.config.sets[-1][0] != me or gives_away):
                     self._handovers.consider(slot)
-                sequence, durable = slot.sequence, primary.durable
+                sequence = slot.sequence
+                durable = primary.durable
                 for peer in primary.peers:
                     at = durable.get(peer, -1)
                     if at < sequence and (
@@ -154,7 +162,9 @@ class Sweep:
 
     def _look_again(self) -> None:
         """Resend `Establish` to lagging peers that have made no progress for a second."""
-        now_ms, in_step, full = self._ctx.now_ms, self._expected_in_step(), self._ctx.disks.full
+        now_ms = self._ctx.now_ms
+        in_step = self._expected_in_step()
+        full = self._ctx.disks.full
         oldest = islice(self._laggards.items(), ITERATION_SLOTS_MAX)
         due = [*takewhile(lambda item: now_ms - item[1][1] >= LAGGARD_INTERVAL_MS, oldest)]
         for (number, peer), (before, _) in due:

@@ -106,7 +106,9 @@ class Takeovers:
 
     def add_orphans(self, numbers: Iterable[int]) -> None:
         """Note that these slots have no leader that this node can reach."""
-        ctx, slots, orphans = self._ctx, self._slots, self.orphans
+        ctx = self._ctx
+        slots = self._slots
+        orphans = self.orphans
         delays_ms: dict[int, int] = {}  # by config: thousands of slots share a few
         for number in numbers:
             slot = slots[number]
@@ -213,7 +215,8 @@ class Takeovers:
             self._take_over(number)
 
     def _take_over(self, number: int) -> None:
-        slot, ctx = self._slots[number], self._ctx
+        slot = self._slots[number]
+        ctx = self._ctx
         assert slot is not None
         if ctx.me in ctx.retiring or is_receiving_copy(slot, ctx):
             return
@@ -226,7 +229,8 @@ class Takeovers:
 
     def _look_after(self, number: int) -> None:
         """End a takeover that is complete or has timed out, or resend its `Establish`."""
-        slot, ctx = self._slots[number], self._ctx
+        slot = self._slots[number]
+        ctx = self._ctx
         assert slot is not None
         role = slot.role
         if role is not None and not (isinstance(role, Primary) and role.serving):

@@ -50,7 +50,10 @@ class Waves:
         self._gives_way_until_ms = 0
         self._wave_ms: int | None = None
         """When the newest wave began; None once the next one may be considered."""
-        self._units = self._waited_ms = self._at_ms = self._rests_until_ms = 0
+        self._units = 0
+        self._waited_ms = 0
+        self._at_ms = 0
+        self._rests_until_ms = 0
         self._copies_total = 0
         self.unit_ms: float | None = None
         """Average time of one step of a move, with rests and without waits for the throttle."""
@@ -106,7 +109,9 @@ class Waves:
             self._wave_ms = None
         if now_ms < self._rests_until_ms and not urgent:
             return False
-        self._wave_ms, self._waited_ms, self._units = now_ms, 0, 0
+        self._wave_ms = now_ms
+        self._waited_ms = 0
+        self._units = 0
         return True
 
     def _learn(self, wave_ms: int) -> None:

@@ -77,7 +77,8 @@ def check_owners(topology: Topology) -> None:
     Raises:
         ValueError: the table is invalid; the message names the fault.
     """
-    slots, copies = topology.slot_count, _copies(topology)
+    slots = topology.slot_count
+    copies = _copies(topology)
     if not topology.owners or len(topology.owners) % (2 * slots):
         raise ValueError(f"{len(topology.owners)} bytes are not a table of owners of {slots} slots")
     columns = _columns(topology)

@@ -80,7 +80,8 @@ def _choose_voters(topology: Topology, machine_of: Callable[[Node], str]) -> lis
     if count > 2:
         count -= 1 - count % 2
     chosen: list[Node] = []
-    in_zone, on_machine = Counter[str](), Counter[str]()
+    in_zone = Counter[str]()
+    on_machine = Counter[str]()
     for _ in range(count):
         voter = min(candidates, key=lambda node: (in_zone[node.zone], on_machine[machine_of(node)]))
         candidates.remove(voter)

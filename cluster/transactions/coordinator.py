@@ -101,7 +101,8 @@ class Coordinator:
         if len(parts) < 2 or min(parts) != slot.number:
             self._answer(call, failures.NOT_ACROSS_SLOTS)
             return
-        home, own = home_of(slot, primary, ctx), parts[slot.number]
+        home = home_of(slot, primary, ctx)
+        own = parts[slot.number]
         if self._is_settled(home, call, own):
             return
         if self._must_queue(home, call):
@@ -195,7 +196,8 @@ class Coordinator:
         An earlier attempt of the same call may have committed and so caused the conflict. So the
         call's id is first looked up among the recorded results of recent operations.
         """
-        home, call = coordination.home, self.abort(coordination)
+        home = coordination.home
+        call = self.abort(coordination)
         try:
             if not self._is_settled(home, call, coordination.parts[home.slot.number]):
                 self._answer_conflict(home, call, conflict, expired=[])
@@ -208,7 +210,8 @@ class Coordinator:
         The retry locks one slot at a time, from the highest slot number down. With this fixed
         order, transactions can wait for locks without a deadlock.
         """
-        home, call = coordination.home, self.abort(coordination)
+        home = coordination.home
+        call = self.abort(coordination)
         if self.is_draining:
             self._queue(home, call)
         else:
@@ -223,7 +226,9 @@ class Coordinator:
         The decision is postponed during a backup or a handover. The transaction is aborted if the
         coordinating slot has no quorum or is damaged.
         """
-        ctx, home, call = self._ctx, coordination.home, coordination.call
+        ctx = self._ctx
+        home = coordination.home
+        call = coordination.call
         assert coordination.phase is Phase.DECIDING
         assert call is not None
         if self._must_postpone(home):
@@ -250,8 +255,10 @@ class Coordinator:
         As for any write, duplicates, disk space, locks and conditions are checked first, so the
         transaction may still wait or abort.
         """
-        ctx, home = self._ctx, coordination.home
-        slot, own = home.slot, coordination.parts[home.slot.number]
+        ctx = self._ctx
+        home = coordination.home
+        slot = home.slot
+        own = coordination.parts[home.slot.number]
         if self._is_settled(home, call, own):
             self.abort(coordination)
             self.aborted_total += 1
@@ -294,7 +301,8 @@ class Coordinator:
         self.aborted_total += 1
 
     def _close(self, coordination: Coordination, phase: Phase) -> Call:
-        call, coordination.call = coordination.call, None
+        call = coordination.call
+        coordination.call = None
         assert call is not None
         coordination.enter(phase, self._ctx.now_ms)
         del coordination.home.open[call.client, call.number]
@@ -335,7 +343,8 @@ class Coordinator:
 
     def resume(self) -> None:
         """Resume the postponed commit decisions and queued calls that no longer have to wait."""
-        postponed, self._postponed = self._postponed, []
+        postponed = self._postponed
+        self._postponed = []
         for coordination in postponed:
             if coordination.phase is Phase.ABORTED:
                 continue

@@ -61,7 +61,8 @@ class Decisions:
         """
         assert coordination.phase is Phase.DECIDED
         home = coordination.home
-        slot, primary = home.slot, home.primary
+        slot = home.slot
+        primary = home.primary
         # R27: only a finished decision may be overwritten
         needed = {key for key, each in home.decisions.items() if each.phase is not Phase.FINISHED}
         key = free_key(DECISIONS, needed)
@@ -80,7 +81,8 @@ class Decisions:
 
     def finish_committed(self) -> None:
         """Send `Finish` to the participants of transactions whose decision has committed (R26)."""
-        uncommitted, self.uncommitted = self.uncommitted, []
+        uncommitted = self.uncommitted
+        self.uncommitted = []
         for coordination in uncommitted:
             home = coordination.home
             if home.slot.role is not home.primary:  # R26: the next primary knows the outcome
@@ -144,7 +146,8 @@ class Decisions:
 
         They are deleted in one operation, once the oldest has waited for `CLEAN_UP_AFTER_MS`.
         """
-        ctx, slot = self._ctx, home.slot
+        ctx = self._ctx
+        slot = home.slot
         finished = [each for each in home.decisions.values() if each.phase is Phase.FINISHED]
         if not any(ctx.now_ms - each.progress_ms >= CLEAN_UP_AFTER_MS for each in finished):
             return

@@ -31,7 +31,8 @@ def blocked(obstacle: Obstacle, host: Host, now_ms: int) -> Failed:
     if holder is None:
         detail = f"key {_show(key)} cannot be written while a transaction reads it"
         return Failed(Code.UNAVAILABLE, detail, PAUSE_RETRY_AFTER_MS, LOCKED)
-    home, age_s = holder.intent.id.home, (now_ms - holder.since_ms) / 1_000
+    home = holder.intent.id.home
+    age_s = (now_ms - holder.since_ms) / 1_000
     detail = (
         f"key {_show(key)} is locked by a transaction that slot {home} has not finished "
         f"for {age_s:.1f} s{_missing(home, host)}"

@@ -103,7 +103,8 @@ class Participant:
 
         Replicates the pending writes (the intent) and votes yes, or votes no with the reason.
         """
-        slot, part = locks.slot, Atomic([*lock.writes])
+        slot = locks.slot
+        part = Atomic([*lock.writes])
         if not is_quorum(self._ctx.reachable, slot.config):
             why = "it has no quorum"
             self.refuse(locks, lock, failures.unreachable(slot.number, part, self._host, why))
@@ -118,7 +119,8 @@ class Participant:
             self.refuse(locks, lock, failures.refused(slot.number, part, cause))
 
     def _lack_of_room(self, locks: SlotLocks, part: Atomic) -> Failed | None:
-        ctx, slot = self._ctx, locks.slot
+        ctx = self._ctx
+        slot = locks.slot
         in_flight = slot.sequence - locks.primary.committed
         if ctx.intents >= INTENTS_MAX or in_flight >= SLOT_OPERATIONS_IN_FLIGHT_MAX:
             return _OVERLOADED
@@ -130,7 +132,9 @@ class Participant:
         If a condition fails, the vote is a conflict. Returns None in both cases. Returns an error
         without voting if the node's intents would exceed their size limit.
         """
-        ctx, slot, primary = self._ctx, locks.slot, locks.primary
+        ctx = self._ctx
+        slot = locks.slot
+        primary = locks.primary
         if expired := expired_keys(part, slot.prefix, ctx):  # R7: also if the transaction aborts
             delete_expired(slot, primary, expired, ctx)
         version = next_version(slot, primary)
@@ -159,7 +163,9 @@ class Participant:
 
     def on_finish(self, locks: SlotLocks, finish: Finish) -> None:
         """Apply a transaction's pending writes, or discard them on abort; unlock the keys (R26)."""
-        ctx, slot, primary = self._ctx, locks.slot, locks.primary
+        ctx = self._ctx
+        slot = locks.slot
+        primary = locks.primary
         if (waiter := _waiter_of(locks, finish.id)) is not None:
             locks.cancel(waiter)
         if (held := locks.intents.get(finish.id)) is not None:

@@ -105,7 +105,9 @@ class Transactions:
         self._deliver(step)
 
     def _deliver(self, step: Step) -> None:
-        ctx, slot, body = self._ctx, self._host.slots[step.slot], step.body
+        ctx = self._ctx
+        slot = self._host.slots[step.slot]
+        body = step.body
         if slot is None or type(primary := slot.role) is not Primary:
             self._delivery.relay(step)
         elif (newest := _newest_ballot(body)) > primary.ballot:  # R26, R28: it has been deposed
@@ -216,7 +218,8 @@ class Transactions:
 
         If the slot's transaction records could not be loaded, report the damage instead (R32).
         """
-        locks, home = self._ctx.locks.get(slot.number), self._ctx.coordinating.get(slot.number)
+        locks = self._ctx.locks.get(slot.number)
+        home = self._ctx.coordinating.get(slot.number)
         if locks is not None and locks.damage is not None:
             self._host.scrub.on_damage(slot, locks.damage.key, str(locks.damage))
         elif home is not None:
@@ -308,7 +311,8 @@ class Transactions:
 
     def counts(self) -> Counts:
         """Return the current transaction metrics."""
-        ctx, homes = self._ctx, self._ctx.coordinating.values()
+        ctx = self._ctx
+        homes = self._ctx.coordinating.values()
         waiters = sum(len(locks.waiters) for locks in ctx.locks.values())
         return Counts(
             intents=ctx.intents,

@@ -58,7 +58,8 @@ class Waiting:
 
     def refusal(self, waiter: Waiter) -> Failed | None:
         """Return an error if a lock wait has timed out or could deadlock, otherwise None."""
-        holder, now_ms = waiter.obstacle.holder, self._ctx.now_ms
+        holder = waiter.obstacle.holder
+        now_ms = self._ctx.now_ms
         since_ms = waiter.since_ms if holder is None else min(waiter.since_ms, holder.since_ms)
         is_overdue = now_ms - since_ms >= LOCK_WAIT_MS_MAX  # R23
         # R29: a coordination never waits for a pause, since the reader may wait for its locks
