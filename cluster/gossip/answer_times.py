@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
 
-LATEST_MS: Final = 2_000
+PING_EXPIRY_MS: Final = 2_000
 """An unanswered ping is forgotten after this time, which is longer than any network round trip."""
 
 
@@ -29,12 +29,12 @@ class AnswerTimes:
     """An estimate of the round-trip time, measured with this node's own pings.
 
     Args:
-        usual_ms: The answer time that the settings allow; enough within a data centre.
+        probe_timeout_ms: The answer time that the settings allow; enough within a data centre.
     """
 
-    def __init__(self, usual_ms: int) -> None:
-        assert usual_ms > 0
-        self._usual_ms = usual_ms
+    def __init__(self, probe_timeout_ms: int) -> None:
+        assert probe_timeout_ms > 0
+        self._probe_timeout_ms = probe_timeout_ms
         self._smoothed_ms = 0.0
         self._deviation_ms = 0.0
         self._pinged_ms: dict[tuple[NodeId, int], int] = {}
@@ -45,11 +45,11 @@ class AnswerTimes:
     @property
     def extra_ms(self) -> int:
         """The time to add to the configured probe timeout; 0 when all members are near."""
-        return max(0, int(self._smoothed_ms + 4 * self._deviation_ms) - self._usual_ms)
+        return max(0, int(self._smoothed_ms + 4 * self._deviation_ms) - self._probe_timeout_ms)
 
     def note_ping(self, node: NodeId, number: int, now_ms: int) -> None:
         """Record the time at which the ping with this number is sent to the node."""
-        while self._pinged_ms and next(iter(self._pinged_ms.values())) < now_ms - LATEST_MS:
+        while self._pinged_ms and next(iter(self._pinged_ms.values())) < now_ms - PING_EXPIRY_MS:
             del self._pinged_ms[next(iter(self._pinged_ms))]
         self._pinged_ms[node, number] = now_ms
 
@@ -61,10 +61,10 @@ class AnswerTimes:
         pinged_ms = self._pinged_ms.pop((node, number), None)
         if pinged_ms is None:
             return
-        if now_ms - pinged_ms < self._quickest_ms.get(node, LATEST_MS):
+        if now_ms - pinged_ms < self._quickest_ms.get(node, PING_EXPIRY_MS):
             self._quickest_ms[node] = now_ms - pinged_ms
             self.distance_ms = median_high(self._quickest_ms.values())
-        took_ms = min(now_ms - pinged_ms, 2 * (self._usual_ms + self.extra_ms))
+        took_ms = min(now_ms - pinged_ms, 2 * (self._probe_timeout_ms + self.extra_ms))
         self._deviation_ms += (abs(took_ms - self._smoothed_ms) - self._deviation_ms) / 4
         self._smoothed_ms += (took_ms - self._smoothed_ms) / 8
 

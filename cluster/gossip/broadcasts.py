@@ -41,7 +41,7 @@ class Broadcasts:
     def put(self, update: MemberUpdate, *, sends: int = 0) -> None:
         """Queue an update with a send count of ``sends``, replacing the member's older update."""
         self.drop(update.node)
-        self._file(update, sends)
+        self._insert(update, sends)
 
     def put_detail(self, update: MemberUpdate, *, sends: int) -> None:
         """Queue an update about a member, without lowering the priority of one already queued.
@@ -52,7 +52,7 @@ class Broadcasts:
         queued = self._sends.get(update.node, sends)
         self.put(update, sends=min(queued, sends))
 
-    def _file(self, update: MemberUpdate, sends: int) -> None:
+    def _insert(self, update: MemberUpdate, sends: int) -> None:
         while sends >= len(self._by_sends):
             self._by_sends.append({})
         self._by_sends[sends][update.node] = update
@@ -64,7 +64,7 @@ class Broadcasts:
         if sends is not None:
             del self._by_sends[sends][node]
 
-    def take(self, count: int, *, sends_max: int) -> list[MemberUpdate]:
+    def select(self, count: int, *, sends_max: int) -> list[MemberUpdate]:
         """Choose up to ``count`` updates for one message: least often sent first, then newest.
 
         O(count + sends_max), however many updates wait.
@@ -79,5 +79,5 @@ class Broadcasts:
             if sends >= sends_max:
                 del self._sends[update.node]
             else:
-                self._file(update, sends)
+                self._insert(update, sends)
         return [update for _, update in chosen]

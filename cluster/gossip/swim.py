@@ -100,7 +100,7 @@ class Swim:
         self._answers = AnswerTimes(settings.probe_timeout_ms)
         self._broadcasts = Broadcasts()
         self._suspicions: dict[NodeId, Suspicion] = {}
-        self._nearly_dead: NodeId | None = None
+        self._expiring_suspect: NodeId | None = None
         """The suspect that will be declared dead next, if that is soon. Every message names it, so
         that a node with newer information can object. Most accusations are refuted long before
         their deadline; naming those too was the largest part of the cost of a false accusation."""
@@ -174,28 +174,28 @@ class Swim:
     def leave(self, now_ms: int) -> Sends:
         """Tell a few other members that this node stops on purpose; they tell the rest."""
         self._has_stopped = True
-        self._believe(MemberUpdate(self.me, self.incarnation, MemberState.STOPPED), now_ms)
+        self._apply_update(MemberUpdate(self.me, self.incarnation, MemberState.STOPPED), now_ms)
         number = self._next_number()
-        return [(node, Ping(number, self._news(node))) for node in self._helpers()]
+        return [(node, Ping(number, self._piggyback(node))) for node in self._helpers()]
 
     def tick(self, now_ms: int) -> Sends:
         """Send the probes that are due, and suspect or declare dead the members that timed out."""
         if self._has_stopped:
             return []
-        self._make_up_for_pause(now_ms)
+        self._compensate_for_pause(now_ms)
         sends: Sends = []
         for number, probe in [*self._probes.items()]:
             if now_ms >= probe.due_ms:
                 del self._probes[number]
-                self._judge(probe, now_ms)
+                self._on_probe_timeout(probe, now_ms)
             elif now_ms >= probe.indirect_due_ms:
-                sends += self._ask_again(number, probe)
+                sends += self._repeat_probe(number, probe)
         for number, relay in list(self._relays.items()):
             if now_ms >= relay.due_ms:
                 del self._relays[number]
-                sends.append((relay.origin, PingNack(relay.number, self._news(relay.origin))))
+                sends.append((relay.origin, PingNack(relay.number, self._piggyback(relay.origin))))
         if self._suspicions:
-            self._judge_suspects(now_ms)
+            self._expire_suspicions(now_ms)
         if now_ms >= self._period_due_ms:
             period_ms = self._awareness.stretch_ms(self._settings.probe_interval_ms)
             if self.is_idle and not (self._suspicions or self._broadcasts or self._down):
@@ -204,18 +204,18 @@ class Swim:
             sends += self._begin_period(now_ms)
         return sends
 
-    def _judge_suspects(self, now_ms: int) -> None:
+    def _expire_suspicions(self, now_ms: int) -> None:
         """Declare overdue suspects dead, and note which suspect will be overdue next."""
         soon_ms = now_ms + self._suspicion_ms()
-        self._nearly_dead = None
+        self._expiring_suspect = None
         for due_ms, node in sorted((s.due_ms, node) for node, s in self._suspicions.items()):
             if due_ms > now_ms:
-                self._nearly_dead = node if due_ms <= soon_ms else None
+                self._expiring_suspect = node if due_ms <= soon_ms else None
                 break
             incarnation = self._members[node].incarnation
-            self._believe(MemberUpdate(node, incarnation, MemberState.DEAD, self.me), now_ms)
+            self._apply_update(MemberUpdate(node, incarnation, MemberState.DEAD, self.me), now_ms)
 
-    def _make_up_for_pause(self, now_ms: int) -> None:
+    def _compensate_for_pause(self, now_ms: int) -> None:
         """If this node itself was paused for over a period, move all deadlines by that time."""
         late_ms = now_ms - self.next_due_ms()
         if late_ms <= self._settings.probe_interval_ms:
@@ -236,7 +236,7 @@ class Swim:
             self._dead_due_ms = now_ms + self._settings.dead_probe_interval_ms
             if self._down:
                 node = self._down[self._rng.randrange(len(self._down))]
-                sends.append((node, Ping(self._next_number(), self._news(node))))
+                sends.append((node, Ping(self._next_number(), self._piggyback(node))))
         return sends
 
     def _next_target(self) -> NodeId | None:
@@ -260,22 +260,24 @@ class Swim:
         self._probes[number] = probe = Probe(target, now_ms + wait_ms, due_ms)
         if direct:
             self._answers.note_ping(target, number, now_ms)
-            return [(target, Ping(number, self._news(target)))]
+            return [(target, Ping(number, self._piggyback(target)))]
         return self._ask_helpers(number, probe)
 
     def _ask_helpers(self, number: int, probe: Probe) -> Sends:
         helpers = self._helpers(probe.target)
         probe.helpers = len(helpers)
         probe.indirect_due_ms = probe.due_ms
-        return [(node, PingReq(number, probe.target, self._news(probe.target))) for node in helpers]
+        return [
+            (node, PingReq(number, probe.target, self._piggyback(probe.target))) for node in helpers
+        ]
 
-    def _ask_again(self, number: int, probe: Probe) -> Sends:
+    def _repeat_probe(self, number: int, probe: Probe) -> Sends:
         """Repeat an unanswered probe.
 
         The first repeat pings the member and asks other members to ping it too. The second, halfway
         to the deadline, only pings.
         """
-        ping = (probe.target, Ping(number, self._news(probe.target)))
+        ping = (probe.target, Ping(number, self._piggyback(probe.target)))
         if probe.is_repeated:
             probe.indirect_due_ms = probe.due_ms
             return [ping]
@@ -285,14 +287,14 @@ class Swim:
         probe.indirect_due_ms = again_ms
         return [*sends, ping]
 
-    def _judge(self, probe: Probe, now_ms: int) -> None:
+    def _on_probe_timeout(self, probe: Probe, now_ms: int) -> None:
         """Mark a member as suspected if its probe got no direct or indirect answer in time."""
         missing = probe.helpers - probe.nacks
         self._awareness.add(missing if probe.helpers else 1)  # this node may be the slow one
         member = self._members[probe.target]
         if member.state is MemberState.ALIVE:
             accused = MemberUpdate(probe.target, member.incarnation, MemberState.SUSPECT, self.me)
-            self._believe(accused, now_ms)
+            self._apply_update(accused, now_ms)
         elif member.state is MemberState.SUSPECT:
             self._confirm(probe.target, self.me)
 
@@ -306,12 +308,12 @@ class Swim:
             if member is None:
                 continue
             if update.incarnation >= member.incarnation:
-                self._hear(update, member, now_ms)
+                self._on_update(update, member, now_ms)
             elif update.state is not MemberState.ALIVE:
                 refuted.append(update.node)
         match message:
             case Ping(number=number):
-                return [(sender, PingAck(number, self._news(sender, *refuted)))]
+                return [(sender, PingAck(number, self._piggyback(sender, *refuted)))]
             case PingReq(number=number, target=target):
                 return self._on_request(sender, number, target, now_ms)
             case PingAck(number=number):
@@ -334,25 +336,25 @@ class Swim:
         if target not in self._members:
             return []
         if target == self.me:
-            return [(origin, PingAck(number, self._news(origin)))]
+            return [(origin, PingAck(number, self._piggyback(origin)))]
         mine = self._next_number()
         due_ms = now_ms + self._settings.relay_timeout_ms + self._answers.extra_ms
         self._relays[mine] = Relay(origin, number, due_ms)
-        return [(target, Ping(mine, self._news(target)))]
+        return [(target, Ping(mine, self._piggyback(target)))]
 
     def _on_ack(self, number: int) -> Sends:
         relay = self._relays.pop(number, None)
         if relay is not None:
-            return [(relay.origin, PingAck(relay.number, self._news(relay.origin)))]
+            return [(relay.origin, PingAck(relay.number, self._piggyback(relay.origin)))]
         if self._probes.pop(number, None) is not None:
             self._awareness.add(-1)
         return []
 
-    def _hear(self, update: MemberUpdate, member: Member, now_ms: int) -> None:
+    def _on_update(self, update: MemberUpdate, member: Member, now_ms: int) -> None:
         if update.node == self.me:
             self._refute(update, now_ms)
         elif member.loses_to(update):
-            self._believe(update, now_ms)
+            self._apply_update(update, now_ms)
         elif (
             update.state is MemberState.SUSPECT is member.state
             and update.incarnation == member.incarnation
@@ -375,7 +377,7 @@ class Swim:
             sends = self._settings.sends_max(len(self._members)) - CONFIRMATION_SENDS
             self._broadcasts.put_detail(self._update(node, accuser), sends=sends)
 
-    def _believe(self, update: MemberUpdate, now_ms: int) -> None:
+    def _apply_update(self, update: MemberUpdate, now_ms: int) -> None:
         node = update.node
         before = self._members[update.node]
         self._members[node] = member = before.after(update, now_ms)
@@ -414,7 +416,7 @@ class Swim:
         """
         return self._settings.suspicion_ms(len(self._members)) + 2 * self._answers.extra_ms
 
-    def _news(self, receiver: NodeId, *also: NodeId) -> list[MemberUpdate]:
+    def _piggyback(self, receiver: NodeId, *also: NodeId) -> list[MemberUpdate]:
         """Choose the membership updates to piggyback on a message to ``receiver``.
 
         The result has the updates that are queued for broadcast, and the states of:
@@ -427,14 +429,14 @@ class Swim:
         """
         settings = self._settings
         sends_max = settings.sends_max(len(self._members))
-        updates = self._broadcasts.take(settings.updates_per_message, sends_max=sends_max)
+        updates = self._broadcasts.select(settings.updates_per_message, sends_max=sends_max)
         named = {update.node for update in updates}
         rotated = self._order.next_in_rotation()
         extra = [self.me if rotated is None else rotated, *also]
         if self._members[receiver].state is not MemberState.ALIVE:
             extra.append(receiver)
-        if self._nearly_dead in self._suspicions:
-            extra.append(self._nearly_dead)
+        if self._expiring_suspect in self._suspicions:
+            extra.append(self._expiring_suspect)
         for node in dict.fromkeys(extra):
             if node not in named:
                 suspicion = self._suspicions.get(node)

@@ -58,7 +58,7 @@ such copies). That is 10 with three copies, so the load of a dead node is spread
 PARTNERS_MAX = 7
 """Maximum number of partners per copy, counted like `PARTNERS`. Above it, a node drops partners."""
 
-PARTINGS = 1 / 16
+SEPARATION_MOVES_PER_SLOT = 1 / 16
 """Copies that may move in one change because nodes have too many partners, as a share of the
 slots."""
 
@@ -99,7 +99,9 @@ def place(
     if not any(before):
         owners.part(slot_count)
     elif all(seat in owners.zones for row in before for seat in row):
-        owners.part(ceil(PARTINGS * slot_count))  # not while a node is away and has substitutes
+        owners.part(
+            ceil(SEPARATION_MOVES_PER_SLOT * slot_count)
+        )  # not while a node is away and has substitutes
     primaries = _Primaries(before, *_candidates(owners, nodes, primary_zone))
     primaries.appoint()
     return primaries.in_order(owners.rows)
@@ -277,9 +279,9 @@ class _Owners:
             wanted = self.enough
             while self.loads[taker] < self.floors[taker]:
                 before = self.loads[taker]
-                while len(self.partners[taker]) < wanted and self._befriend(taker):
+                while len(self.partners[taker]) < wanted and self._gain_partners(taker):
                     pass
-                self._take_from_partners(taker)
+                self._move_shared_slots_to(taker)
                 if self.loads[taker] == before:
                     break
                 wanted = max(wanted, len(self.partners[taker])) + 1
@@ -289,7 +291,7 @@ class _Owners:
         able = [seat for seat in self.zones if self.loads[seat] > self.floors[seat]]
         return sorted(able, key=self._fullness, reverse=True)
 
-    def _befriend(self, taker: Seat) -> bool:
+    def _gain_partners(self, taker: Seat) -> bool:
         """Give the node ``taker`` a copy of one more slot, chosen so that the node gains partners.
 
         Partners are nodes that hold copies of a common slot. New partners that have few partners
@@ -312,7 +314,7 @@ class _Owners:
             self._move(slot, giver, taker)
         return bool(found)
 
-    def _take_from_partners(self, taker: Seat) -> None:
+    def _move_shared_slots_to(self, taker: Seat) -> None:
         """Move slots from the most loaded nodes to ``taker``, up to its quota.
 
         A slot moves only if its other owners already share slots with ``taker``.

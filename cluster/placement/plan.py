@@ -89,9 +89,9 @@ def plan(before: Sequence[tuple[NodeId, ...]], after: Sequence[tuple[NodeId, ...
         led_before[old[0]] += 1
         led_after[new[0]] += 1
         slots += old != new
-        comers = [node for node in new if node not in old]
-        receives.update(comers)
-        sends[old[0]] += len(comers)
+        new_owners = [node for node in new if node not in old]
+        receives.update(new_owners)
+        sends[old[0]] += len(new_owners)
         changes[old[0]] += set(old) != set(new)
     shares = [
         Share(

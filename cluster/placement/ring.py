@@ -26,7 +26,7 @@ TOKEN_BITS = 64
 SEAT_BITS = 16
 
 _SEAT_MASK = 2**SEAT_BITS - 1
-_ROUND = 1 << TOKEN_BITS + SEAT_BITS
+_CIRCUMFERENCE = 1 << TOKEN_BITS + SEAT_BITS
 
 
 class Ring:
@@ -42,7 +42,7 @@ class Ring:
     def __init__(self, counts: Mapping[Seat, int], slot_count: int) -> None:
         assert all(count > 0 for count in counts.values())
         self._counts = dict(counts)
-        self._arc = _ROUND // slot_count
+        self._arc = _CIRCUMFERENCE // slot_count
         self._points: SortedList[int] = SortedList(
             point for seat in counts for point in self._points_of(seat)
         )
@@ -54,7 +54,7 @@ class Ring:
         """
         start = slot * self._arc
         first: int = self._points[self._points.bisect_left(start) % len(self._points)]
-        return (first - start) % _ROUND
+        return (first - start) % _CIRCUMFERENCE
 
     def walk(self, slot: int) -> Iterator[Seat]:
         """Yield each node once, clockwise from the slot; O(log n) for the first."""

@@ -68,8 +68,8 @@ def primary_shares(
     nodes: Sequence[PlacedNode], slot_count: int, held: Mapping[Seat, float]
 ) -> dict[Seat, float]:
     """Return how many slots each node should lead: by weight, but no more than it holds."""
-    brims = [held[node.seat] for node in nodes]
-    shares = fill([node.weight for node in nodes], brims, slot_count)
+    capacities = [held[node.seat] for node in nodes]
+    shares = fill([node.weight for node in nodes], capacities, slot_count)
     return {node.seat: share for node, share in zip(nodes, shares, strict=True)}
 
 
@@ -88,17 +88,17 @@ def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict
     return whole
 
 
-def fill(weights: Sequence[float], brims: Sequence[float], total: float) -> list[float]:
-    """Divide ``total`` in proportion to ``weights``, up to the limits in ``brims``; O(n log n).
+def fill(weights: Sequence[float], capacities: Sequence[float], total: float) -> list[float]:
+    """Divide ``total`` in proportion to ``weights``, each share up to its capacity; O(n log n).
 
     >>> fill([1, 1, 2], [10, 10, 3], 9)
     [3.0, 3.0, 3.0]
     """
     shares = [0.0] * len(weights)
     weight_left = sum(weights)
-    total_left = min(total, sum(brims))
-    for index in sorted(range(len(weights)), key=lambda index: brims[index] / weights[index]):
-        shares[index] = min(float(brims[index]), total_left * weights[index] / weight_left)
+    total_left = min(total, sum(capacities))
+    for index in sorted(range(len(weights)), key=lambda index: capacities[index] / weights[index]):
+        shares[index] = min(float(capacities[index]), total_left * weights[index] / weight_left)
         total_left -= shares[index]
         weight_left -= weights[index]
     return shares

@@ -84,7 +84,7 @@ def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) 
         pages is not None
         and pages.source != not_from
         and pages.source in ctx.reachable
-        and ctx.now_ms - pages.taken_ms <= SEND_AGAIN_MS
+        and ctx.now_ms - pages.received_ms <= SEND_AGAIN_MS
         for pages in (slot.copy, ctx.differences.get(slot.number))
     )
 

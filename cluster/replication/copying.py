@@ -46,7 +46,7 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
     if not _may_replace_content(slot, sender, chunk, ctx):
         return
     copy = slot.copy
-    has_to_wait = ctx.disks.goes_on_waiting(slot.number, ctx.now_ms)
+    has_to_wait = ctx.disks.must_keep_waiting(slot.number, ctx.now_ms)
     if copy is not None and (copy.ballot, copy.source) != (chunk.ballot, sender):
         copy = slot.copy = None
     if chunk.head is not None and (copy is None or chunk.head.position != copy.content.position):
@@ -62,12 +62,12 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
     if slot.damaged and not all(is_intact(record) for _, record in chunk.changes if record):
         slot.copy = None  # R18: do not replace damage by damage
         return
-    if _take_page(slot, copy, chunk, ctx) and slot.copy is copy:
+    if _receive_page(slot, copy, chunk, ctx) and slot.copy is copy:
         after = copy.after if copy.counted_to is None else copy.counted_to
         ctx.out.after_fsync[sender].append(Fetch(slot.number, chunk.ballot, after, copy.logged))
 
 
-def _take_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
+def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
     """Store the next page of a full copy, or only measure it if disk space is short.
 
     Returns False for a repeated page that needs no further `Fetch`.
@@ -79,11 +79,11 @@ def _take_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
         if not ctx.disks.has_room(size):
             _wait_for_room(slot, copy, size, ctx)
         elif is_next and _continues_log(copy, copy.logged, chunk):
-            take_log(copy, chunk.entries, ctx)
+            _store_log_entries(copy, chunk.entries, ctx)
     elif copy.counted_to is not None:
         if chunk.after != copy.counted_to or not has_records:
             return chunk.head is not None
-        _count(slot, copy, chunk, size, ctx)
+        _measure_page(slot, copy, chunk, size, ctx)
     elif not (is_next and has_records):
         return chunk.after == copy.after or chunk.head is not None
     elif ctx.disks.has_room(size if copy.fits or not chunk.more else copy.stored_bytes + 2 * size):
@@ -91,12 +91,12 @@ def _take_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
         _note_stored(copy, size, ctx)
         if chunk.more:
             copy.after = chunk.changes[-1][0]
-            copy.taken_ms = ctx.now_ms
+            copy.received_ms = ctx.now_ms
         else:
             switch(slot, copy, ctx)
     else:
         copy.counted_bytes = 0
-        _count(slot, copy, chunk, size, ctx)
+        _measure_page(slot, copy, chunk, size, ctx)
     return True
 
 
@@ -105,13 +105,13 @@ def _note_stored(copy: Copy, size: int, ctx: Context) -> None:
     ctx.disks.use(size)
 
 
-def _count(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> None:
+def _measure_page(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> None:
     """Add up a page's size without storing the page, to see whether the copy fits on the disk.
 
     After the last page, the copy is resumed if it fits, and waits for disk space otherwise.
     """
     copy.counted_bytes += size
-    copy.taken_ms = ctx.now_ms
+    copy.received_ms = ctx.now_ms
     if chunk.more:
         copy.counted_to = chunk.changes[-1][0]
     elif ctx.disks.has_room(copy.counted_bytes):
@@ -166,7 +166,7 @@ def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Contex
     copy = Copy(chunk.ballot, source, content, ctx.now_ms)
     if slot.number in ctx.disks.waiting:
         copy.counted_to = b""  # count first: the slot's size may have changed meanwhile
-    take_log(copy, head.entries, ctx)
+    _store_log_entries(copy, head.entries, ctx)
     return copy
 
 
@@ -176,7 +176,7 @@ def _continues_log(copy: Copy, logged: int, chunk: Chunk) -> bool:
     return bool(chunk.entries) and chunk.entries[0][0] <= begin
 
 
-def take_log(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None:
+def _store_log_entries(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None:
     """Store the next entries of the source's key log."""
     content = copy.content
     begin = content.log_begin
@@ -185,7 +185,7 @@ def take_log(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None
     if entries:
         last = entries[-1][0]
         copy.logged = last if last < copy.begun_at else None
-        copy.taken_ms = ctx.now_ms
+        copy.received_ms = ctx.now_ms
 
 
 def switch(slot: Slot, copy: Copy, ctx: Context) -> None:

@@ -43,7 +43,15 @@ FORGET_MS = 10_000
 class Difference:
     """The pages of an incremental state transfer that have arrived so far (rule 11)."""
 
-    __slots__ = ("content_bytes", "entries", "origin", "read_at", "records", "source", "taken_ms")
+    __slots__ = (
+        "content_bytes",
+        "entries",
+        "origin",
+        "read_at",
+        "received_ms",
+        "records",
+        "source",
+    )
 
     def __init__(self, source: NodeId, origin: tuple[object, ...]) -> None:
         self.source = source
@@ -54,7 +62,7 @@ class Difference:
         self.read_at = 0
         """The source's sequence when it read the newest page."""
         self.content_bytes = 0
-        self.taken_ms = 0
+        self.received_ms = 0
 
     @property
     def size_bytes(self) -> int:
@@ -78,7 +86,7 @@ class Difference:
         self.entries += page.entries
         records.update(page.changes)
         self.read_at = page.position.sequence
-        self.taken_ms = now_ms
+        self.received_ms = now_ms
 
 
 def stored_bytes(
@@ -115,14 +123,14 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
     origin = message.ballot, message.base, page.common
     known = differences.get(slot.number)
     if known is None or known.origin != origin:
-        has_to_wait = ctx.disks.goes_on_waiting(slot.number, ctx.now_ms)
+        has_to_wait = ctx.disks.must_keep_waiting(slot.number, ctx.now_ms)
         if page.after is not None or has_to_wait or not _has_memory(slot, ctx):
             return None
         known = differences[slot.number] = Difference(sender, origin)
     if known.is_continued_by(page):
         known.add(page, ctx.now_ms)
     elif page.after is None:  # the source has heard nothing for a while
-        known.taken_ms = ctx.now_ms
+        known.received_ms = ctx.now_ms
     else:
         return None
     whole_bytes = known.disk_bytes * (known.read_at - page.common) // len(known.entries)
@@ -171,12 +179,12 @@ def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
 
 def _has_memory(slot: Slot, ctx: Context) -> bool:
     """Return whether there is memory for another page. If not, the source retries later."""
-    taken_bytes = sum(known.size_bytes for known in ctx.differences.values())
-    return taken_bytes <= DIFFERENCE_BYTES_MAX or next(iter(ctx.differences)) == slot.number
+    used_bytes = sum(known.size_bytes for known in ctx.differences.values())
+    return used_bytes <= DIFFERENCE_BYTES_MAX or next(iter(ctx.differences)) == slot.number
 
 
 def forget_stalled(ctx: Context) -> None:
     """Discard the incomplete incremental state transfers whose source has stopped sending."""
     for number, known in list(ctx.differences.items()):
-        if ctx.now_ms - known.taken_ms > FORGET_MS:
+        if ctx.now_ms - known.received_ms > FORGET_MS:
             del ctx.differences[number]

@@ -23,10 +23,10 @@ _CHANGE_OVERHEAD_BYTES = 64
 class FeedMemory:
     """Counts the memory that all watch feeds of a node use."""
 
-    __slots__ = ("taken_bytes",)
+    __slots__ = ("used_bytes",)
 
     def __init__(self) -> None:
-        self.taken_bytes = 0
+        self.used_bytes = 0
 
 
 @dataclass(slots=True)
@@ -77,12 +77,12 @@ class Feed:
         changes = [change for change in changes if not is_hidden(change[0])]
         size = size_bytes(changes)
         self.pending.append((sequence, changes, size))
-        self.memory.taken_bytes += size
+        self.memory.used_bytes += size
 
     def join(self, joining: Joining, committed: int, out: Outputs) -> None:
         """Add a watcher, and send it the missed changes as soon as they are all committed."""
         self.joining.append(joining)
-        self.memory.taken_bytes += joining.size_bytes
+        self.memory.used_bytes += joining.size_bytes
         self._admit(committed, out)
 
     def release(self, committed: int, ballot: bytes, out: Outputs) -> None:
@@ -90,7 +90,7 @@ class Feed:
         pending = self.pending
         while pending and pending[0][0] <= committed:
             sequence, changes, size = pending.popleft()
-            self.memory.taken_bytes -= size
+            self.memory.used_bytes -= size
             self._admit(sequence - 1, out)
             if self.watchers:
                 version = ballot + sequence.to_bytes(8, "big")
@@ -102,7 +102,7 @@ class Feed:
     def _admit(self, committed: int, out: Outputs) -> None:
         while self.joining and self.joining[0].goal <= committed:
             joining = self.joining.pop(0)
-            self.memory.taken_bytes -= joining.size_bytes
+            self.memory.used_bytes -= joining.size_bytes
             joining.emit(out)
             if joining.then.state is WatchState.STARTED:
                 self.watchers = (*self.watchers, joining.watcher)
@@ -113,7 +113,7 @@ class Feed:
             at = self.watchers.index(watcher)
             self.watchers = self.watchers[:at] + self.watchers[at + 1 :]
         gone = [joining for joining in self.joining if joining.watcher is watcher]
-        self.memory.taken_bytes -= sum(joining.size_bytes for joining in gone)
+        self.memory.used_bytes -= sum(joining.size_bytes for joining in gone)
         self.joining = [joining for joining in self.joining if joining.watcher is not watcher]
 
     def end(self, out: Outputs) -> None:
@@ -122,7 +122,7 @@ class Feed:
         This happens when this node no longer leads the slot, has no quorum for it, or its feeds use
         too much memory.
         """
-        self.memory.taken_bytes -= self.kept_bytes
+        self.memory.used_bytes -= self.kept_bytes
         for watcher in (*self.watchers, *(joining.watcher for joining in self.joining)):
             out.watch_events.append(WatchNotice(watcher, self.number, WatchState.MOVED, 0))
         self.pending.clear()

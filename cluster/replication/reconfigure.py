@@ -62,7 +62,7 @@ def next_config(config: SlotConfig, wanted: tuple[NodeId, ...]) -> SlotConfig | 
     return SlotConfig((members, wanted))
 
 
-def is_settled(primary: Primary) -> bool:
+def is_config_committed(primary: Primary) -> bool:
     """Return whether the slot's latest membership change is committed.
 
     Until then, no other change may be proposed (R14), and no removed node may be told to drop its
@@ -91,7 +91,7 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
 
 def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None:
     """Propose ``step`` as the slot's config; it takes effect when applied, before commit (R14)."""
-    assert is_settled(primary), "one change at a time"
+    assert is_config_committed(primary), "one change at a time"
     propose(slot, primary, 0, 0, [], None, ctx, step)
     assert slot.config == step
 
@@ -99,7 +99,11 @@ def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None
 def on_surplus(slot: Slot, sender: NodeId, ctx: Context) -> None:
     """Tell the sender to drop its copy of the slot, if the committed config excludes it (R15)."""
     primary = slot.role
-    if isinstance(primary, Primary) and is_settled(primary) and sender not in slot.config.everyone:
+    if (
+        isinstance(primary, Primary)
+        and is_config_committed(primary)
+        and sender not in slot.config.everyone
+    ):
         at = Position(primary.ballot, primary.committed)
         ctx.out.send[sender].append(Drop(slot.number, at, slot.config))
 

@@ -203,9 +203,9 @@ class Copy:
         "fits",
         "heard_ms",
         "logged",
+        "received_ms",
         "source",
         "stored_bytes",
-        "taken_ms",
     )
 
     def __init__(self, ballot: Ballot, source: NodeId, content: Slot, now_ms: int) -> None:
@@ -215,7 +215,7 @@ class Copy:
         self.begun_at = content.sequence
         """Pages bring the key log up to this sequence, and Accepts the rest."""
         self.begun_ms = now_ms
-        self.taken_ms = now_ms
+        self.received_ms = now_ms
         """When the newest page arrived."""
         self.heard_ms = now_ms
         """When the source last showed that it is still sending."""

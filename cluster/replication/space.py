@@ -177,7 +177,7 @@ class Disks:
         pause_ms = max(RECOUNT_MS, RECOUNT_FACTOR * (now_ms - begun_ms))
         self.waiting[number] = Waiting(needs_bytes, now_ms + pause_ms, now_ms)
 
-    def goes_on_waiting(self, number: int, now_ms: int) -> bool:
+    def must_keep_waiting(self, number: int, now_ms: int) -> bool:
         """Return whether a slot's state transfer must keep waiting for disk space.
 
         Also records that its source is still offering the transfer.

@@ -162,7 +162,7 @@ def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> 
     note_copied(slot, peer, changes, ctx)
 
 
-def _goes_on_sending(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
+def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
     """Return whether this node may continue a state transfer to the peer (R9, R11).
 
     The primary of ``ballot`` may send to the slot's members and learners. Any other replica may
@@ -180,14 +180,14 @@ def _goes_on_sending(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> 
 
 def on_more(slot: Slot, sender: NodeId, more: More, ctx: Context) -> None:
     """Send the next page of an incremental state transfer, or start a full copy instead."""
-    if not slot.damaged and _goes_on_sending(slot, sender, more.ballot, ctx):
+    if not slot.damaged and _continue_transfer(slot, sender, more.ballot, ctx):
         common = None if more.after is None else more.common
         send_content(slot, more.ballot, sender, more.base, common, [], ctx, more)
 
 
 def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
     """Send the next page of a whole copy."""
-    if not _goes_on_sending(slot, sender, fetch.ballot, ctx):
+    if not _continue_transfer(slot, sender, fetch.ballot, ctx):
         return
     entries: list[tuple[int, bytes]] = []
     if fetch.logged is None:

@@ -136,10 +136,10 @@ class Watches:
 
     def limit_memory(self) -> None:
         """End the watches with the largest buffers until the total is within `KEPT_BYTES_MAX`."""
-        if self.memory.taken_bytes <= KEPT_BYTES_MAX:
+        if self.memory.used_bytes <= KEPT_BYTES_MAX:
             return
         fed = sorted((primary for _, primary in self._with_feeds()), key=_kept_bytes)
-        while fed and self.memory.taken_bytes > KEPT_BYTES_MAX:
+        while fed and self.memory.used_bytes > KEPT_BYTES_MAX:
             self._close(fed.pop())
 
     def _with_feeds(self) -> Iterator[tuple[Slot, Primary]]:

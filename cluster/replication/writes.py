@@ -86,7 +86,7 @@ def write(slot: Slot, primary: Primary, call: Call, ctx: Context) -> Result | Ob
         or not call.seen.startswith(primary.ballot_bytes)  # R5
         or ctx.disks.full
         or len(primary.waiting) >= SLOT_OPERATIONS_IN_FLIGHT_MAX
-    ) and is_settled(slot, primary, call, op, ctx, retried=retried):  # type: ignore[arg-type]
+    ) and answer_or_hold(slot, primary, call, op, ctx, retried=retried):  # type: ignore[arg-type]
         return None
     if slot.number in ctx.locks and (obstacle := ctx.locks[slot.number].obstacle(call, op)):
         return obstacle  # R23: after the id lookup, because a logged write does not wait
@@ -134,7 +134,7 @@ def reject(
     return result
 
 
-def is_settled(
+def answer_or_hold(
     slot: Slot, primary: Primary, call: Call, op: Write, ctx: Context, *, retried: bool
 ) -> bool:
     """Handle a write that is a duplicate or cannot run now, by answering or queuing it.
@@ -167,7 +167,7 @@ def is_settled(
     return known is not None
 
 
-def _reach(slot: Slot, call: Call) -> tuple[int, int]:
+def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
     """Return where to search the key log for an earlier attempt of this call (R5).
 
     The result is two sequence numbers: the newest that the client had seen (``call.seen``), and the
@@ -184,7 +184,7 @@ def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool
 
     Returns False while the search has to wait for the index of operation ids to be built.
     """
-    if not slot.long_begin or is_recent(slot, above := _reach(slot, call)[1]):
+    if not slot.long_begin or is_recent(slot, above := _search_range(slot, call)[1]):
         return True
     index = ctx.id_indexes.ask(slot, primary, above, ctx.now_ms, is_regular=not call.seen)
     if primary.held_calls:  # writes keep their order
@@ -200,7 +200,7 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
         The recorded (sequence, result), or sequence 0 and the reason why the log cannot tell. None
         if the operation must be executed.
     """
-    seen, above = _reach(slot, call)
+    seen, above = _search_range(slot, call)
     index = None if is_recent(slot, above) else primary.id_index
     unread = above if index is None else max(above, index.last)
     logged = ctx.log_lookups.get(slot.number)

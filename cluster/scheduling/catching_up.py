@@ -30,7 +30,7 @@ UNDER_WAY_MAX = 64
 """Maximum number of slots that are catching up at once for one peer: a few milliseconds of work on
 each side."""
 
-LOOKS_MAX = 2_048
+CHECKED_SLOTS_MAX = 2_048
 """Maximum number of slots checked in one call: a millisecond if the peer is behind in none."""
 
 ANSWER_TIMEOUT_MS = 1_000
@@ -100,7 +100,7 @@ class CatchingUp:
         slots = self._slots
         sent = self.under_way[peer]
         at = self._next[peer]
-        end = min(at + LOOKS_MAX, len(slots))
+        end = min(at + CHECKED_SLOTS_MAX, len(slots))
         while at < end and len(sent) < UNDER_WAY_MAX:
             slot = slots[at]
             at += 1

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot import Slot
     from kvstore.cluster.replication.store import Prefix, Store
 
-STRETCH_BYTES = 65_536
+RANGE_BYTES = 65_536
 """Size at which a compared key range ends: half a millisecond of work on each replica."""
 
 LOG_RANGE = b"\xff" * (KEY_BYTES_MAX + 1)
@@ -73,9 +73,9 @@ def measure(
     Raises:
         Damage: the range cannot be read.
     """
-    found = store.scan(prefix, begin, STRETCH_BYTES, STRETCH_BYTES, hidden=hidden)
+    found = store.scan(prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=hidden)
     size = sum([len(prefix) + len(key) + len(record) for key, record in found])
-    return len(found), found[-1][0] + b"\0" if size >= STRETCH_BYTES else b"", size
+    return len(found), found[-1][0] + b"\0" if size >= RANGE_BYTES else b"", size
 
 
 def log_range(slot: Slot, above: int) -> bytes:
@@ -94,14 +94,14 @@ def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int
 
     Return its entry count, its end bound and its size in bytes.
     """
-    entries = _log_stretch(slot, begin, store)
+    entries = _log_entries_of_range(slot, begin, store)
     end = log_range(slot, entries[-1][0]) if entries else b""
     return len(entries), end, sum([len(entry) for _, entry in entries])
 
 
-def _log_stretch(slot: Slot, begin: bytes, store: Store) -> list[tuple[int, bytes]]:
+def _log_entries_of_range(slot: Slot, begin: bytes, store: Store) -> list[tuple[int, bytes]]:
     above = max(int.from_bytes(begin[-8:], "big"), slot.log_begin - 1)
-    return store.log_entries(slot.prefix, above, STRETCH_BYTES)
+    return store.log_entries(slot.prefix, above, RANGE_BYTES)
 
 
 def _joined(entries: list[tuple[int, bytes]]) -> bytes:
@@ -113,7 +113,7 @@ def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> Ra
     digest = blake2b(digest_size=_DIGEST_BYTES)
     try:
         if begin.startswith(LOG_RANGE) and slot.long_begin:
-            digest.update(_joined(_log_stretch(slot, begin, ctx.store)))
+            digest.update(_joined(_log_entries_of_range(slot, begin, ctx.store)))
             return RangeDigest(digest.digest(), "")
         found = ctx.store.scan(slot.prefix, begin, rows + 1, hidden=True)
         if end:

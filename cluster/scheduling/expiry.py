@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.context import Context
     from kvstore.cluster.replication.slot import Slot
 
-LOOK_WORK = 1
+EMPTY_CHECK_WORK = 1
 """Work charged for checking a slot in which nothing is due. A new primary checks 2,560 slots in a
 second."""
 
@@ -98,7 +98,7 @@ class Expiry:
         self._awaited = None
         # Only after all reads: reading the index after a write costs an extra batch.
         for due in found:
-            self._carry_out(due, ctx)
+            self._delete_due(due, ctx)
         is_due = bool(self._due_slots) or _is_any_due(ctx)
         ctx.expiry_work = max(min(credit, left), 0) // 2 if is_due else 0
         if not is_due:
@@ -123,10 +123,10 @@ class Expiry:
             elif slot.serving is not None and not self._is_in_flight(number):
                 found.append(due := _Due(slot, primary, [], []))
                 read = _read_due(due, work, ctx)
-                work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else LOOK_WORK
+                work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else EMPTY_CHECK_WORK
         return found, work
 
-    def _carry_out(self, due: _Due, ctx: Context) -> None:
+    def _delete_due(self, due: _Due, ctx: Context) -> None:
         slot, primary, expired, misplaced = due
         for key, from_ms, to_ms in misplaced:
             ctx.store.move_expiry(slot.prefix + key, from_ms, to_ms)

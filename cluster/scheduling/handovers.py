@@ -28,7 +28,7 @@ HANDOVER_SLOTS_MAX = 32
 with an fsync each, during which a handover gives both nodes little work. The next slots follow when
 half are done."""
 
-HANDOVER_LOOKS_MAX = 256
+HANDOVER_CHECKS_MAX = 256
 """Maximum number of planned handovers that one tick checks."""
 
 HANDOVER_TIMEOUT_MS = 1_000
@@ -99,7 +99,7 @@ class Handovers:
         At most `HANDOVER_SLOTS_MAX` transfers run at a time.
         """
         ctx = self._ctx
-        for number in list(islice(self._planned, HANDOVER_LOOKS_MAX)):
+        for number in list(islice(self._planned, HANDOVER_CHECKS_MAX)):
             if len(self.active) >= HANDOVER_SLOTS_MAX:
                 return
             del self._planned[number]

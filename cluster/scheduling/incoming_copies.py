@@ -38,7 +38,7 @@ class IncomingCopies:
     ) -> None:
         self._slots = slots
         self._ctx = ctx
-        self._places = places
+        self._moves_max = places
         self._reserved: dict[int, int] = {}
         """Slots without state that this node agreed to receive -> when."""
         self.are_refused = False
@@ -55,7 +55,7 @@ class IncomingCopies:
             return False
         if slot.number in self._reserved:
             return True
-        most = min(COPIES_IN_FLIGHT_MAX, 4 * self._places())
+        most = min(COPIES_IN_FLIGHT_MAX, 4 * self._moves_max())
         if len(self._reserved) >= most:  # the next tick may be a second away
             self.tick()
         if self._ctx.me in self._ctx.disks.full or len(self._reserved) >= most:

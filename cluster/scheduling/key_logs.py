@@ -102,7 +102,7 @@ class KeyLogs:
             self._has_trimmed = self._shorten() if kept.has_earlier else self._trim_oldest()
             self._trim_at_ms = 0 if self._has_trimmed else ctx.now_ms + RETRY_MS
         for number in list(ctx.id_indexes.numbers):
-            self._look_after_index(number)
+            self._maintain_index(number)
 
     def _measure(self) -> None:
         kept = self.retention
@@ -168,7 +168,7 @@ class KeyLogs:
                 self.retention.forget(slot.number)
         return room < TRIMMED_ENTRIES_MAX
 
-    def _look_after_index(self, number: int) -> None:
+    def _maintain_index(self, number: int) -> None:
         """Maintain the index that finds operation ids in the operation log of slot ``number``.
 
         Extend the index if writes wait for it, and resubmit them once it is complete. Otherwise

@@ -32,7 +32,12 @@ from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import MOVES_IN_FLIGHT_MAX
 from kvstore.cluster.replication.candidate import send_establish
 from kvstore.cluster.replication.messages import Chunk, Fetch, Gap, Install, More, Pulled
-from kvstore.cluster.replication.reconfigure import change, is_ready, is_settled, next_config
+from kvstore.cluster.replication.reconfigure import (
+    change,
+    is_config_committed,
+    is_ready,
+    next_config,
+)
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.transfer import SEND_AGAIN_MS, on_fetch, on_gap, on_more
 from kvstore.cluster.scheduling.incoming_copies import IncomingCopies
@@ -48,7 +53,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.throttle import Throttle
     from kvstore.cluster.scheduling.handovers import Handovers
 
-FIRST_LOOK = 512
+FIRST_CHECK_SLOTS = 512
 """Number of slots that are checked as soon as the owners change; the others follow within one
 walk."""
 
@@ -123,7 +128,7 @@ class Moves:
         self._iteration_ms = 0
         self._iteration_bytes = 0
         """The time of the last iteration that read content, and how much it has read."""
-        self.incoming = IncomingCopies(slots, ctx, self._places)
+        self.incoming = IncomingCopies(slots, ctx, self._moves_max)
         self._surpluses = Surpluses(ctx)
         self._walked_at_ms = 0
         self._reminded_at_ms = 0
@@ -134,8 +139,8 @@ class Moves:
         self.waves = Waves()
         self.is_surveyed = False
         """Whether every slot has been checked since the owners changed."""
-        self._copies_walked = 0
-        self._copies_met = 0
+        self._copies_last_walk = 0
+        self._copies_this_walk = 0
         """Copies that are still needed, according to the last walk and so far in this one."""
         self.paused = False
         self.done_total = 0
@@ -154,7 +159,7 @@ class Moves:
         self._walk_at = 0
         self._walk_ms = WALK_MS
         self.is_surveyed = False
-        self._walk(min(FIRST_LOOK, len(self._slots)))
+        self._walk(min(FIRST_CHECK_SLOTS, len(self._slots)))
 
     @property
     def pending(self) -> int:
@@ -164,7 +169,7 @@ class Moves:
     @property
     def copies_pending(self) -> int:
         """Number of replicas that pending moves still have to create, as of the last check."""
-        return self._copies_walked if self.pending else 0
+        return self._copies_last_walk if self.pending else 0
 
     def list_pending(self, limit: int) -> list[Move]:
         """Return up to ``limit`` of the slot moves that this node has yet to finish; O(limit).
@@ -178,9 +183,9 @@ class Moves:
     def note_user_request(self, at_ms: int) -> None:
         """Slow moves down for a while after a user's request, if a copy rate limit is set."""
         if self._ctx.throttle.bytes_per_s is not None:
-            self.waves.give_way(at_ms)
+            self.waves.slow_down(at_ms)
 
-    def _places(self) -> int:
+    def _moves_max(self) -> int:
         throttle = self._ctx.throttle
         return self.waves.size(
             self.in_flight_max,
@@ -218,7 +223,7 @@ class Moves:
     def on_leading(self, slot: Slot) -> None:
         """Queue or resume the move of a slot that this node has begun to lead."""
         self._walk_ms = WALK_MS
-        if _is_plain(slot.config):
+        if _is_stable(slot.config):
             if next_config(slot.config, self.wanted[slot.number]) is not None:
                 self._queue(slot)
         else:
@@ -231,7 +236,7 @@ class Moves:
         if not isinstance(primary, Primary) or not primary.serving:
             self._stop_tracking(slot.number)
             return
-        if not is_settled(primary) or primary.handing_to is not None:
+        if not is_config_committed(primary) or primary.handing_to is not None:
             return
         step = next_config(slot.config, self.wanted[slot.number])
         if step is None:
@@ -257,7 +262,7 @@ class Moves:
         Nothing starts until at least half of that capacity is free, so that moves start in batches.
         The moves of a batch share one network frame and one fsync at each step.
         """
-        places = self._places()
+        places = self._moves_max()
         free = places - len(self.active) + len(self._stalled)
         if self.paused or 2 * free < places or not (self._urgent or self._others):
             return
@@ -268,14 +273,14 @@ class Moves:
             del queue[number]
             slot = self._slots[number]
             if slot is not None and self._leads(slot):
-                if self._can_arrive(slot):
+                if self._are_new_members_available(slot):
                     self.advance(slot)
                     free -= number in self.active
                     self.waves.count_move(len(slot.config.learners))
                 else:
                     self._blocked[number] = None
 
-    def _can_arrive(self, slot: Slot) -> bool:
+    def _are_new_members_available(self, slot: Slot) -> bool:
         """Whether all new members can be reached and have free disk space."""
         missing = set(self.wanted[slot.number]).difference(slot.config.members)
         return missing <= self._ctx.reachable - self._ctx.disks.full
@@ -375,7 +380,7 @@ class Moves:
         self._walked_at_ms = self._ctx.now_ms
         if self._walk_at == 0:
             self._surpluses.begin_walk()
-            self._copies_met = 0
+            self._copies_this_walk = 0
         slots = self._slots
         wanted = self.wanted
         me = self._ctx.me
@@ -391,23 +396,23 @@ class Moves:
             role = slot.role
             config = slot.config
             if role is None:
-                is_home = me in wanted[n] or not slot.holds_state
+                needs_no_check = me in wanted[n] or not slot.holds_state
             else:
-                is_home = type(role) is not Primary or (
+                needs_no_check = type(role) is not Primary or (
                     role.serving and config.sets == (wanted[n],) and not config.learners
                 )
-            if not is_home or n in active or n in urgent or n in others or n in blocked:
-                self._look_at(slot)
+            if not needs_no_check or n in active or n in urgent or n in others or n in blocked:
+                self._check_slot(slot)
         self._walk_at = end
         if end == len(self._slots):
             self._walk_at = 0
-            self._copies_walked = self._copies_met
+            self._copies_last_walk = self._copies_this_walk
             self.is_surveyed = True
             busy = self.pending or self._surpluses.found_any
             self._walk_ms = WALK_MS if busy else QUIET_WALK_MS
         self._start_moves()
 
-    def _look_at(self, slot: Slot) -> None:
+    def _check_slot(self, slot: Slot) -> None:
         ctx = self._ctx
         number = slot.number
         wanted = self.wanted[slot.number]
@@ -422,13 +427,13 @@ class Moves:
                 self._surpluses.ask_leader(slot)
         elif isinstance(role, Primary) and role.serving:
             config = slot.config
-            if not _is_plain(config) or not is_settled(role):
+            if not _is_stable(config) or not is_config_committed(role):
                 self.active.add(number)
-                self._copies_met += len(config.learners)
+                self._copies_this_walk += len(config.learners)
                 if not set(config.learners) <= ctx.reachable - ctx.disks.full:
                     self._stalled.add(number)
             elif config.sets[0] != wanted:
-                self._copies_met += len(set(wanted).difference(config.sets[0]))
+                self._copies_this_walk += len(set(wanted).difference(config.sets[0]))
                 self._queue(slot)
 
     def _queue(self, slot: Slot) -> None:
@@ -436,6 +441,6 @@ class Moves:
         (self._urgent if self._is_urgent(slot) else self._others)[slot.number] = None
 
 
-def _is_plain(config: SlotConfig) -> bool:
+def _is_stable(config: SlotConfig) -> bool:
     """Whether the config shows no change of members in progress."""
     return len(config.sets) == 1 and not config.learners

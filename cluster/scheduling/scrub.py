@@ -43,7 +43,7 @@ from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.transaction_records import is_transaction_key
 from kvstore.cluster.scheduling.digest import (
     LOG_RANGE,
-    STRETCH_BYTES,
+    RANGE_BYTES,
     RangeDigest,
     examine,
     judge,
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 BYTES_PER_S_DEFAULT = 1_048_576
 """Default scrub rate: 3.7 GB an hour of the slots that a node leads, for 2 % of a core."""
 
-SLOT_COST_BYTES = 16 * STRETCH_BYTES
+SLOT_COST_BYTES = 16 * RANGE_BYTES
 """Cost of a slot in addition to its bytes. At the default pace this allows one small slot a
 second."""
 
@@ -178,7 +178,7 @@ class Scrub:
         self._allowance = min(self._allowance + allowed, 2 * BURST_BYTES)
         self._is_burst |= self._allowance >= BURST_BYTES
         if self._is_burst:
-            self._spend(self.bytes_total + max(allowed, STRETCH_BYTES))
+            self._spend(self.bytes_total + max(allowed, RANGE_BYTES))
 
     def _request_copies(self, waiting: deque[Slot]) -> None:
         """Ask primaries to replace this node's damaged slots by sending full copies (R21).
@@ -374,10 +374,10 @@ class Scrub:
             if message.failed and not examine(slot, *stretch, self._ctx).damage:
                 return  # rewritten since it was compared
             self._condemned[slot.number] = newest
-            self._give_up(slot)
+            self._mark_damaged(slot)
             send_gap(slot, sender, message, self._ctx)
 
-    def _give_up(self, slot: Slot) -> None:
+    def _mark_damaged(self, slot: Slot) -> None:
         """Mark this node's copy of a slot as damaged, and persist the mark (R18).
 
         A damaged copy does not hold the data that it should have at its replication position.
@@ -420,9 +420,9 @@ class Scrub:
                 )
                 self._ctx.out.after_fsync[node].append(condemn)
         else:
-            self._hand_to(slot, check.primary, verdict)
+            self._hand_over_to_undamaged(slot, check.primary, verdict)
 
-    def _hand_to(self, slot: Slot, primary: Primary, verdict: Verdict) -> None:
+    def _hand_over_to_undamaged(self, slot: Slot, primary: Primary, verdict: Verdict) -> None:
         """Hand over to an undamaged member, because this primary's copy is damaged (R10, R18)."""
         members = slot.config.members
         successor = next((n for n in members if n in verdict.right & self._ctx.reachable), None)
@@ -431,7 +431,7 @@ class Scrub:
         self._handovers.begin(slot, primary, successor)
         # A successor that lacks operations may still need this copy.
         if primary.durable.get(successor, -1) == slot.sequence:
-            self._give_up(slot)
+            self._mark_damaged(slot)
 
     def _report(self, finding: Finding) -> None:
         place = (finding.slot, finding.node)

@@ -29,15 +29,15 @@ class _Budget:
 
     def __init__(self) -> None:
         self._left = ASKED_MAX
-        self._behind = -1
+        self._resume_after = -1
         self._last = -1
 
     def begin(self) -> None:
-        self._behind = self._last if self._left == 0 else -1
+        self._resume_after = self._last if self._left == 0 else -1
         self._left = ASKED_MAX
 
-    def takes(self, number: int) -> bool:
-        if number <= self._behind or self._left == 0:
+    def try_spend(self, number: int) -> bool:
+        if number <= self._resume_after or self._left == 0:
             return False
         self._left -= 1
         self._last = number
@@ -73,5 +73,5 @@ class Surpluses:
             return
         self.found_any = True
         rotation = self._others if ctx.me in slot.config.everyone else self._excluded
-        if rotation.takes(number):
+        if rotation.try_spend(number):
             ctx.out.send[leader].append(Surplus(number))

@@ -91,7 +91,7 @@ class Sweep:
         """
         self._note(self._is_busy() or bool(self._ctx.disks.full))
         if self._laggards:
-            self._look_again()
+            self._recheck_laggards()
         part_ms = SWEEP_PART_MS * (QUIET_FACTOR if self._is_quiet else 1)
         due = min((self._ctx.now_ms - self._swept_at_ms) // part_ms, SWEEP_PARTS)
         if not due:
@@ -121,7 +121,7 @@ class Sweep:
         me = self._ctx.me
         now_ms = self._ctx.now_ms
         gives_away = me in self._ctx.retiring or me in self._ctx.disks.full
-        in_step = self._expected_in_step()
+        in_step = self._expected_up_to_date()
         full = self._ctx.disks.full
         laggards = self._laggards
         lost: list[int] = []
@@ -150,7 +150,7 @@ class Sweep:
             takeovers.add_orphans(lost)
         self._note(self._is_busy())
 
-    def _expected_in_step(self) -> set[NodeId]:
+    def _expected_up_to_date(self) -> set[NodeId]:
         """Return the peers that should be up to date: reachable, disk not full, not catching up.
 
         If a peer that is catching up were sent `Establish` (the primary's log position) for all
@@ -160,10 +160,10 @@ class Sweep:
         ctx = self._ctx
         return (ctx.reachable - ctx.disks.full).difference(self._catching_up.under_way)
 
-    def _look_again(self) -> None:
+    def _recheck_laggards(self) -> None:
         """Resend `Establish` to lagging peers that have made no progress for a second."""
         now_ms = self._ctx.now_ms
-        in_step = self._expected_in_step()
+        in_step = self._expected_up_to_date()
         full = self._ctx.disks.full
         oldest = islice(self._laggards.items(), ITERATION_SLOTS_MAX)
         due = [*takewhile(lambda item: now_ms - item[1][1] >= LAGGARD_INTERVAL_MS, oldest)]
@@ -177,12 +177,12 @@ class Sweep:
             if at != before or peer not in primary.peers:
                 continue
             if (peer in in_step and send_establish(slot, primary, peer, self._ctx)) or (
-                peer in full and self._bring_full(slot, primary, peer, at)
+                peer in full and self._catch_up_full_peer(slot, primary, peer, at)
             ):
                 self._laggards[number, peer] = (at, now_ms)
                 self._note(found=True)
 
-    def _bring_full(self, slot: Slot, primary: Primary, peer: NodeId, at: int) -> bool:
+    def _catch_up_full_peer(self, slot: Slot, primary: Primary, peer: NodeId, at: int) -> bool:
         """Send missed writes to a peer with a full disk if a commit needs it; else return False.
 
         Such a peer does not ask for a state transfer. So the primary starts from the last position

@@ -46,7 +46,7 @@ CANDIDATES_MAX = 512
 """Maximum number of takeovers at once: tens of milliseconds of work, so that none times out behind
 the others."""
 
-CANDIDATES_BESIDE_REQUESTS_MAX = 64
+CANDIDATES_UNDER_LOAD_MAX = 64
 """Maximum number of takeovers at once while requests wait for slots, because those slots should
 come first."""
 
@@ -86,7 +86,7 @@ class Takeovers:
         """Slot without a reachable leader -> when this node may try to take it over, in ms."""
         self.active: set[int] = set()
         """Slots that this node is taking over."""
-        self._took_ms: dict[NodeId, int] = {}
+        self._last_takeover_ms: dict[NodeId, int] = {}
         """Peer -> when it last took over an orphan."""
         self._requested_ms = -REQUESTED_MS
 
@@ -100,7 +100,7 @@ class Takeovers:
         if self.orphans:
             self.start()
         for number in list(self.active):
-            self._look_after(number)
+            self._check_progress(number)
 
     # -- slots without a leader ------------------------------------------------------------------
 
@@ -139,12 +139,14 @@ class Takeovers:
         slot = self._slots[number]
         assert slot is not None
         before = self._members_before_me(slot)
-        took_ms = [self._took_ms[node] for node in before if node in self._took_ms]
+        took_ms = [
+            self._last_takeover_ms[node] for node in before if node in self._last_takeover_ms
+        ]
         return max(took_ms) + RANK_DELAY_MS * len(before) if took_ms else 0
 
     def note_takeover(self, node: NodeId) -> None:
         """Record that a peer has just taken over slots without a leader."""
-        self._took_ms[node] = self._ctx.now_ms
+        self._last_takeover_ms[node] = self._ctx.now_ms
 
     def peer_leads(self, peer: NodeId, number: int, ballot: bytes) -> None:
         """Note that a peer leads a slot in this ballot (`cluster.records.pack_ballot`).
@@ -180,7 +182,7 @@ class Takeovers:
         """Start the takeovers that are due, up to the concurrency limit; O(orphans)."""
         now_ms = self._ctx.now_ms
         has_requests = now_ms - self._requested_ms < REQUESTED_MS
-        most = CANDIDATES_BESIDE_REQUESTS_MAX if has_requests else CANDIDATES_MAX
+        most = CANDIDATES_UNDER_LOAD_MAX if has_requests else CANDIDATES_MAX
         room = most - len(self.active)
         if room < most // 2:  # in batches: one fsync for many slots
             return
@@ -227,7 +229,7 @@ class Takeovers:
             ask(slot, ctx)
             self.active.add(number)
 
-    def _look_after(self, number: int) -> None:
+    def _check_progress(self, number: int) -> None:
         """End a takeover that is complete or has timed out, or resend its `Establish`."""
         slot = self._slots[number]
         ctx = self._ctx

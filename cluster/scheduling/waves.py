@@ -13,17 +13,17 @@ each slot is on its way.
 
 from __future__ import annotations
 
-PLACES_BESIDE_USERS = 12
+SLOTS_UNDER_LOAD_MAX = 12
 """Maximum number of slots in a wave while users send requests. Together they take one step in a few
 ms."""
 
-URGENT_PLACES_BESIDE_USERS = 24
+URGENT_SLOTS_UNDER_LOAD_MAX = 24
 """Maximum number of slots in a wave while users send requests and slots lack a copy."""
 
-BYTES_BESIDE_USERS = 65_536
+BYTES_UNDER_LOAD_MAX = 65_536
 """Maximum size of the slots in a wave while users send requests. A wave has at least one slot."""
 
-URGENT_BYTES_BESIDE_USERS = 2 * 1_048_576
+URGENT_BYTES_UNDER_LOAD_MAX = 2 * 1_048_576
 """Maximum size of the pages in flight together while users send requests and slots lack a copy."""
 
 REST_FACTOR = 4
@@ -32,14 +32,14 @@ share the cost of a move, not only the node that starts it."""
 
 REST_MS_MAX = 1_000
 
-USERS_MS = 1_000
+SLOWDOWN_MS = 1_000
 """Moves are slowed down for this long after a user's request."""
 
 UNIT_MS_MAX = 100
 """Cap on the measured time of one step of a move. A longer step waited for an unreachable node, and
 says nothing about other steps."""
 
-LEARN_SHARE = 0.1
+SMOOTHING_FACTOR = 0.1
 """Weight of the newest wave in the average of `Waves.unit_ms`."""
 
 
@@ -47,7 +47,7 @@ class Waves:
     """Starts slot moves in batches (waves), with pauses between them while users are active."""
 
     def __init__(self) -> None:
-        self._gives_way_until_ms = 0
+        self._slowed_until_ms = 0
         self._wave_ms: int | None = None
         """When the newest wave began; None once the next one may be considered."""
         self._units = 0
@@ -58,9 +58,9 @@ class Waves:
         self.unit_ms: float | None = None
         """Average time of one step of a move, with rests and without waits for the throttle."""
 
-    def give_way(self, asked_ms: int) -> None:
-        """Slow down slot moves for `USERS_MS`, because a user sent a request at ``asked_ms``."""
-        self._gives_way_until_ms = asked_ms + USERS_MS
+    def slow_down(self, asked_ms: int) -> None:
+        """Slow down slot moves for `SLOWDOWN_MS`, because a user sent a request at ``asked_ms``."""
+        self._slowed_until_ms = asked_ms + SLOWDOWN_MS
 
     def size(
         self, most: int, copied_bytes: int, now_ms: int, *, urgent_page_bytes: float | None = None
@@ -75,7 +75,7 @@ class Waves:
                 size of one message (page) of a slot transfer.
 
         >>> waves = Waves()
-        >>> waves.give_way(asked_ms=5_000)
+        >>> waves.slow_down(asked_ms=5_000)
         >>> waves.size(128, 0, now_ms=5_999), waves.size(128, 0, now_ms=6_000)
         (12, 128)
         >>> waves.count_move(copies=10)
@@ -84,15 +84,15 @@ class Waves:
         >>> [waves.size(128, 10**9, 5_000, urgent_page_bytes=size) for size in (65_536, 1_000_000)]
         [24, 2]
         """
-        if now_ms >= self._gives_way_until_ms:
+        if now_ms >= self._slowed_until_ms:
             return most
         if urgent_page_bytes is not None:
-            places = URGENT_PLACES_BESIDE_USERS
-            room = URGENT_BYTES_BESIDE_USERS / max(urgent_page_bytes, 1)
+            slots_max = URGENT_SLOTS_UNDER_LOAD_MAX
+            room = URGENT_BYTES_UNDER_LOAD_MAX / max(urgent_page_bytes, 1)
         else:
-            places = PLACES_BESIDE_USERS
-            room = BYTES_BESIDE_USERS * max(self._copies_total, 1) / max(copied_bytes, 1)
-        return max(min(places, most, int(room)), 1)
+            slots_max = SLOTS_UNDER_LOAD_MAX
+            room = BYTES_UNDER_LOAD_MAX * max(self._copies_total, 1) / max(copied_bytes, 1)
+        return max(min(slots_max, most, int(room)), 1)
 
     def begin(self, now_ms: int, *, urgent: bool = False) -> bool:
         """Start the next batch of moves if the pause after the last is over; else return False.
@@ -102,10 +102,10 @@ class Waves:
         """
         if self._wave_ms is not None:
             took_ms = max(now_ms - self._wave_ms - self._waited_ms, 0)
-            gives_way = now_ms < self._gives_way_until_ms
-            rest_ms = min(REST_FACTOR * took_ms, REST_MS_MAX) if gives_way else 0
+            is_slowed = now_ms < self._slowed_until_ms
+            rest_ms = min(REST_FACTOR * took_ms, REST_MS_MAX) if is_slowed else 0
             self._rests_until_ms = now_ms + max(rest_ms - self._waited_ms, 0)
-            self._learn(took_ms + rest_ms)
+            self._update_unit_ms(took_ms + rest_ms)
             self._wave_ms = None
         if now_ms < self._rests_until_ms and not urgent:
             return False
@@ -114,11 +114,11 @@ class Waves:
         self._units = 0
         return True
 
-    def _learn(self, wave_ms: int) -> None:
+    def _update_unit_ms(self, wave_ms: int) -> None:
         if self._units:
             seen = min(wave_ms / self._units, UNIT_MS_MAX)
             before = seen if self.unit_ms is None else self.unit_ms
-            self.unit_ms = before + (seen - before) * LEARN_SHARE
+            self.unit_ms = before + (seen - before) * SMOOTHING_FACTOR
 
     def count_move(self, copies: int) -> None:
         """Count a slot move that starts in the current batch and creates ``copies`` new replicas.

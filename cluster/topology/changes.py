@@ -322,7 +322,7 @@ def _join(topology: Topology, join: Join) -> Topology:
     if mine.isdisjoint((old.name, old.address, old.http_address)):
         others.append(msgspec.structs.replace(old, state=LEAVING, seat=0))
     else:
-        _check_decided_without(topology, old)
+        _check_voters_allow_removal(topology, old)
     return with_node(msgspec.structs.replace(topology, nodes=tuple(others)), newcomer)
 
 
@@ -366,11 +366,11 @@ def _remove(topology: Topology, node: Node, *, force: bool) -> Topology:
             f"node {node.name!r} is active: run `leave` first, so that its slots move away. If the "
             "node will never come back, remove it with --force"
         )
-    _check_decided_without(topology, node)
+    _check_voters_allow_removal(topology, node)
     return without_node(topology, node.id)
 
 
-def _check_decided_without(topology: Topology, node: Node) -> None:
+def _check_voters_allow_removal(topology: Topology, node: Node) -> None:
     """Refuse to remove a node immediately if that would block all later topology changes.
 
     Topology changes need a majority of the voters, the nodes that replicate the topology. With two

@@ -34,7 +34,7 @@ from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot import HELD_CALLS_MAX
 from kvstore.cluster.replication.steps import CoordinationId, Finish, Lock
 from kvstore.cluster.replication.store import Damage
-from kvstore.cluster.replication.writes import is_retried, is_settled, next_version, reject
+from kvstore.cluster.replication.writes import answer_or_hold, is_retried, next_version, reject
 from kvstore.cluster.transactions import failures
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Coordinator:
             return
         home = home_of(slot, primary, ctx)
         own = parts[slot.number]
-        if self._is_settled(home, call, own):
+        if self._answer_or_hold(home, call, own):
             return
         if self._must_queue(home, call):
             self._queue(home, call)
@@ -199,7 +199,7 @@ class Coordinator:
         home = coordination.home
         call = self.abort(coordination)
         try:
-            if not self._is_settled(home, call, coordination.parts[home.slot.number]):
+            if not self._answer_or_hold(home, call, coordination.parts[home.slot.number]):
                 self._answer_conflict(home, call, conflict, expired=[])
         except Damage as damage:  # R18
             self._host.scrub.answer_damaged(home.slot, call, damage)
@@ -259,7 +259,7 @@ class Coordinator:
         home = coordination.home
         slot = home.slot
         own = coordination.parts[home.slot.number]
-        if self._is_settled(home, call, own):
+        if self._answer_or_hold(home, call, own):
             self.abort(coordination)
             self.aborted_total += 1
             return
@@ -313,13 +313,13 @@ class Coordinator:
 
         Queued calls of such callers are removed too. Returns the tickets of all removed calls.
         """
-        taken = [call for call in home.queued if is_over(call.ticket)]
-        home.queued = [call for call in home.queued if call not in taken]
+        withdrawn = [call for call in home.queued if is_over(call.ticket)]
+        home.queued = [call for call in home.queued if call not in withdrawn]
         for coordination in list(home.open.values()):
             if coordination.call is not None and is_over(coordination.call.ticket):
-                taken.append(self.abort(coordination))
+                withdrawn.append(self.abort(coordination))
                 self.aborted_total += 1
-        return [call.ticket for call in taken]
+        return [call.ticket for call in withdrawn]
 
     # -- time ------------------------------------------------------------------------------------
 
@@ -368,14 +368,14 @@ class Coordinator:
 
     # -- the home's part, and answers ------------------------------------------------------------
 
-    def _is_settled(self, home: Home, call: Call, own: Atomic) -> bool:
+    def _answer_or_hold(self, home: Home, call: Call, own: Atomic) -> bool:
         """Answer or queue a call that is a duplicate or cannot run now, and return True (R5).
 
         For any other call, return False: its transaction must be executed. ``own`` is the part of
         the transaction that the coordinating slot stores.
         """
         retried = is_retried(home.primary, call)
-        return is_settled(home.slot, home.primary, call, own, self._ctx, retried=retried)
+        return answer_or_hold(home.slot, home.primary, call, own, self._ctx, retried=retried)
 
     def _obstacle(self, home: Home, subject: Call | Coordination, own: Atomic) -> Obstacle | None:
         locks = self._ctx.locks.get(home.slot.number)

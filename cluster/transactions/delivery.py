@@ -32,7 +32,7 @@ class Delivery:
     def __init__(self, host: Host, ctx: Context) -> None:
         self._host = host
         self._ctx = ctx
-        self._detours = 0
+        self._relayed_count = 0
         self.inbox: deque[Step] = deque()
         """Steps for slots that this node leads. They are handled at the end of the tick, so that no
         handler runs inside another."""
@@ -62,5 +62,9 @@ class Delivery:
 
     def _next_relay(self) -> NodeId | None:
         peers = sorted(self._ctx.reachable - {self._ctx.me})
-        self._detours += 1
-        return peers[(self._detours * _FIBONACCI_MULTIPLIER >> 32) % len(peers)] if peers else None
+        self._relayed_count += 1
+        return (
+            peers[(self._relayed_count * _FIBONACCI_MULTIPLIER >> 32) % len(peers)]
+            if peers
+            else None
+        )

@@ -112,12 +112,12 @@ class Transactions:
             self._delivery.relay(step)
         elif (newest := _newest_ballot(body)) > primary.ballot:  # R26, R28: it has been deposed
             on_refuse(slot, newest.node, Refuse(slot.number, newest), ctx)
-        elif type(body) is Resume or self._takes_steps(slot):
+        elif type(body) is Resume or self._accepts_steps(slot):
             self._handle(slot, primary, body)
             if (locks := ctx.locks.get(slot.number)) is not None and locks.must_resume:
                 self._resume(locks)  # R23: at once, so that no later call overtakes them
 
-    def _takes_steps(self, slot: Slot) -> bool:
+    def _accepts_steps(self, slot: Slot) -> bool:
         """Return whether the slot can handle transaction messages now.
 
         This node must be serving the slot and have loaded its locks, and no snapshot may be in
@@ -161,7 +161,7 @@ class Transactions:
             case Call() as call:
                 self._host.replay([call])
             case Lock() as lock:
-                if self._takes_steps(locks.slot):  # otherwise the home repeats it
+                if self._accepts_steps(locks.slot):  # otherwise the home repeats it
                     self.participant.prepare(locks, lock)
             case Coordination() as coordination:
                 self.coordinator.decide(coordination)
@@ -186,15 +186,15 @@ class Transactions:
 
     def withdraw(self, slot: int, is_over: Callable[[Ticket], bool]) -> list[Ticket]:
         """Remove the calls of a slot whose callers no longer wait; return their tickets."""
-        taken: list[Ticket] = []
+        withdrawn: list[Ticket] = []
         if (locks := self._ctx.locks.get(slot)) is not None:
             for waiter in list(locks.waiters):
                 if type(waiter.subject) is Call and is_over(waiter.subject.ticket):
                     locks.cancel(waiter)
-                    taken.append(waiter.subject.ticket)
+                    withdrawn.append(waiter.subject.ticket)
         if (home := self._ctx.coordinating.get(slot)) is not None:
-            taken += self.coordinator.withdraw(home, is_over)
-        return taken
+            withdrawn += self.coordinator.withdraw(home, is_over)
+        return withdrawn
 
     # -- paused reads (R29) ----------------------------------------------------------------------
 
@@ -250,13 +250,13 @@ class Transactions:
 
     def end_tick(self) -> None:
         """Resume the transactions that this tick unblocked, and deliver node-local messages."""
-        self._go_on()
+        self._resume_unblocked()
         while self.inbox:
             while self.inbox:
                 self._deliver(self.inbox.popleft())
-            self._go_on()
+            self._resume_unblocked()
 
-    def _go_on(self) -> None:
+    def _resume_unblocked(self) -> None:
         if self.decisions.uncommitted:
             self.decisions.finish_committed()
         self.coordinator.resume()

@@ -200,7 +200,7 @@ class CoreLoop:
         watching = self._watching
         if watching.leaving or watching.starting:
             watching.before_tick()
-        out = self._table.take()
+        out = self._table.take_outputs()
         if out.send:
             self._links.send_tick(out.send)
         if out.after_fsync or self._store.is_written:

@@ -22,10 +22,10 @@ from kvstore.cluster.replication.messages import (
 from kvstore.cluster.replication.slot import Candidate, Primary
 from kvstore.cluster.scheduling import catching_up, moves, scrub
 from kvstore.cluster.scheduling.catching_up import UNDER_WAY_MAX
-from kvstore.cluster.scheduling.digest import STRETCH_BYTES
+from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.cluster.scheduling.handovers import HANDOVER_SLOTS_MAX
 from kvstore.cluster.scheduling.sweep import QUIET_FACTOR
-from kvstore.cluster.scheduling.takeovers import CANDIDATES_BESIDE_REQUESTS_MAX, REQUESTED_MS
+from kvstore.cluster.scheduling.takeovers import CANDIDATES_UNDER_LOAD_MAX, REQUESTED_MS
 from tests.support.core_harness import MEMBERS, SLOT, Cluster
 
 MANY = 160
@@ -136,7 +136,7 @@ def test_takeovers_are_prepared_many_in_one_frame_and_one_fsync() -> None:
     c = cluster_with_many_slots()
     c.isolate(1)
     c.pass_time(0, nodes=(2,))
-    assert len(c.sent(2, 3, Ask)) == CANDIDATES_BESIDE_REQUESTS_MAX
+    assert len(c.sent(2, 3, Ask)) == CANDIDATES_UNDER_LOAD_MAX
     c.pass_time(REQUESTED_MS, nodes=(2,))
     assert len(c.sent(2, 3, Ask)) == MANY
     c.deliver_all()
@@ -152,7 +152,7 @@ def test_a_slot_with_waiting_requests_is_taken_over_before_idle_slots() -> None:
     c.nodes[2].end_tick()
     asked = [ask.slot for ask in c.sent(2, 3, Ask)]
     assert asked[0] == MANY - 1
-    assert len(asked) <= CANDIDATES_BESIDE_REQUESTS_MAX
+    assert len(asked) <= CANDIDATES_UNDER_LOAD_MAX
 
 
 # -- catching up -------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ def test_a_peer_cannot_speed_up_its_catching_up_by_asking() -> None:
 def test_a_peer_that_missed_nothing_is_gone_over_in_bounded_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(catching_up, "LOOKS_MAX", MANY // 4)
+    monkeypatch.setattr(catching_up, "CHECKED_SLOTS_MAX", MANY // 4)
     c = cluster_with_many_slots()
     c.depose(1)
     c.pass_time(100, nodes=(2, 3))
@@ -421,7 +421,7 @@ def test_a_node_on_an_old_copy_of_its_disk_receives_the_newer_writes(
 ) -> None:
     """Regression: node 1 should lead and delayed its slots each second, and node 3 stayed behind
     for ever."""
-    monkeypatch.setattr(scrub, "SLOT_COST_BYTES", STRETCH_BYTES)
+    monkeypatch.setattr(scrub, "SLOT_COST_BYTES", RANGE_BYTES)
     c = Cluster()
     copy = deepcopy(c.nodes[old].engine)
     c.put(1, b"k", "new")

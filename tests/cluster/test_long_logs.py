@@ -574,7 +574,7 @@ def test_a_watcher_replays_a_long_log_in_pages(monkeypatch):
 
 
 def test_r18_an_old_entry_that_differs_is_found(monkeypatch):
-    monkeypatch.setattr("kvstore.cluster.scheduling.digest.STRETCH_BYTES", 300)
+    monkeypatch.setattr("kvstore.cluster.scheduling.digest.RANGE_BYTES", 300)
     c = upgraded()
     write(c, 100)
     engine = c.nodes[3].engine

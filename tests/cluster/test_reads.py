@@ -18,9 +18,9 @@ from kvstore.cluster.replication import gets, reads
 from kvstore.cluster.replication.messages import Confirm, Confirmed, Malformed
 from kvstore.cluster.replication.reads import (
     ASK_REST_AFTER_MS,
+    BATCHED_GET_BYTES_MAX,
     GIVE_UP_AFTER_MS,
     READ_FIRST,
-    TOGETHER_BYTES_MAX,
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
 from tests.support.core_harness import Cluster
@@ -266,7 +266,7 @@ def test_some_keys_must_be_read_one_by_one(cluster):
     assert read(cluster), "it is still alive"
     cluster.pass_time(2_000, nodes=())
     assert not read(cluster), "the record has to be deleted first"
-    put(cluster, 1, bytes(TOGETHER_BYTES_MAX))
+    put(cluster, 1, bytes(BATCHED_GET_BYTES_MAX))
     cluster.settle()
     assert not read(cluster), "the record is large"
     put(cluster, 1, 1, "text/plain")

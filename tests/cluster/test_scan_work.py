@@ -62,7 +62,7 @@ def test_r7_short_pages_list_every_live_key_and_pass_no_expired_one(reverse):
 def test_deleting_expired_keys_counts_as_work_but_not_as_results():
     c = with_expired_keys()
     assert work_of(c, Scan(SLOT, b"", b"", 100, values=False)) >= 8 * scan.DELETE_WORK_BYTES
-    assert c.nodes[1].table.reads.taken_bytes == 0
+    assert c.nodes[1].table.reads.result_bytes == 0
 
 
 def test_other_requests_are_served_after_each_page_of_expired_keys(monkeypatch):

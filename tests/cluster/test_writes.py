@@ -27,7 +27,7 @@ def test_the_writes_of_a_tick_are_acknowledged_together() -> None:
     c.nodes[1].end_tick()
     replica = c.nodes[2].table
     replica.receive(1, c.drop(1, 2, Accept))
-    (acks,) = replica.take().after_fsync[1]
+    (acks,) = replica.take_outputs().after_fsync[1]
     assert isinstance(acks, Acks)
     assert [(ack.slot, ack.sequence) for ack in each_ack(acks, 1)] == [(n, 1) for n in range(SLOTS)]
     c.sync(1)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.replication.slot import Slot
-from kvstore.cluster.scheduling.digest import STRETCH_BYTES
+from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.node.views.key_count import SAMPLE_SLOTS, KeyCount
 from kvstore.storage.memory import MemoryEngine
 from kvstore.storage.tick_store import TickStore
@@ -85,7 +85,7 @@ def test_the_counted_slots_stand_for_all(counted: CountedSlots) -> None:
 
 
 def test_the_engines_estimate_is_used_until_a_slot_was_counted(counted: CountedSlots) -> None:
-    counted.put(counted.slot(SLOTS - 1), 100, STRETCH_BYTES // 2)
+    counted.put(counted.slot(SLOTS - 1), 100, RANGE_BYTES // 2)
     assert counted.estimate() == (WRONG, False)
     counted.tick()
     assert counted.estimate() == (SLOTS * KEYS + 95, True)
@@ -147,7 +147,7 @@ def test_a_copy_that_replaces_a_slot_is_counted_again(counted: CountedSlots) -> 
 
 def test_a_large_slot_is_counted_in_stretches(counted: CountedSlots) -> None:
     counted.tick()
-    counted.put(counted.slot(0), 100, STRETCH_BYTES // 2)
+    counted.put(counted.slot(0), 100, RANGE_BYTES // 2)
     assert counted.count.is_behind
     assert counted.estimate()[0] == pytest.approx(SLOTS * KEYS, rel=0.01)
     counted.tick()

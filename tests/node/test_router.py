@@ -66,7 +66,7 @@ class Table:
         self.reads = self.transactions = self
         self.cause: Failed | None = None
         self.slots = [None] * SLOTS
-        self.taken_bytes = 0
+        self.result_bytes = 0
         self.value_bytes = 0
         self.missing = 0
         self.scan_bytes = 0
@@ -74,7 +74,7 @@ class Table:
 
     @property
     def work_bytes(self) -> int:
-        return self.taken_bytes + self.scan_bytes * len(self.calls)
+        return self.result_bytes + self.scan_bytes * len(self.calls)
 
     def why_waiting(self, slot, ticket):
         return self.cause
@@ -92,7 +92,7 @@ class Table:
         if self.leader != ME:
             return calls
         (self.held if self.holding else self.calls).extend(calls)
-        self.taken_bytes += self.value_bytes * len(calls)
+        self.result_bytes += self.value_bytes * len(calls)
         return []
 
     def withdraw(self, numbers: Iterable[int], is_over: Callable[[Ticket], bool]) -> list[Ticket]:

@@ -143,7 +143,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
             assert (frame.reason, "continue from the last token" in frame.detail) == ("slow", True)
             assert heard > 0
             assert await wire.receive() is None
-        assert node.table.watches.memory.taken_bytes == 0
+        assert node.table.watches.memory.used_bytes == 0
         await site.unharmed({"slow_watcher": 1}, {b"k": bytes(VALUE)})
 
 

@@ -15,7 +15,7 @@ from kvstore.client.watch import watch
 from kvstore.cluster.gossip.settings import SwimSettings
 from kvstore.cluster.replication import key_log, retention, scan, transfer, writes
 from kvstore.cluster.scheduling import scrub
-from kvstore.cluster.scheduling.digest import STRETCH_BYTES
+from kvstore.cluster.scheduling.digest import RANGE_BYTES
 from kvstore.node import node, ticker, watching
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ def turned(knobs: Knobs) -> Iterator[None]:
         (watching, "PROGRESS_STEP", min(watching.PROGRESS_STEP, _power_below(knobs))),
         (transfer, "CHUNK_ROWS_MAX", knobs.chunk_rows),
         (writes, "RETRIED_OPERATIONS_MAX", knobs.retried),
-        (scrub, "SLOT_COST_BYTES", STRETCH_BYTES),
-        (scrub, "BURST_BYTES", STRETCH_BYTES // 2),
+        (scrub, "SLOT_COST_BYTES", RANGE_BYTES),
+        (scrub, "BURST_BYTES", RANGE_BYTES // 2),
     ]
     if not knobs.long_logs:
         values.append((retention.Retention, "may_be_long", lambda *_: False))

@@ -180,7 +180,7 @@ class LongLogs(World):
         done = [op for op in self.history if isinstance(op.result, Done | Number)]
         answers = []
         for _ in range(10):
-            out = table.take()
+            out = table.take_outputs()
             answers += out.answers
             table.receive(node.me, out.after_fsync[node.me])
             if table.leader_of(SLOT) == node.me:
@@ -256,7 +256,7 @@ def walk_with_long_logs(seed: int) -> LongLogs:
         (transfer, "CHUNK_BYTES", rng.choice((1, 1_000))),
         (transfer, "PAGE_BYTES", rng.choice((100, 1_000_000))),
         (difference, "DIFFERENCE_BYTES_MAX", rng.choice((2_000, PLENTY, PLENTY))),
-        (digest, "STRETCH_BYTES", rng.choice((300, 65_536))),
+        (digest, "RANGE_BYTES", rng.choice((300, 65_536))),
     ]
     with ExitStack() as stack:
         for module, name, value in sizes:

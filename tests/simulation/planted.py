@@ -67,7 +67,7 @@ def flight_not_judged(patch: pytest.MonkeyPatch) -> None:
 
 def ack_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """R2: a replica acknowledges operations that are only in its memory."""
-    take = SlotTable.take
+    take = SlotTable.take_outputs
 
     def bad(table: SlotTable) -> Outputs:
         out = take(table)
@@ -77,7 +77,7 @@ def ack_before_fsync(patch: pytest.MonkeyPatch) -> None:
                 messages[:] = [m for m in messages if not isinstance(m, Ack | Acks)]
         return out
 
-    patch.setattr(SlotTable, "take", bad)
+    patch.setattr(SlotTable, "take_outputs", bad)
 
 
 def accept_gap(patch: pytest.MonkeyPatch) -> None:
@@ -226,7 +226,7 @@ def transfer_merges_logs(patch: pytest.MonkeyPatch) -> None:
 
 def self_before_fsync(patch: pytest.MonkeyPatch) -> None:
     """R2: the primary counts itself for operations that are only in its memory."""
-    take = SlotTable.take
+    take = SlotTable.take_outputs
 
     def bad(table: SlotTable) -> Outputs:
         ctx = table._ctx
@@ -239,7 +239,7 @@ def self_before_fsync(patch: pytest.MonkeyPatch) -> None:
             del out.after_fsync[ctx.me]
         return out
 
-    patch.setattr(SlotTable, "take", bad)
+    patch.setattr(SlotTable, "take_outputs", bad)
 
 
 def accept_not_established(patch: pytest.MonkeyPatch) -> None:
@@ -256,7 +256,7 @@ def accept_not_established(patch: pytest.MonkeyPatch) -> None:
 
 def ballot_reused(patch: pytest.MonkeyPatch) -> None:
     """R9: a candidate asks before its own promise is durable, and may choose the ballot again."""
-    take = SlotTable.take
+    take = SlotTable.take_outputs
 
     def bad(table: SlotTable) -> Outputs:
         out = take(table)
@@ -265,7 +265,7 @@ def ballot_reused(patch: pytest.MonkeyPatch) -> None:
             messages[:] = [m for m in messages if not isinstance(m, Prepare)]
         return out
 
-    patch.setattr(SlotTable, "take", bad)
+    patch.setattr(SlotTable, "take_outputs", bad)
 
 
 def read_uncommitted(patch: pytest.MonkeyPatch) -> None:
@@ -344,7 +344,7 @@ def answers_before_commit(patch: pytest.MonkeyPatch) -> None:
         del role.waiting[before:]
         return refused
 
-    take = SlotTable.take
+    take = SlotTable.take_outputs
 
     def take_early(table: SlotTable) -> Outputs:
         out = take(table)
@@ -353,7 +353,7 @@ def answers_before_commit(patch: pytest.MonkeyPatch) -> None:
         return out
 
     patch.setattr("kvstore.cluster.slot_table.write", bad)
-    patch.setattr(SlotTable, "take", take_early)
+    patch.setattr(SlotTable, "take_outputs", take_early)
 
 
 _EARLY: list[tuple[Any, Any]] = []

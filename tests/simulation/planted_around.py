@@ -155,7 +155,7 @@ def moves_forgotten(patch: pytest.MonkeyPatch) -> None:
         return None
 
     patch.setattr(moves.Moves, "on_leading", led)
-    patch.setattr(moves.Moves, "_look_at", look)
+    patch.setattr(moves.Moves, "_check_slot", look)
 
 
 # -- nodes that die and return ----------------------------------------------------------------

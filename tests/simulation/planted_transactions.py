@@ -244,10 +244,10 @@ def home_not_checked_again(patch):
 def decision_skips_rule_5(patch):
     """R25: the home looks up the operation id only before it asks the participants."""
 
-    @wrap(patch, Coordinator, "_is_settled")
-    def _(is_settled, self, home, call, own):
+    @wrap(patch, Coordinator, "_answer_or_hold")
+    def _(answer_or_hold, self, home, call, own):
         is_deciding = any(each.call is call for each in home.open.values())
-        return not is_deciding and is_settled(self, home, call, own)
+        return not is_deciding and answer_or_hold(self, home, call, own)
 
 
 @plant
@@ -279,7 +279,7 @@ def finish_before_commit(patch):
 def deposed_home_aborts(patch):
     """R26: a home that steps down aborts the coordinations whose decisions are in flight."""
 
-    @wrap(patch, SlotTable, "take")
+    @wrap(patch, SlotTable, "take_outputs")
     def _(take, self):
         decisions = self.transactions.decisions
         for each in [e for e in decisions.uncommitted if e.home.slot.role is not e.home.primary]:

@@ -113,7 +113,7 @@ def never_copy(patch: pytest.MonkeyPatch) -> None:
     def bad(scrub: Any, slot: Slot) -> None:
         return None
 
-    patch.setattr("kvstore.cluster.scheduling.scrub.Scrub._give_up", bad)
+    patch.setattr("kvstore.cluster.scheduling.scrub.Scrub._mark_damaged", bad)
 
 
 @pytest.mark.parametrize("plant", [serve_what_rots, never_compare, never_copy])

@@ -104,7 +104,7 @@ class SimNode:
         return self._rows
 
     def end_tick(self) -> None:
-        out = self.table.take()
+        out = self.table.take_outputs()
         self.show()
         self.world.witness.hear(self.life, out.send)
         for peer, messages in out.send.items():

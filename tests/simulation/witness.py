@@ -21,7 +21,7 @@ from kvstore.cluster.ballot import NO_BALLOT, NO_POSITION, Position
 from kvstore.cluster.records import unpack_version
 from kvstore.cluster.replication.key_log import decode_entry
 from kvstore.cluster.replication.messages import Ack, Acks, Prepare, Promise
-from kvstore.cluster.replication.reconfigure import is_settled
+from kvstore.cluster.replication.reconfigure import is_config_committed
 from kvstore.cluster.replication.slot import Primary, Slot, decode_row, encode_row
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
@@ -163,7 +163,7 @@ class Witness:
         newest, ballot = self._newest.get(number, (0, NO_BALLOT))
         if role.ballot > ballot and role.committed < newest:
             raise Violation(f"slot {number}: {me} leads without {newest}, which had committed")
-        if role.ballot >= ballot and is_settled(role):
+        if role.ballot >= ballot and is_config_committed(role):
             self._members[number] = slot.config.members
         if role.committed > newest:
             self._newest[number] = (role.committed, role.ballot)

@@ -125,7 +125,7 @@ class Node:
         self.engine.sync()
 
     def end_tick(self) -> None:
-        out = self.table.take()
+        out = self.table.take_outputs()
         batch = self.store.finish_batch()
         if len(batch):
             self.engine.write(batch)

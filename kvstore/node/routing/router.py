@@ -277,7 +277,7 @@ class Router:
         ops = pending.request.ops
         reads = self._table.reads
         left = pending.left
-        begin_bytes = reads.taken_bytes
+        begin_bytes = reads.result_bytes
         written_bytes = 0
         work_bytes_max = reads.work_bytes + SLICE_BYTES
         if not left:
@@ -292,7 +292,7 @@ class Router:
             index = left[0]
             op = ops[index]
             ticket = pending, index
-            read_bytes = reads.taken_bytes - begin_bytes
+            read_bytes = reads.result_bytes - begin_bytes
             if isinstance(op, Get | Scan):
                 size = 0
                 if pending.read_bytes + read_bytes > ANSWER_BYTES_MAX:
@@ -312,7 +312,7 @@ class Router:
                 if self._writes_content_first(ticket, op):
                     continue
             self._route((ticket,))
-        pending.read_bytes += reads.taken_bytes - begin_bytes
+        pending.read_bytes += reads.result_bytes - begin_bytes
         return not left and pending.next >= len(ops)
 
     def _writes_content_first(self, ticket: Ticket, op: Operation) -> bool:

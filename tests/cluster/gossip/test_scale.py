@@ -63,7 +63,7 @@ def test_each_member_is_probed_once_a_round_while_others_join_and_leave() -> Non
 def take_updates(
     broadcasts: Broadcasts, count: int, sends_max: int = 4
 ) -> list[tuple[int, MemberState]]:
-    return [(news.node, news.state) for news in broadcasts.take(count, sends_max=sends_max)]
+    return [(news.node, news.state) for news in broadcasts.select(count, sends_max=sends_max)]
 
 
 def test_the_least_often_sent_update_goes_first_then_the_newest() -> None:

@@ -112,7 +112,7 @@ def test_a_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
     swim = make_swim(2, 3)
     swim.on_message(3, Ping(1, [MemberUpdate(2, 0, SUSPECT, 9)]), 0)
     for _ in range(100):  # long after the update was sent often enough
-        swim._news(3)
+        swim._piggyback(3)
     [(_, ack)] = swim.on_message(2, Ping(2, []), 1)
     assert MemberUpdate(2, 0, SUSPECT, 9) in ack.updates
 
@@ -121,7 +121,7 @@ def test_an_answer_corrects_a_refuted_accusation() -> None:
     swim = make_swim(2, 3)
     swim.on_message(3, Ping(1, [MemberUpdate(2, 1, ALIVE)]), 0)
     for _ in range(100):
-        swim._news(3)
+        swim._piggyback(3)
     [(_, ack)] = swim.on_message(3, Ping(2, [MemberUpdate(2, 0, SUSPECT, 9)]), 1)
     assert MemberUpdate(2, 1, ALIVE) in ack.updates
 
@@ -130,7 +130,7 @@ def test_every_message_names_the_member_that_is_declared_dead_next() -> None:
     swim = make_swim(*range(2, 40))
 
     def named() -> int:
-        return sum(any(update.node == 7 for update in swim._news(3)) for _ in range(60))
+        return sum(any(update.node == 7 for update in swim._piggyback(3)) for _ in range(60))
 
     swim.on_message(3, Ping(1, [MemberUpdate(n, 0, SUSPECT, 3) for n in (7, 8)]), 0)
     swim.tick(1)

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.cluster.placement.assign import LOAD_MAX, PARTINGS, PARTNERS_MAX
+from kvstore.cluster.placement.assign import LOAD_MAX, PARTNERS_MAX, SEPARATION_MOVES_PER_SLOT
 from kvstore.cluster.placement.shares import fill, primary_shares, replica_shares
 from kvstore.cluster.topology.changes import (
     Away,
@@ -384,7 +384,7 @@ def test_nodes_with_many_partners_part_as_nodes_come_and_go() -> None:
         topology = apply_change(joined, Remove(f"n{number - 30}", force=True))
         check(topology)
     assert max(partners(topology).values()) <= 2 * PARTNERS_MAX
-    assert moved <= 1.1 * (3 * slots / count + PARTINGS * slots)
+    assert moved <= 1.1 * (3 * slots / count + SEPARATION_MOVES_PER_SLOT * slots)
 
 
 @pytest.mark.long
@@ -468,13 +468,13 @@ def test_two_nodes_on_one_seat_are_refused() -> None:
 def test_fill_shares_out_all_it_can_at_one_level(
     vessels: list[tuple[float, float]], total: float
 ) -> None:
-    weights, brims = [weight for weight, _ in vessels], [brim for _, brim in vessels]
-    shares = fill(weights, brims, total)
-    assert sum(shares) == pytest.approx(min(total, sum(brims)))
-    assert all(0 <= share <= brim for share, brim in zip(shares, brims, strict=True))
+    weights, capacities = [weight for weight, _ in vessels], [brim for _, brim in vessels]
+    shares = fill(weights, capacities, total)
+    assert sum(shares) == pytest.approx(min(total, sum(capacities)))
+    assert all(0 <= share <= brim for share, brim in zip(shares, capacities, strict=True))
     levels = sorted(
         share / weight
-        for share, weight, brim in zip(shares, weights, brims, strict=True)
+        for share, weight, brim in zip(shares, weights, capacities, strict=True)
         if share < brim
     )
     assert all(high == pytest.approx(low, abs=1e-6) for low, high in pairwise(levels))

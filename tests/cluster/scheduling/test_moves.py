@@ -410,7 +410,7 @@ FOR_LONG = 1 << 40
 def test_fewer_slots_move_at_once_while_users_send_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(waves, "PLACES_BESIDE_USERS", 2)
+    monkeypatch.setattr(waves, "SLOTS_UNDER_LOAD_MAX", 2)
     c, table = cluster_with_pending_moves()
     table.in_flight_max = 32
     table.note_user_request(FOR_LONG)
@@ -445,7 +445,7 @@ def test_waves_have_rests_between_them_while_users_send_requests(
 
 def test_a_late_tick_looks_at_a_part_of_the_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(moves, "WALK_PART_MAX", 2)
-    monkeypatch.setattr(moves, "FIRST_LOOK", 0)
+    monkeypatch.setattr(moves, "FIRST_CHECK_SLOTS", 0)
     c, table = cluster_with_pending_moves()
     looks = 0
     while not table.is_surveyed:

@@ -36,7 +36,7 @@ from kvstore.cluster.replication.messages import (
 )
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.scheduling import scrub
-from kvstore.cluster.scheduling.digest import STRETCH_BYTES, RangeDigest, judge
+from kvstore.cluster.scheduling.digest import RANGE_BYTES, RangeDigest, judge
 from kvstore.cluster.scheduling.scrub import NOBODY, RECHECK_MS
 from kvstore.storage import keyspace
 from kvstore.storage.engine import Table
@@ -51,8 +51,8 @@ if TYPE_CHECKING:
 def _soon(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Compare several times a second what is normally compared once an hour."""
     if "pace" not in request.node.name:
-        monkeypatch.setattr(scrub, "SLOT_COST_BYTES", STRETCH_BYTES)
-        monkeypatch.setattr(scrub, "BURST_BYTES", STRETCH_BYTES)
+        monkeypatch.setattr(scrub, "SLOT_COST_BYTES", RANGE_BYTES)
+        monkeypatch.setattr(scrub, "BURST_BYTES", RANGE_BYTES)
 
 
 STALE = encode_record(pack_version(Ballot(1, 1), 1), msgpack.packb("old"))

@@ -7,7 +7,7 @@ from kvstore.cluster.scheduling.waves import UNIT_MS_MAX, Waves
 
 def test_time_spent_waiting_for_the_throttle_counts_as_rest() -> None:
     waves = Waves()
-    waves.give_way(1 << 40)
+    waves.slow_down(1 << 40)
     assert waves.begin(1_000)
     for _ in range(10):
         waves.count_move(copies=1)
@@ -22,7 +22,7 @@ def test_time_spent_waiting_for_the_throttle_counts_as_rest() -> None:
 
 def test_a_wave_of_slots_that_lack_a_copy_begins_without_a_rest() -> None:
     waves = Waves()
-    waves.give_way(1 << 40)
+    waves.slow_down(1 << 40)
     assert waves.begin(1_000)
     waves.count_move(copies=1)
     assert not waves.begin(1_100)
