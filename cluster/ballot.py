@@ -57,7 +57,7 @@ def shared_ballot(ballot: Ballot) -> Ballot:
     return ballot
 
 
-NO_BALLOT = Ballot(0, 0)
+NO_BALLOT = Ballot(round=0, node=0)
 """Lower than every ballot that a node can choose, because rounds start at 1."""
 
 NO_POSITION = Position(NO_BALLOT, 0)

@@ -56,8 +56,8 @@ AWAY_AFTER_S_DEFAULT = 600
 machine, take less time, and a second failure in that time is unlikely."""
 
 AWAY_AFTER_S_MAX = 30 * 86_400
-"""Maximum time that a dead node keeps its slots: a month. For a longer time, switch the replacement
-of nodes off."""
+"""Maximum setting for the time that a dead node keeps its slots: a month. For a longer time, switch
+the replacement of nodes off."""
 
 ADDRESS_BYTES_MAX = 262
 """Maximum size of ``host:port``: a DNS name of 253 characters, the brackets of an IPv6 address, a
@@ -88,15 +88,17 @@ TRANSACTION_BYTES_MAX = 1_048_576
 record may have to hold all of them."""
 
 INTENTS_MAX = 16_384
-"""Maximum number of intents in the slots that one node leads. Intents are kept in memory and have
-timers."""
+"""Number of intents in the slots that one node leads at which the node refuses new ones. Intents
+are kept in memory and have timers. A takeover loads the intents of its slot even above this
+limit."""
 
 INTENTS_BYTES_MAX = 16 * 1_048_576
-"""Maximum total size of the intents in the slots that one node leads. A full disk must still store
-their writes, using its reserve."""
+"""Limit on the total size of the intents in the slots that one node leads, checked for each new
+intent. A full disk must still store their writes, using its reserve."""
 
 LOCK_WAIT_MS_MAX = 1_000
-"""How long a call waits for a lock. Locks last for a few fsyncs, unless their home has failed."""
+"""Maximum time that a call waits for a lock. No call waits for a lock that is older than this.
+Locks last for a few fsyncs, unless the slot that coordinates their transaction has failed."""
 
 PAUSE_MS_MAX = 1_000
 """How long a paused read may delay the writers of its keys (rule 29)."""
@@ -106,12 +108,12 @@ SCAN_PAGE_KEYS_MAX = 10_000
 (rule 6)."""
 
 SCAN_PAGE_BYTES_MAX = 4 * 1_048_576
-"""Maximum size of the keys and records that are read for a page of a scan. A full page has ``more``
-set (`replication.scan`)."""
+"""Size of the keys and records at which a page of a scan ends; its last record may exceed this. A
+full page has ``more`` set (`replication.scan`)."""
 
 CONNECTION_REQUESTS_IN_FLIGHT_MAX = 1_024
-"""Maximum number of unanswered requests on a client connection. Above it, the node stops reading
-from the connection."""
+"""Number of unanswered requests on a client connection at which the node stops reading from the
+connection."""
 
 CONNECTION_UNSENT_BYTES_MAX = 4 * FRAME_BYTES_MAX
 """Maximum size of the answers that a client has not read yet. Above it, the node closes the
@@ -123,12 +125,13 @@ until the buffer is nearly empty. Then rule 11 brings the peer up to date, becau
 keep the Accepts that it has sent."""
 
 SLOT_OPERATIONS_IN_FLIGHT_MAX = 16_384
-"""Maximum number of uncommitted operations of a slot at its primary. Further operations are refused
-as overload."""
+"""Number of uncommitted writes in a slot at which its primary refuses further client writes and
+intents as overload. The primary's own operations, such as deletes of expired keys, are not
+refused."""
 
 EXPIRY_TICK_KEYS_MAX = 128
-"""Maximum number of expired keys that one operation deletes. It is also the work budget of one step
-of `scheduling.expiry` on a node without writes, counted in small keys.
+"""Maximum number of expired keys that a page of a scan, or one operation of `scheduling.expiry`,
+deletes. It is also the work budget of one expiry step on a node without writes, in small keys.
 
 While many keys are due, all nodes run one step after another, and each message of a request waits
 behind a few steps. So a step must be short: with 512 keys, gets took five times as long."""
@@ -137,22 +140,24 @@ EXPIRY_EXTRA_KEYS_MAX = 128 * EXPIRY_TICK_KEYS_MAX
 """Maximum extra work budget, in small keys, that an expiry step gets for recent writes."""
 
 EXPIRY_SLOT_KEYS_MIN = 8
-"""Minimum work, in small keys, that expiry charges for a slot: the cost of its index lookup and its
-operation."""
+"""Minimum work, in small keys, that expiry charges for a slot with due keys: the cost of its index
+lookup and its operation."""
 
 KEY_LOG_ENTRIES_MAX = 256
-"""Number of entries that a short key log keeps, and the minimum for a long log (rule 20)."""
+"""A minimum, despite its name: no key log is trimmed to fewer entries than this (rule 20). A short
+log holds up to `key_log.KEY_LOG_EVICTION_STEP` entries more, and a long log many more."""
 
 RETRIED_OPERATIONS_MAX = 1_024
 """Maximum number of retried operation ids remembered for each slot and ballot. At the limit, the
 primary takes a new ballot (rule 5)."""
 
 MOVES_IN_FLIGHT_MAX = 128
-"""Maximum number of slots that a node moves at once: enough to share round trips and fsyncs."""
+"""Maximum number of slots that a node moves at once as their primary: enough to share round trips
+and fsyncs. Moves that wait for an unreachable or full node do not count."""
 
 COPIES_IN_FLIGHT_MAX = 512
-"""Maximum number of slots that a node receives at once. Further senders are asked to retry
-later."""
+"""Maximum number of slots that a node receives at once as a new member. The senders of further
+slots get no answer, and retry later."""
 
 COPIES_PER_SECOND_BYTES_DEFAULT = 32 * 1_048_576
 """Default rate at which a node sends copies to learners. It leaves most of a gigabit link to other
@@ -189,13 +194,14 @@ NODE_ID_BITS = 48
 """Size of a member id. It fits into a double, so JSON and JavaScript keep all of its digits."""
 
 NODE_WEIGHT_DEFAULT = 1.0
-"""A node's share of the slots relative to other nodes."""
+"""Default weight of a node: its share of the slots relative to other nodes."""
 
 NODE_WEIGHT_MIN = 0.001
-"""A node with less than a thousandth of the default would get no slots at all."""
+"""Minimum weight of a node. With less than a thousandth of the default, it would get no slots."""
 
 NODE_WEIGHT_MAX = 1_000.0
-"""Weights that differ by more than a factor of a million are a mistaken unit."""
+"""Maximum weight of a node. If weights differ by more than a factor of a million, the operator has
+probably mistaken the unit."""
 
 SYSTEM_SLOT_VOTERS_MAX = 5
 """Maximum number of copies of the topology document (rule 17). It survives the loss of two, however
@@ -229,7 +235,7 @@ assert (
 assert HTTP_BATCH_BYTES_MAX > VALUE_BYTES_MAX + KEY_BYTES_MAX
 assert TOPOLOGY_BYTES_MAX < FRAME_BYTES_MAX
 assert FRAME_BYTES_MAX < 2**32, "a frame's length prefix has four bytes"
-assert min(CONNECTION_UNSENT_BYTES_MAX, PEER_UNSENT_BYTES_MAX) >= FRAME_BYTES_MAX, "one must fit"
+assert min(CONNECTION_UNSENT_BYTES_MAX, PEER_UNSENT_BYTES_MAX) >= FRAME_BYTES_MAX, "a frame fits"
 assert HANDSHAKE_BYTES_MAX < FRAME_BYTES_MAX
 assert 3 * NAME_BYTES_MAX + 2 * ADDRESS_BYTES_MAX < HANDSHAKE_BYTES_MAX
 
@@ -238,7 +244,7 @@ assert TRANSACTION_KEYS_MAX <= ATOMIC_WRITES_MAX <= REQUEST_OPERATIONS_MAX
 assert TRANSACTION_KEYS_MAX <= INTENTS_MAX
 assert min(INTENTS_BYTES_MAX, SCAN_PAGE_BYTES_MAX) >= 2 * TRANSACTION_BYTES_MAX
 assert SCAN_PAGE_KEYS_MAX <= REQUEST_OPERATIONS_MAX, "a page's keys can be asked for in one request"
-assert 2 * EXPIRY_TICK_KEYS_MAX <= ATOMIC_WRITES_MAX, "one operation deletes a scan's"
+assert 2 * EXPIRY_TICK_KEYS_MAX <= ATOMIC_WRITES_MAX, "expired keys fit into one operation"
 assert REQUEST_OPERATIONS_MAX <= SLOT_OPERATIONS_IN_FLIGHT_MAX
 
 # Percent-encoding trebles a key.

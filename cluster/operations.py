@@ -361,7 +361,9 @@ ENABLING = "enabling"
 """A `Failed.reason`: the cluster is still enabling transactions across slots (rule 31)."""
 
 NO_MEMBER = Failed(
-    Code.UNAVAILABLE, "this node is not a member of the cluster any more; ask another node", 200
+    Code.UNAVAILABLE,
+    "this node is not a member of the cluster any more; ask another node",
+    retry_after_ms=200,
 )
 """The answer of a node that has left. Clients compare with it, so it must not change."""
 

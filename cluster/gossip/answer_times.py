@@ -29,7 +29,7 @@ class AnswerTimes:
     """An estimate of the round-trip time, measured with this node's own pings.
 
     Args:
-        probe_timeout_ms: The answer time that the settings allow; enough within a data centre.
+        probe_timeout_ms: The configured timeout of a ping; enough within a data centre.
     """
 
     def __init__(self, probe_timeout_ms: int) -> None:

@@ -67,6 +67,7 @@ class Broadcasts:
     def select(self, count: int, *, sends_max: int) -> list[MemberUpdate]:
         """Choose up to ``count`` updates for one message: least often sent first, then newest.
 
+        Each chosen update counts as sent once more, and is removed after ``sends_max`` sends.
         O(count + sends_max), however many updates wait.
         """
         if not self._sends:

@@ -356,7 +356,8 @@ class Swim:
         elif member.loses_to(update):
             self._apply_update(update, now_ms)
         elif (
-            update.state is MemberState.SUSPECT is member.state
+            update.state is MemberState.SUSPECT
+            and member.state is MemberState.SUSPECT
             and update.incarnation == member.incarnation
         ):
             self._confirm(update.node, update.accuser)

@@ -338,7 +338,9 @@ class _Owners:
             giver = max(offers, key=self._fullness)
             if not offers[giver] or self.loads[giver] <= self.floors[giver]:
                 del offers[giver]
-            elif taker not in self.rows[slot := offers[giver].pop()]:
+                continue
+            slot = offers[giver].pop()
+            if taker not in self.rows[slot]:
                 self._move(slot, giver, taker)
 
     def relieve(self) -> None:
@@ -407,7 +409,8 @@ class _Owners:
             for _, one, other in sorted(pairs):
                 if len(self.partners[one]) > self.most:
                     for slot in [slot for slot in self.slots[one] if slot in self.slots[other]]:
-                        left -= left > 0 and self._replace(slot, one, other)
+                        if left > 0 and self._replace(slot, one, other):
+                            left -= 1
 
     def _replace(self, slot: int, *givers: Seat) -> bool:
         """Move one copy of ``slot`` away from one of the nodes ``givers``; return whether it moved.
@@ -426,7 +429,8 @@ class _Owners:
                     if shared > now and self.loads[taker] < self.limits[taker] and taker != giver:
                         found.append((shared - now, -self._fullness(taker), giver, taker))
         if found:
-            self._move(slot, *max(found)[2:])
+            *_, giver, taker = max(found)
+            self._move(slot, giver, taker)
         return bool(found)
 
 
@@ -499,8 +503,9 @@ class _Primaries:
                 steps: list[tuple[int, Seat]] = []
                 at: Seat | None = seat
                 while at is not None and (step := reached_from[at]) is not None:
-                    steps.append((step[0], at))
-                    at = step[1]
+                    slot, previous = step
+                    steps.append((slot, at))
+                    at = previous
                 return steps
             for heir, slots in self.heirs[seat].items():
                 if slots and heir not in reached_from:

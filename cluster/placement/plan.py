@@ -88,11 +88,13 @@ def plan(before: Sequence[tuple[NodeId, ...]], after: Sequence[tuple[NodeId, ...
         held_after.update(new)
         led_before[old[0]] += 1
         led_after[new[0]] += 1
-        slots += old != new
+        if old != new:
+            slots += 1
         new_owners = [node for node in new if node not in old]
         receives.update(new_owners)
         sends[old[0]] += len(new_owners)
-        changes[old[0]] += set(old) != set(new)
+        if set(old) != set(new):
+            changes[old[0]] += 1
     shares = [
         Share(
             node,

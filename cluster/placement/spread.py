@@ -103,8 +103,10 @@ def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
     for index, zone in enumerate(zones):
         least = most = min(base, len(zone))
         if index in crowding:
-            least += crowding[index] < crowding_max
-            most += crowding[index] <= crowding_max
+            if crowding[index] < crowding_max:
+                least += 1
+            if crowding[index] <= crowding_max:
+                most += 1
         groups.append(Group(zone, least, most, _machines(machines[index], most)))
     return groups
 

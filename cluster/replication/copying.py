@@ -86,7 +86,7 @@ def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
         _measure_page(slot, copy, chunk, size, ctx)
     elif not (is_next and has_records):
         return chunk.after == copy.after or chunk.head is not None
-    elif ctx.disks.has_room(size if copy.fits or not chunk.more else copy.stored_bytes + 2 * size):
+    elif ctx.disks.has_room(_required_free_bytes(copy, chunk, size)):
         ctx.store.fill(copy.content.prefix, chunk.changes, ())
         _note_stored(copy, size, ctx)
         if chunk.more:
@@ -98,6 +98,14 @@ def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
         copy.counted_bytes = 0
         _measure_page(slot, copy, chunk, size, ctx)
     return True
+
+
+def _required_free_bytes(copy: Copy, chunk: Chunk, size: int) -> int:
+    """Return the spare disk space that is required to store a page of ``size`` bytes."""
+    if copy.fits or not chunk.more:
+        return size
+    # The total size is unknown, so as much must stay free as the copy has used with this page.
+    return copy.stored_bytes + 2 * size
 
 
 def _note_stored(copy: Copy, size: int, ctx: Context) -> None:
@@ -140,10 +148,10 @@ def _may_replace_content(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context)
         return candidate.ballot == chunk.ballot
     if chunk.ballot.node != sender:
         return False
-    stands = slot.position if slot.holds_state else slot.left_at
+    position = slot.position if slot.holds_state else slot.left_at
     target = Position(chunk.ballot, chunk.at)
     # R11: never backwards; R15: above the stub; R18: the same position, but undamaged
-    return target > stands or (slot.damaged and target == stands)
+    return target > position or (slot.damaged and target == position)
 
 
 def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Context) -> Copy:

@@ -172,8 +172,9 @@ def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
     if disks.has_room(size + sum(differences[number].disk_bytes for number in others)):
         return True
     is_oldest = next(iter(differences)) == slot.number
-    for number in others if is_oldest else ():
-        del differences[number]
+    if is_oldest:
+        for number in others:
+            del differences[number]
     return is_oldest
 
 

@@ -75,7 +75,10 @@ class IdIndex:
         pattern = (code & _HASH_MASK).to_bytes(_HASH_BYTES)
         at = -1
         while (at := bucket.find(pattern, at + 1)) >= 0:
-            if at % _ROW.size or (sequence := _ROW.unpack_from(bucket, at)[1]) < slot.log_begin:
+            if at % _ROW.size:  # these bytes are not the hash at the start of a row
+                continue
+            _, sequence = _ROW.unpack_from(bucket, at)
+            if sequence < slot.log_begin:
                 continue
             entry = decode_entry(store.log_entries(slot.prefix, sequence - 1, 1)[0][1])
             if (entry.client, entry.number) == wanted:

@@ -172,7 +172,9 @@ def common_sequence(source: Outline, receiver: Outline) -> int | None:
     others = _spans(receiver)
     best = 0 if source.begin == receiver.begin == 1 else None
     for ballot in ours.keys() & others.keys():
-        last = min(ours[ballot][1], others[ballot][1])
-        if last >= max(ours[ballot][0], others[ballot][0]) and (best is None or last > best):
+        our_first, our_last = ours[ballot]
+        their_first, their_last = others[ballot]
+        last = min(our_last, their_last)
+        if last >= max(our_first, their_first) and (best is None or last > best):
             best = last
     return source.begin - 1 if best is not None and receiver.begin > source.begin else best

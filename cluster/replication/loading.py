@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.transaction_records import Decision
 
 PAGE_ROWS = 256
+"""Number of transaction records that are read from the store at once."""
 
 
 def load(slot: Slot, primary: Primary, ctx: Context) -> None:

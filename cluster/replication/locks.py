@@ -196,7 +196,8 @@ class SlotLocks:
 
     def blocks_write(self, op: Write) -> Obstacle | None:
         """Return a lock that blocks this write or one of its conditions, if there is one."""
-        for write in op.writes if isinstance(op, Atomic) else (op,):
+        writes = op.writes if isinstance(op, Atomic) else (op,)
+        for write in writes:
             key = write.key
             if key in self.shared and type(write) is not Check:
                 return Obstacle(key, self.shared[key][0])
@@ -206,7 +207,8 @@ class SlotLocks:
 
     def _paused(self, op: Write) -> Obstacle | None:
         for paused in self.pauses.values():
-            for write in op.writes if isinstance(op, Atomic) else (op,):
+            writes = op.writes if isinstance(op, Atomic) else (op,)
+            for write in writes:
                 if write.key in paused.keys and type(write) is not Check:
                     return Obstacle(write.key, None)
         return None

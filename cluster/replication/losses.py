@@ -56,9 +56,9 @@ def losses(
         enough = [name for name in groups if is_quorum(members - groups[name], config)]
         for name in groups.keys() - enough:
             found[name,] += slots
-        for pair in combinations(sorted(enough), 2):
-            if not is_quorum(members - groups[pair[0]] - groups[pair[1]], config):
-                found[pair] += slots
+        for first, second in combinations(sorted(enough), 2):
+            if not is_quorum(members - groups[first] - groups[second], config):
+                found[first, second] += slots
     return found
 
 

@@ -450,7 +450,7 @@ def in_columns(messages: list[SlotMessage]) -> list[SlotMessage]:
     """Merge several `Ack` messages into one `Acks`; return any other list of messages unchanged."""
     if len(messages) == 1 or {*map(type, messages)} != {Ack}:
         return messages
-    acks = Acks([], [], [])
+    acks = Acks(slots=[], rounds=[], sequences=[])
     for ack in messages:  # faster than three calls of `map`
         acks.slots.append(ack.slot)  # type: ignore[union-attr]
         acks.rounds.append(ack.ballot.round)  # type: ignore[union-attr]

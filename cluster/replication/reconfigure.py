@@ -92,7 +92,7 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
 def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None:
     """Propose ``step`` as the slot's config; it takes effect when applied, before commit (R14)."""
     assert is_config_committed(primary), "one change at a time"
-    propose(slot, primary, 0, 0, [], None, ctx, step)
+    propose(slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx, config=step)
     assert slot.config == step
 
 

@@ -54,8 +54,15 @@ def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> No
 
 def promise_of(slot: Slot) -> Promise:
     """Build the `Promise` that reports this replica's promised ballot and its state."""
-    held = slot.position, slot.config, slot.runs, slot.damaged, slot.long_begin
-    return Promise(slot.number, slot.promised, *held)
+    return Promise(
+        slot=slot.number,
+        ballot=slot.promised,
+        position=slot.position,
+        config=slot.config,
+        runs=slot.runs,
+        damaged=slot.damaged,
+        long_begin=slot.long_begin,
+    )
 
 
 def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context) -> None:

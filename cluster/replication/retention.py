@@ -37,6 +37,7 @@ BUDGET_BYTES_DEFAULT = 256 * 1_048_576
 """Default disk budget for the key logs of a node: about four million entries of one key each."""
 
 SMALL_BUDGET_BYTES = 4 * 1_048_576
+"""Lower bound of the default budget, for nodes with a small disk reserve."""
 
 MINUTES_DEFAULT = 10
 """Default time for which key-log entries are kept. After that time, other nodes take over the slots

@@ -116,8 +116,14 @@ class Disks:
 
     def learn(self, node: NodeId, space: Space) -> None:
         """Record the disk state that a node has reported."""
-        (self.full.add if space.full else self.full.discard)(node)
-        (self.without_reserve.add if space.reserve_used else self.without_reserve.discard)(node)
+        if space.full:
+            self.full.add(node)
+        else:
+            self.full.discard(node)
+        if space.reserve_used:
+            self.without_reserve.add(node)
+        else:
+            self.without_reserve.discard(node)
 
     def forget(self, node: NodeId) -> None:
         """Forget that a peer was full. It reports again when it returns."""

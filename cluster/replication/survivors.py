@@ -128,12 +128,12 @@ def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
     step_down(slot, ctx)
     ctx.store.drop_log(slot.prefix, slot.log_begin, slot.sequence + 1)
     slot.sequence = max(order.era * ERA_SEQUENCES, slot.sequence + 1)
-    entry = encode_entry(LogEntry(ballot.round, ballot.node, 0, 0, []))
+    entry = encode_entry(LogEntry(ballot.round, ballot.node, client=0, number=0, keys=[]))
     ctx.store.apply(slot.prefix, slot.sequence, entry, ())
     slot.holds_state = True
     slot.copy = None
     slot.promised = slot.established = ballot
     slot.config = shared(SlotConfig((order.members,)))
     slot.runs = ((ballot, slot.sequence),)
-    slot.long_begin = 0  # R20: it has nothing older
+    slot.long_begin = 0  # R20: the log has no older entries
     slot.save(ctx)

@@ -130,8 +130,16 @@ def content_for(
         size += len(raw) + _add_records(slot, decode_entry(raw).keys, records, ctx)
     if size > MESSAGE_BYTES_MAX:
         return None
-    state = slot.position, slot.config, slot.runs
-    return Content(common, *state, entries, [*records.items()], slot.long_begin, after)
+    return Content(
+        common=common,
+        position=slot.position,
+        config=slot.config,
+        runs=slot.runs,
+        entries=entries,
+        changes=[*records.items()],
+        long_begin=slot.long_begin,
+        after=after,
+    )
 
 
 def _add_records(
@@ -165,6 +173,8 @@ def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> 
 def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
     """Return whether this node may continue a state transfer to the peer (R9, R11).
 
+    A primary that may continue also records the time, so that it does not restart the transfer.
+
     The primary of ``ballot`` may send to the slot's members and learners. Any other replica may
     send only to the candidate of ``ballot``, and only until that replica promises a higher ballot.
     """
@@ -172,7 +182,8 @@ def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -
     if isinstance(primary, Primary) and primary.ballot == ballot:
         if peer not in slot.config.everyone:  # no longer a member or learner
             return False
-        primary.transfers[peer] = (primary.transfers.get(peer, (None, 0))[0], ctx.now_ms)
+        sent_for, _ = primary.transfers.get(peer, (None, 0))
+        primary.transfers[peer] = (sent_for, ctx.now_ms)
         return True
     is_whole = slot.holds_state and not slot.damaged  # R21
     return is_whole and slot.promised == ballot and ballot.node == peer
@@ -261,9 +272,10 @@ def on_gap(slot: Slot, sender: NodeId, gap: Gap, ctx: Context) -> None:
         primary.durable.pop(sender, None)  # R18: what it acknowledged is damaged
     if sender in ctx.disks.without_reserve:  # it would refuse the content
         return
-    last = primary.transfers.get(sender)
-    if last is not None and last[0] == gap.position and ctx.now_ms - last[1] < SEND_AGAIN_MS:
-        return
+    if sender in primary.transfers:
+        sent_for, sent_ms = primary.transfers[sender]
+        if sent_for == gap.position and ctx.now_ms - sent_ms < SEND_AGAIN_MS:
+            return
     primary.transfers[sender] = (gap.position, ctx.now_ms)
     if gap.position is None:
         send_first_chunk(slot, primary.ballot, sender, ctx)

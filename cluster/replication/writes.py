@@ -58,7 +58,9 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.slot import Call, Copy, Slot
     from kvstore.cluster.replication.slot_config import SlotConfig
 
-_OVERLOADED = Failed(Code.OVERLOADED, "too many operations are in flight in this slot", 50)
+_OVERLOADED = Failed(
+    Code.OVERLOADED, "too many operations are in flight in this slot", retry_after_ms=50
+)
 _UNKNOWN = Failed(
     Code.UNKNOWN,
     "this is a retry, and the slot's key log no longer reaches back to its first attempt",
@@ -163,7 +165,8 @@ def answer_or_hold(
     if call.retry and call.seen:  # without `seen`, every attempt is looked up anyway
         primary.retried_ids.add((call.client, call.number))
     if known is not None:
-        answer_when(slot, primary, known[0], call.ticket, known[1], ctx)
+        sequence, result = known
+        answer_when(slot, primary, sequence, call.ticket, result, ctx)
     return known is not None
 
 
@@ -184,7 +187,10 @@ def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool
 
     Returns False while the search has to wait for the index of operation ids to be built.
     """
-    if not slot.long_begin or is_recent(slot, above := _search_range(slot, call)[1]):
+    if not slot.long_begin:
+        return True
+    _, above = _search_range(slot, call)
+    if is_recent(slot, above):
         return True
     index = ctx.id_indexes.ask(slot, primary, above, ctx.now_ms, is_regular=not call.seen)
     if primary.held_calls:  # writes keep their order
@@ -211,7 +217,8 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
     if found is None and index is not None:
         found = index.find(slot, (call.client, call.number), ctx.store)
     if found is not None:
-        return found[0], logged_result(found[1], found[0])
+        sequence, entry = found
+        return sequence, logged_result(entry, sequence)
     if not call.seen or seen == above:
         return None  # nothing after `seen` was evicted, or the sender cannot keep `seen`
     if call.retry:
@@ -254,7 +261,8 @@ def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context
     """Delete expired keys in one operation that no client asked for (R7)."""
     if slot.number in ctx.locks:
         assert not any(map(ctx.locks[slot.number].is_locked, keys)), "R23: expiry is a write"
-    propose(slot, primary, 0, 0, [(key, None) for key in keys], None, ctx)
+    deletes: list[Change] = [(key, None) for key in keys]
+    propose(slot, primary, client=0, number=0, changes=deletes, result=None, ctx=ctx)
 
 
 def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> None:
@@ -263,7 +271,9 @@ def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> Non
     If ``long_begin`` is 0, the log is cut to its minimum length, and from then on keeps only recent
     entries.
     """
-    propose(slot, primary, 0, 0, [], None, ctx, None, long_begin)
+    propose(
+        slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx, long_begin=long_begin
+    )
 
 
 def propose(
@@ -280,6 +290,7 @@ def propose(
     """Give an operation the next sequence, store it and send it to every peer (R1).
 
     Only this function assigns sequences: for client writes, expiry and changes of members.
+    ``client`` and ``number`` are the operation id; both are 0 if no client asked for the operation.
     """
     ballot = primary.ballot
     sequence = slot.sequence + 1

@@ -75,7 +75,8 @@ def measure(
     """
     found = store.scan(prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=hidden)
     size = sum([len(prefix) + len(key) + len(record) for key, record in found])
-    return len(found), found[-1][0] + b"\0" if size >= RANGE_BYTES else b"", size
+    end = found[-1][0] + b"\0" if size >= RANGE_BYTES else b""
+    return len(found), end, size
 
 
 def log_range(slot: Slot, above: int) -> bytes:
@@ -155,5 +156,5 @@ def judge(found: Mapping[NodeId, RangeDigest]) -> Verdict:
     (digest, count), _ = counts.most_common(2)
     if count >= 2 and 2 * count > len(whole):
         right = frozenset(node for node, one in whole.items() if one == digest)
-        return Verdict(right, damaged | whole.keys() - right, frozenset())
+        return Verdict(right, damaged | (whole.keys() - right), frozenset())
     return Verdict(frozenset(), damaged, frozenset(whole))

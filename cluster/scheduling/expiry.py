@@ -121,7 +121,8 @@ class Expiry:
             if slot is None or not isinstance(primary, Primary):
                 ctx.expiries.pop(number, None)  # the next primary looks at it
             elif slot.serving is not None and not self._is_in_flight(number):
-                found.append(due := _Due(slot, primary, [], []))
+                due = _Due(slot, primary, expired=[], misplaced=[])
+                found.append(due)
                 read = _read_due(due, work, ctx)
                 work -= max(read, EXPIRY_SLOT_KEYS_MIN) if read else EMPTY_CHECK_WORK
         return found, work

@@ -30,15 +30,15 @@ class IncomingCopies:
     Args:
         slots: By number; None where this node holds nothing.
         ctx: The node's context.
-        places: Says how many slots this node would move at once as their primary.
+        moves_max: Returns how many slots this node would move at once as their primary.
     """
 
     def __init__(
-        self, slots: Sequence[Slot | None], ctx: Context, places: Callable[[], int]
+        self, slots: Sequence[Slot | None], ctx: Context, moves_max: Callable[[], int]
     ) -> None:
         self._slots = slots
         self._ctx = ctx
-        self._moves_max = places
+        self._moves_max = moves_max
         self._reserved: dict[int, int] = {}
         """Slots without state that this node agreed to receive -> when."""
         self.are_refused = False

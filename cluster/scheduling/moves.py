@@ -68,6 +68,7 @@ QUIET_WALK_MS = 5_000
 a core."""
 
 REMIND_INTERVAL_MS = 250
+"""Interval at which a primary looks for learners whose transfer is idle."""
 
 ITERATION_BYTES_MAX = 1_048_576
 """Maximum bytes that one iteration of the event loop reads for state transfers; the rest waits.
@@ -262,9 +263,9 @@ class Moves:
         Nothing starts until at least half of that capacity is free, so that moves start in batches.
         The moves of a batch share one network frame and one fsync at each step.
         """
-        places = self._moves_max()
-        free = places - len(self.active) + len(self._stalled)
-        if self.paused or 2 * free < places or not (self._urgent or self._others):
+        moves_max = self._moves_max()
+        free = moves_max - len(self.active) + len(self._stalled)
+        if self.paused or 2 * free < moves_max or not (self._urgent or self._others):
             return
         if not self.waves.begin(self._ctx.now_ms, urgent=bool(self._urgent)):
             return
@@ -275,7 +276,8 @@ class Moves:
             if slot is not None and self._leads(slot):
                 if self._are_new_members_available(slot):
                     self.advance(slot)
-                    free -= number in self.active
+                    if number in self.active:
+                        free -= 1
                     self.waves.count_move(len(slot.config.learners))
                 else:
                     self._blocked[number] = None
@@ -357,7 +359,7 @@ class Moves:
         """
         ctx = self._ctx
         for node in slot.config.learners:
-            sent_ms = primary.transfers.get(node, (None, -SEND_AGAIN_MS))[1]
+            _, sent_ms = primary.transfers.get(node, (None, -SEND_AGAIN_MS))
             if (
                 ctx.now_ms - sent_ms >= SEND_AGAIN_MS
                 and node in ctx.reachable
@@ -369,7 +371,7 @@ class Moves:
         """Check the next slots for needed moves, in proportion to the time since the last check."""
         count = len(self._slots)
         part = count * (self._ctx.now_ms - self._walked_at_ms) // self._walk_ms
-        if part >= count <= WALK_PART_MAX:
+        if count <= part and count <= WALK_PART_MAX:
             self._walk_at = 0
             self._walk(count)
         elif part:
@@ -438,7 +440,8 @@ class Moves:
 
     def _queue(self, slot: Slot) -> None:
         """Queue a slot for its move; slots that lack copies come first."""
-        (self._urgent if self._is_urgent(slot) else self._others)[slot.number] = None
+        queue = self._urgent if self._is_urgent(slot) else self._others
+        queue[slot.number] = None
 
 
 def _is_stable(config: SlotConfig) -> bool:

@@ -327,11 +327,11 @@ class Scrub:
 
     def _on_compare(self, slot: Slot, sender: NodeId, ask: Compare) -> None:
         """Reply with the digest of the requested range, if this replica is at the same position."""
-        mine = RangeDigest(b"", "")
-        stands = slot.established == ask.ballot and slot.sequence == ask.sequence
+        mine = RangeDigest(digest=b"", damage="")
+        is_same_position = slot.established == ask.ballot and slot.sequence == ask.sequence
         if slot.damaged and slot.promised <= ask.ballot:
             send_gap(slot, sender, ask, self._ctx)  # the primary does not know of the damage
-        elif slot.holds_state and stands and not slot.damaged:
+        elif slot.holds_state and is_same_position and not slot.damaged:
             mine = examine(slot, ask.begin, ask.end, ask.rows, self._ctx)
         self._ctx.out.send[sender].append(
             Compared(slot.number, ask.ballot, ask.sequence, ask.begin, mine.digest, mine.damage)
@@ -370,8 +370,8 @@ class Scrub:
         newest = (ballot, message.number)
         known = self._condemned.get(slot.number, (NO_BALLOT, 0)) >= newest
         if in_ballot and slot.role is None and sender == ballot.node and not known:
-            stretch = (message.begin, message.end, message.rows)
-            if message.failed and not examine(slot, *stretch, self._ctx).damage:
+            key_range = (message.begin, message.end, message.rows)
+            if message.failed and not examine(slot, *key_range, self._ctx).damage:
                 return  # rewritten since it was compared
             self._condemned[slot.number] = newest
             self._mark_damaged(slot)
@@ -446,8 +446,10 @@ class Scrub:
         lost = self.unrepairable.get(number)
         if lost is not None and verdict.right and _covers(check, lost):
             del self.unrepairable[number]
+        if not verdict.right:
+            return
         agreed = verdict.right if verdict.damaged else verdict.right | {NOBODY}
-        for node in agreed if verdict.right else ():
+        for node in agreed:
             finding = self.findings.get((number, node))
             if finding is not None and _covers(check, finding):
                 del self.findings[number, node]

@@ -194,8 +194,10 @@ class Sweep:
             return False
         if at < 0:  # the peer has not entered this ballot, so it does ask for content
             return send_establish(slot, primary, peer, ctx)
-        stands = Position(primary.ballot, at)
+        position = Position(primary.ballot, at)
         with suppress(Damage):  # R18: the scrub finds it
-            gap = Gap(slot.number, primary.ballot, stands, slot.runs, NO_POSITION, slot.long_begin)
+            gap = Gap(
+                slot.number, primary.ballot, position, slot.runs, NO_POSITION, slot.long_begin
+            )
             on_gap(slot, peer, gap, ctx)
         return True

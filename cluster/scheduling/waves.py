@@ -31,6 +31,7 @@ REST_FACTOR = 4
 share the cost of a move, not only the node that starts it."""
 
 REST_MS_MAX = 1_000
+"""Maximum pause between two waves."""
 
 SLOWDOWN_MS = 1_000
 """Moves are slowed down for this long after a user's request."""

@@ -77,8 +77,8 @@ def _choose_voters(topology: Topology, machine_of: Callable[[Node], str]) -> lis
         key=lambda node: (node.joined, node.id),
     )
     count = min(len(candidates), SYSTEM_SLOT_VOTERS_MAX)
-    if count > 2:
-        count -= 1 - count % 2
+    if count > 2 and count % 2 == 0:
+        count -= 1
     chosen: list[Node] = []
     in_zone = Counter[str]()
     on_machine = Counter[str]()

@@ -53,10 +53,11 @@ if TYPE_CHECKING:
     from kvstore.cluster.transactions.waiting import Waiting
 
 LOCK_AGAIN_MS = (50, 100, 200, 400)
-"""The intervals after which a `Lock` is repeated. The last one holds from then on."""
+"""Delays before an unanswered `Lock` is resent. The last delay applies to all further attempts."""
 
 VOTE_TIMEOUT_MS = 2_000
-"""A coordination without a new vote is aborted. This is longer than a `Lock` waits for a lock."""
+"""A coordination is aborted if it gets no new vote for this time, which is longer than a `Lock` may
+wait for a locked key."""
 
 _LOCKING = (Phase.LOCKING, Phase.LOCKING_IN_ORDER)
 

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.transactions.delivery import Delivery
 
 FINISH_AGAIN_MS = 100
+"""Interval at which an unacknowledged `Finish` is resent."""
 
 CLEAN_UP_AFTER_MS = 500
 """A finished decision that no other has overwritten is deleted after this time."""
@@ -153,7 +154,8 @@ class Decisions:
             return
         if slot.serving is None or ctx.holds_writes or not is_quorum(ctx.reachable, slot.config):
             return
-        propose(slot, home.primary, 0, 0, [(each.key, None) for each in finished], None, ctx)
+        deletes: list[Change] = [(each.key, None) for each in finished]
+        propose(slot, home.primary, client=0, number=0, changes=deletes, result=None, ctx=ctx)
         for coordination in finished:
             self._forget(coordination)
 

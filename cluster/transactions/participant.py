@@ -54,9 +54,11 @@ if TYPE_CHECKING:
     from kvstore.cluster.transactions.waiting import Waiting
 
 INQUIRE_AFTER_MS = 50
-"""Most intents are finished long before, so they cause no `Inquire`."""
+"""Age of an intent at which the participant asks for its outcome. Most intents are finished long
+before, so they cause no `Inquire`."""
 
 INQUIRE_AGAIN_MS = 100
+"""Interval at which an unanswered `Inquire` is resent."""
 
 _OVERLOADED: Final = Failed(
     Code.OVERLOADED, "too many transactions are in flight on its node", failures.RETRY_AFTER_MS
@@ -142,7 +144,7 @@ class Participant:
         if changes is None:
             assert isinstance(result, Conflict)
             # R22: the commit of an empty operation proves that this state was the newest
-            propose(slot, primary, 0, 0, [], None, ctx)
+            propose(slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx)
             self._send_when_committed(locks, slot.sequence, Vote(id_, slot.number, result))
             return None
         changed = {key for key, _ in changes}
@@ -151,7 +153,7 @@ class Participant:
         if ctx.intent_bytes + len(record) > INTENTS_BYTES_MAX:  # R32
             return _OVERLOADED
         key = free_key(INTENTS, {held.key for held in locks.intents.values()})
-        propose(slot, primary, 0, 0, [(key, record)], None, ctx)
+        propose(slot, primary, client=0, number=0, changes=[(key, record)], result=None, ctx=ctx)
         held = HeldIntent(intent, key, version, len(record), ctx.now_ms)
         locks.add(held)
         self._vote_for(locks, held)
@@ -174,9 +176,10 @@ class Participant:
                 changes = finished_changes(held.intent, next_version(slot, primary))
                 ctx.out.finished_keys += [key for key, _ in changes]
                 ctx.out.finished_keys += held.intent.checked
+            changes = [*changes, (held.key, None)]
             # In this order: `Reads.read_alone`, on another thread, must see either the lock or the
             # new sequence.
-            propose(slot, primary, 0, 0, [*changes, (held.key, None)], None, ctx)
+            propose(slot, primary, client=0, number=0, changes=changes, result=None, ctx=ctx)
             locks.remove(held)
         if finish.version:  # R26: even without an intent, whose removal may still be in flight
             self._send_when_committed(locks, slot.sequence, Finished(finish.id, slot.number))

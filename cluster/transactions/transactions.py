@@ -178,7 +178,8 @@ class Transactions:
     def why_waiting(self, slot: int, ticket: Ticket) -> Failed | None:
         """Return an error that explains why a call waits for a transaction, or else None."""
         ctx = self._ctx
-        for waiter in ctx.locks[slot].waiters if slot in ctx.locks else ():
+        waiters = ctx.locks[slot].waiters if slot in ctx.locks else ()
+        for waiter in waiters:
             if (call := _call_of(waiter)) is not None and call.ticket == ticket:
                 return failures.blocked(waiter.obstacle, self._host, ctx.now_ms)
         home = ctx.coordinating.get(slot)
