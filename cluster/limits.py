@@ -51,11 +51,11 @@ NAME_BYTES_MAX = 64
 """Maximum size of the name of a node, cluster or zone: as long as a DNS label, and short enough for
 a table column."""
 
-AWAY_AFTER_S_DEFAULT = 600
+AWAY_AFTER_SECONDS_DEFAULT = 600
 """A node that is unreachable for this long loses its slots to other nodes. Restarts, even of a
 machine, take less time, and a second failure in that time is unlikely."""
 
-AWAY_AFTER_S_MAX = 30 * 86_400
+AWAY_AFTER_SECONDS_MAX = 30 * 86_400
 """Maximum setting for the time that a dead node keeps its slots: a month. For a longer time, switch
 the replacement of nodes off."""
 

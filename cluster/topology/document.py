@@ -29,8 +29,8 @@ import msgspec
 from kvstore.cluster.ballot import NodeId
 from kvstore.cluster.limits import (
     ADDRESS_BYTES_MAX,
-    AWAY_AFTER_S_DEFAULT,
-    AWAY_AFTER_S_MAX,
+    AWAY_AFTER_SECONDS_DEFAULT,
+    AWAY_AFTER_SECONDS_MAX,
     COPIES_PER_SECOND_BYTES_DEFAULT,
     COPIES_PER_SECOND_BYTES_MIN,
     NAME_BYTES_MAX,
@@ -117,7 +117,7 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
     nodes: tuple[Node, ...]
     paused: bool = False
     copy_bytes_per_s: int = COPIES_PER_SECOND_BYTES_DEFAULT
-    away_after_s: int = AWAY_AFTER_S_DEFAULT
+    away_after_s: int = AWAY_AFTER_SECONDS_DEFAULT
     owners: bytes = b""
     primary_zone: str = ""
     transactions: bool = False
@@ -220,10 +220,10 @@ def _check_head(topology: Topology) -> None:
             f"a copy rate of {rate} bytes/s is not allowed: use 0 (no limit) or at least "
             f"{COPIES_PER_SECOND_BYTES_MIN}"
         )
-    if not 0 <= topology.away_after_s <= AWAY_AFTER_S_MAX:
+    if not 0 <= topology.away_after_s <= AWAY_AFTER_SECONDS_MAX:
         raise TopologyError(
             f"away_after_s is {topology.away_after_s}: it must be from 0 (never) to "
-            f"{AWAY_AFTER_S_MAX}"
+            f"{AWAY_AFTER_SECONDS_MAX}"
         )
     if not 1 <= len(topology.nodes) <= NODES_MAX:
         raise TopologyError(f"{len(topology.nodes)} nodes: there must be 1 to {NODES_MAX}")
