@@ -143,8 +143,18 @@ async def ask_report(url: str, timeout: float) -> ClusterReport:
         Unavailable: No node answers, or the cluster does not exist yet.
     """
     routes = await learn_routes(url, timeout)
-    nodes = sorted(by_name(routes.nodes), key=lambda node: node.state != "alive")
-    return await report_of(nodes, timeout)
+    return await report_of(_alive_first(routes.nodes), timeout)
+
+
+async def ask_newest_report(url: str, timeout: float) -> ClusterReport:
+    """Like `ask_report`, but skip nodes that have missed a topology change, such as a join."""
+    routes, outdated = await learn_newest_routes(url, timeout)
+    up_to_date = [node for node in routes.nodes if node not in outdated]
+    return await report_of(_alive_first(up_to_date), timeout)
+
+
+def _alive_first(nodes: Iterable[RouteNode]) -> list[RouteNode]:
+    return sorted(by_name(nodes), key=lambda node: node.state != "alive")
 
 
 async def report_of(nodes: Sequence[RouteNode | NodeRow], timeout: float) -> ClusterReport:
@@ -212,6 +222,31 @@ async def learn_routes(url: str, timeout: float) -> Routes:
             + ". The log of each says which of them it lacks, and why"
         )
     return newest
+
+
+async def learn_newest_routes(url: str, timeout: float) -> tuple[Routes, list[RouteNode]]:
+    """Get the newest routing table that any node has, and the nodes that still have an older one.
+
+    The nodes in ``url`` may not know yet of a node that has just joined. So this asks all nodes
+    that they list, and repeats that until no node has a newer table.
+
+    Raises:
+        BadRequest: As `learn_routes`.
+        Unavailable: As `learn_routes`.
+    """
+    routes = await learn_routes(url, timeout)
+    while True:
+        answers = await ask_routes([node.address for node in routes.nodes], timeout)
+        tables = [
+            (node, answer)
+            for node, answer in zip(routes.nodes, answers, strict=True)
+            if isinstance(answer, Routes)
+        ]
+        own = [table for _, table in tables if table.cluster_id == routes.cluster_id]
+        newest = max(own, key=lambda table: table.epoch, default=routes)
+        if newest.epoch <= routes.epoch:
+            return routes, [node for node, table in tables if table.epoch < newest.epoch]
+        routes = newest
 
 
 async def _first_routes(seeds: list[str], seconds: float) -> dict[str, Routes | NoRoutes]:

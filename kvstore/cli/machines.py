@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cli.admin import ask_report, find_machine, learn_routes
+from kvstore.cli.admin import ask_newest_report, find_machine, learn_newest_routes
 from kvstore.errors import BadRequest, SetupError, Unavailable
 from kvstore.node.views.cluster_report import nodes_by_machine
 from kvstore.node.views.diagnosis import join_names
@@ -24,7 +24,7 @@ def leaving_nodes(url: str, host: str, timeout: float, *, check: bool) -> list[s
 
     With ``check``, raise `BadRequest` if fewer machines than replicas would remain.
     """
-    report = asyncio.run(ask_report(url, timeout))
+    report = asyncio.run(ask_newest_report(url, timeout))
     leavers = find_machine(report.nodes, host)
     staying = [n for n in report.nodes if n not in leavers and not n.leaving and not n.away]
     left = len(nodes_by_machine(staying))
@@ -69,7 +69,8 @@ def replacing_settings(host: str, settings: NodeSettings) -> dict[str, str]:
         record = read_record(settings.data_dir) if settings.processes is None else None
         return {} if record is None else {"processes": str(record.count)}
     try:
-        routes = asyncio.run(learn_routes(f"kv://{','.join(settings.join)}", ROUTES_TIMEOUT_S))
+        url = f"kv://{','.join(settings.join)}"
+        routes, _ = asyncio.run(learn_newest_routes(url, ROUTES_TIMEOUT_S))
     except Unavailable as error:
         if not error.of_credentials:
             raise

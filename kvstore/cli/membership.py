@@ -19,10 +19,12 @@ import msgspec
 from kvstore.cli.admin import (
     ASK_TIMEOUT_S,
     ask_http,
+    ask_newest_report,
     ask_report,
     ask_routes,
     by_name,
     find_node,
+    learn_newest_routes,
     learn_routes,
     post_http,
 )
@@ -211,9 +213,9 @@ def can_stop(
     """
     if node is not None and machine is not None:
         raise click.UsageError(NODE_OR_MACHINE)
-    report = asyncio.run(ask_report(url, timeout))
     if machine is not None:
-        return _can_stop_machine(report, machine, output, timeout)
+        return _can_stop_machine(url, machine, output, timeout)
+    report = asyncio.run(ask_report(url, timeout))
     if node is not None:
         return _can_stop(report, node, output)
     try:
@@ -249,8 +251,9 @@ def _can_stop(report: ClusterReport, name: str, output: str) -> ExitStatus:
     return ExitStatus.NOT_FOUND if why else ExitStatus.OK
 
 
-def _can_stop_machine(report: ClusterReport, host: str, output: str, timeout: float) -> ExitStatus:
+def _can_stop_machine(url: str, host: str, output: str, timeout: float) -> ExitStatus:
     """Print whether all nodes of a machine can be stopped together, and if not, why."""
+    report = asyncio.run(ask_newest_report(url, timeout))
     machine = asyncio.run(judge_machine(report, host, timeout))
     why = machine.must_stay
     if output == "json":
@@ -365,8 +368,8 @@ def rebalance(
     Several options together make one change, so that slots move only once.
     """
     if machine:
-        nodes = asyncio.run(learn_routes(url, timeout)).nodes
-        asked["zone"] = zones_of_nodes(nodes, machine, asked["zone"])
+        routes, _ = asyncio.run(learn_newest_routes(url, timeout))
+        asked["zone"] = zones_of_nodes(routes.nodes, machine, asked["zone"])
     changes = changes_of(**asked)
     change = changes[0] if len(changes) == 1 else Together(tuple(changes))
     if plan_only and changes:
@@ -477,11 +480,11 @@ def show_plan(found: PlanStatus, output: str) -> None:
 async def ask_plan(url: str, change: PlannedChange, timeout: float) -> PlanStatus:
     """Ask the cluster which slots a topology change would move, without applying the change."""
     until = time.monotonic() + max(timeout, PLAN_TIMEOUT_S)
-    routes = await learn_routes(url, timeout)
-    # Prefer the nodes that lead the most slots: a node estimates sizes from its own slots, and a
-    # new node has none.
+    routes, outdated = await learn_newest_routes(url, timeout)
+    # Prefer the nodes with the newest topology, and among them those that lead the most slots: a
+    # node estimates sizes from its own slots, and a new node has none.
     led = slots_by_primary(routes)
-    nodes = sorted(routes.nodes, key=lambda node: -led[node.name])
+    nodes = sorted(routes.nodes, key=lambda node: (node in outdated, -led[node.name]))
     try:
         found = await _post(nodes, "/v1/cluster/plan", change, until)
     except BadRequest as error:

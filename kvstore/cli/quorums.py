@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from kvstore.cli.admin import ask_nodes, ask_report, find_machine, find_node
+from kvstore.cli.admin import ask_newest_report, ask_nodes, find_machine, find_node
 from kvstore.cluster.topology.machines import machine_named
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.views.census import take_census
@@ -87,7 +87,7 @@ async def check_links(url: str, leaving: Sequence[str], timeout: float) -> None:
     """
     end = time.monotonic() + LINKS_RETURN_S
     while True:
-        report = await ask_report(url, timeout)
+        report = await ask_newest_report(url, timeout)
         leavers = [find_node(report.nodes, node).name for node in leaving]
         staying = [node for node in report.nodes if node.name not in leavers]
         problems = find_problems(msgspec.structs.replace(report, nodes=staying))

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
 from kvstore.cli import cluster as cluster_commands
-from kvstore.cli import doctor, quorums
+from kvstore.cli import doctor, machines, membership, quorums
+from kvstore.cli.admin import ask_report
 from kvstore.cluster.topology.changes import ByMachine, apply_change
 from kvstore.cluster.topology.system_slot import owners
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, SetupError
 from kvstore.node.views.operator import _placeholder_node
 from kvstore.node.views.operator_status import ConfigStatus, MovesReport, Newcomer
 from tests.cli.test_quorums import config, report_quorums
@@ -97,7 +100,7 @@ def test_while_a_node_is_down_only_its_machine_can_stop():
 async def test_all_nodes_are_asked_if_the_report_has_no_machines():
     with FakeAdmin() as admin:
         report_quorums(admin)
-        report = replace(await quorums.ask_report(admin.url, 5), machines=[], slot_count=5)
+        report = replace(await ask_report(admin.url, 5), machines=[], slot_count=5)
         nodes = [
             replace(node, address=f"{host}:1")
             for node, host in zip(report.nodes, "aab", strict=True)
@@ -110,6 +113,44 @@ async def test_all_nodes_are_asked_if_the_report_has_no_machines():
         assert "no primary" in (await quorums.judge_machine(report, "a", 5)).must_stay
         with pytest.raises(BadRequest, match="no machine 'n1'; its machines are a, b"):
             await quorums.judge_machine(report, "n1", 5)
+
+
+@pytest.fixture
+def just_joined(monkeypatch):
+    """The URL of n1, on a machine with four nodes. n1 knows only two of them, and n2 three."""
+    with FakeAdmin("n1", "n2", "n3", "n4") as admin:
+
+        def routes_at(node, frame_id):
+            routes, known = admin.routes(frame_id), min(node + 2, 4)
+            return replace(routes, epoch=known, nodes=routes.nodes[:known])
+
+        admin.routes_at = routes_at
+        for node in admin.nodes[:2]:
+            monkeypatch.setattr(node, "members", lambda n=node, f=node.members: f()[: n.at + 2])
+        yield f"kv://{admin.addresses[0]}"
+
+
+@pytest.mark.parametrize("command", [("rebalance", "--zone", "b"), ("leave", "--force")])
+def test_a_change_of_a_machine_includes_nodes_that_have_just_joined(
+    just_joined, command, monkeypatch
+):
+    sent = []
+
+    async def send_change(_url, change, _timeout):
+        sent.extend(change.changes)
+        raise BadRequest("stop here")
+
+    monkeypatch.setattr(membership, "send_change", send_change)
+    command_here(*command, "--machine", "127.0.0.1", url=just_joined)
+    assert len(sent) == 4
+
+
+def test_can_stop_and_replace_see_nodes_that_have_just_joined(just_joined, tmp_path):
+    done = command_here("can-stop", "--machine", "127.0.0.1", "-o", "json", url=just_joined)
+    assert json.loads(done.stdout)["nodes"] == ["n1", "n2", "n3", "n4"]
+    settings = SimpleNamespace(join=[just_joined.removeprefix("kv://")], data_dir=tmp_path)
+    with pytest.raises(SetupError, match="n1, n2, n3 and n4 on"):
+        machines.replacing_settings("127.0.0.1", settings)
 
 
 @pytest.mark.parametrize("command", ["can-stop", "leave", "replace"])

@@ -8,7 +8,6 @@ import sys
 from contextlib import ExitStack
 from functools import partial
 from operator import itemgetter
-from pathlib import Path
 
 import pytest
 
@@ -28,12 +27,6 @@ pytestmark = [
 def stop(process):
     process.terminate()
     process.wait()
-
-
-def knows_five_nodes(host, port):
-    node = LocalNode("", port, port + 2, Path())
-    node.host = host
-    return len((node.fetch("/v1/cluster") or {"nodes": []})["nodes"]) == 5
 
 
 def test_a_machine_joins_gets_a_zone_is_replaced_and_leaves(tmp_path):
@@ -76,8 +69,6 @@ def test_a_machine_joins_gets_a_zone_is_replaced_and_leaves(tmp_path):
 
             start(4, "serve", *joining, "--processes", "2")
             wait_for(lambda: machines().get("127.0.0.4") == ["m4", "m4.1"], "both have joined")
-            for host in ("1", "2", "3", "4"):  # a command sees the nodes that the asked one knows
-                wait_for(partial(knows_five_nodes, f"127.0.0.{host}", port), "all know of both")
             command("rebalance", "--machine", "127.0.0.4", "--zone", "b", "--wait")
             key_count = itemgetter("keys", "keys_exact")
             wait_for(lambda: key_count(report()) == (0, True), "moved empty slots are counted")

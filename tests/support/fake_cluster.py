@@ -143,6 +143,10 @@ class FakeCluster(DictStore):
             position * ROUTE_SLOTS,
         )
 
+    def routes_at(self, node: int, frame_id: int) -> Routes:
+        """The routes that one node gives to clients. A test replaces this to let nodes differ."""
+        return self.routes(frame_id)
+
     def answer(self, node: int, request: Request) -> Response | str:
         noted = ReceivedRequest(node, request)
         self.requests.append(noted)
@@ -186,7 +190,7 @@ class _Service(asyncio.Protocol):
                 self.transport.write(encode_frame(cluster.refuse or welcome))
             case RouteQuery():
                 cluster.route_queries += 1
-                self.transport.write(encode_frame(cluster.routes(frame.id)))
+                self.transport.write(encode_frame(cluster.routes_at(self.node, frame.id)))
             case Request():
                 answer = cluster.answer(self.node, frame)
                 if isinstance(answer, Response):
