@@ -63,6 +63,9 @@ OTHER_RELEASE: Final = (
     "on its machine"
 )
 
+_ABOUT_THE_REQUEST: Final = (400, 409, 504)
+"""HTTP statuses that judge the request and not the node, so their errors name no address."""
+
 _Named = TypeVar("_Named", RouteNode, NodeRow)
 _Kind = TypeVar("_Kind")
 
@@ -399,7 +402,10 @@ async def _ask(
     if lacks_token and credentials.certs and (credentials.certs / "admin.key").exists():
         detail = NEEDS_TOKEN
     is_denied = status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-    return HttpAnswer(document, str(detail or f"HTTP status {status}"), status, is_denied)
+    reason = str(detail or f"HTTP status {status}")
+    if status not in _ABOUT_THE_REQUEST:
+        reason = f"{address}: {reason}"
+    return HttpAnswer(document, reason, status, is_denied)
 
 
 def ballot_order(found: SlotStatus) -> tuple[bool, int, int]:

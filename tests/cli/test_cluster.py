@@ -21,7 +21,7 @@ from kvstore.cluster.topology.document import Node
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable
 from kvstore.node.views.cluster_report import Diagnosis
 from kvstore.node.views.operator_status import MovesStatus, MoveStatus
-from tests.support.fake_admin import SLOTS, FakeAdmin
+from tests.support.fake_admin import SLOTS, FakeAdmin, FakeOverview
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -400,6 +400,17 @@ def test_without_http_there_is_no_report(admin: FakeAdmin) -> None:
     for at in range(3):
         admin.stop_http(at)
     with pytest.raises(Unavailable, match=r"no node answers over HTTP; tried .*refused"):
+        run(commands.status, admin.url)
+
+
+def test_an_error_status_is_reported_with_the_address(
+    admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*_: object) -> None:
+        raise Unavailable("the node is starting")
+
+    monkeypatch.setattr(FakeOverview, "report", refuse)
+    with pytest.raises(Unavailable, match=f"{admin.http_addresses[1]}: .*starting"):
         run(commands.status, admin.url)
 
 
