@@ -139,6 +139,17 @@ def test_the_demo_needs_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
         check_demo()
 
 
+def test_the_live_view_offers_only_numbers_of_one_digit(tmp_path, monkeypatch):
+    monkeypatch.setattr(LocalNode, "state", "no member")
+    shown = StringIO()
+    view = Dashboard(Controls(LocalCluster(tmp_path, 10, 1, 11), None), Event())
+    view.press("r")
+    Console(width=80, file=shown).print(view.picture())
+    assert "which node? 1 to 9 (" in shown.getvalue()
+    assert "r9 lets" in shown.getvalue()
+    assert "r10" not in shown.getvalue(), "these keys would restart n1"
+
+
 def test_the_live_view_fits_a_terminal(tmp_path: Path) -> None:
     shown = StringIO()
     view = Dashboard(Controls(LocalCluster(tmp_path, 2, 1, 3), None), Event())

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from kvstore.cli.local.steady_load import SteadyLoad
 
 REFRESH_S: Final = 0.25
-KEYS_HELP: Final = "k kill  f freeze/thaw  r restart (then the node's number)  a add a node  q quit"
+KEYS_HELP: Final = "k kill  f freeze/thaw  r restart (then the node, 1 to 9)  a add a node  q quit"
+NUMBER_MAX: Final = 9
+"""The highest node number that the keys can select, because a number is a single key press."""
 
 
 def load_line(load: SteadyLoad) -> str:
@@ -72,7 +74,9 @@ class Dashboard:
             self._pending, self._note = "", self._controls.add()
         elif key in "kfr":
             self._pending = key
-            self._note = f"{key}: which node? 1 to {len(self._cluster.nodes)}"
+            count = len(self._cluster.nodes)
+            others = " (for the others, use the browser)" if count > NUMBER_MAX else ""
+            self._note = f"{key}: which node? 1 to {min(count, NUMBER_MAX)}{others}"
         elif self._pending and key.isdigit() and 1 <= int(key) <= len(self._cluster.nodes):
             node = self._cluster.nodes[int(key) - 1]
             freeze = "thaw" if node.frozen else "freeze"
@@ -89,7 +93,8 @@ class Dashboard:
         grid.add_row("", "NODE", "PROCESS", "GOSSIP", "LEADS", "HOLDS", "PID")
         for number, node in enumerate(self._cluster.nodes, 1):
             if node.state == "no member":
-                left.append(f"{node.name} has left the cluster; r{number} lets it join again")
+                hint = f"; r{number} lets it join again" if number <= NUMBER_MAX else ""
+                left.append(f"{node.name} has left the cluster{hint}")
                 continue
             entry = self._members.get(node.name, {})
             pid = node.process.pid if node.process is not None else "-"
