@@ -6,12 +6,16 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from typing import Final
 
 import click
 
 from kvstore.cli.output import cluster_options, connect, output_option, print_rows
 from kvstore.cli.rollouts import is_unknown_model
 from kvstore.errors import BadRequest, KVError
+
+NAMES_TIMEOUT_S: Final = 2.0
+"""How long `usage` waits for the names of the tokens, before it shows their ids instead."""
 
 
 @click.command()
@@ -89,9 +93,15 @@ def limit(
     cluster without access tokens. A limit that you do not specify is left unchanged. Without
     options, the key's own limits are removed, and the gateways' default limits apply again.
     """
+    from kvstore.serving.gateway.callers import ANYBODY
     from kvstore.serving.records import limits_key
 
-    ids = {name: id_ for id_, name in _names(url).items()}
+    ids = {ANYBODY: ANYBODY}
+    try:
+        ids |= {name: id_ for id_, name in _token_names(url, timeout).items()}
+    except KVError:
+        if key != ANYBODY:  # without the list, it is unknown whether the token exists
+            raise
     if key not in ids:
         raise BadRequest(f"there is no token {key!r}; there are: {', '.join(sorted(ids))}")
     given = {name: count for name, count in limits.items() if count is not None}
@@ -114,6 +124,7 @@ def usage(url: str, timeout: float, output: str, days: int) -> None:
 
     FIRST-TEXT is the average time to the first token of a streamed response.
     """
+    from kvstore.serving.gateway.callers import ANYBODY
     from kvstore.serving.records import KEY_NAMES, USAGE
 
     first = f"{datetime.now(UTC) - timedelta(days=days - 1):%Y-%m-%d}"
@@ -123,7 +134,9 @@ def usage(url: str, timeout: float, output: str, days: int) -> None:
             day, caller, model, what = str(stored).removeprefix(USAGE).split(":")
             if day >= first:
                 counts[caller, model, what] += count
-        names = _names(url)
+        names = {ANYBODY: ANYBODY}
+        with suppress(KVError):  # only administrators may list tokens
+            names |= _token_names(url, NAMES_TIMEOUT_S)
         unnamed = {caller for caller, _, _ in counts} - names.keys()
         if unnamed:
             with suppress(KVError):  # the caller's token may not read them
@@ -139,20 +152,18 @@ def usage(url: str, timeout: float, output: str, days: int) -> None:
     print_rows(output, ("key", "model", *kinds, "first_text"), rows)
 
 
-def _names(url: str) -> dict[str, str]:
+def _token_names(url: str, timeout_s: float) -> dict[str, str]:
     """Map the ids of access tokens to their names.
 
-    Only administrators may list tokens. For other users, the map has only the anonymous caller.
+    Raises:
+        AuthError: The caller is no administrator, or the cluster has no access tokens.
+        Unavailable: The tokens cannot be read now.
     """
     from kvstore.client.token_record import open_token_record
-    from kvstore.serving.gateway.callers import ANYBODY
 
     async def read() -> dict[str, str]:
         async with open_token_record(url) as record:
-            stored = await record.read(2_000)
+            stored = await record.read(max(1, int(1_000 * timeout_s)))
         return {token.id: token.name for token in stored.tokens.tokens}
 
-    names = {ANYBODY: ANYBODY}
-    with suppress(KVError):  # only administrators may list tokens
-        names |= asyncio.run(read())
-    return names
+    return asyncio.run(read())

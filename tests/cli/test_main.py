@@ -29,6 +29,7 @@ from kvstore.errors import (
     Unavailable,
     VersionConflict,
 )
+from tests.support.cluster_processes import command_here
 from tests.support.fake_cluster import FakeCluster
 
 if TYPE_CHECKING:
@@ -560,3 +561,13 @@ def test_the_help_lists_each_command_once_in_its_group(run: Run) -> None:
         assert listed[f"{title}:"] == list(group)
     names = [name for group in COMMAND_GROUPS.values() for name in group]
     assert len(names) == len(set(names))
+
+
+def test_a_limit_during_an_outage_does_not_deny_that_the_token_exists(monkeypatch):
+    async def read(*_):
+        raise Unavailable("the access tokens cannot be read")
+
+    monkeypatch.setattr("kvstore.client.token_record.TokenRecord.read", read)
+    with FakeCluster() as cluster:
+        done = command_here("models", "limit", "ada", "--requests", "5", url=cluster.url)
+    assert (done.returncode, done.stderr) == (3, "kvstore: the access tokens cannot be read\n")
