@@ -398,6 +398,20 @@ def test_a_slot_with_only_damaged_copies_is_named_as_the_cause() -> None:
     assert "n3 may have a good copy" in site.report.problems[0]
 
 
+def test_a_slot_whose_only_good_copy_is_not_elected_gets_a_remedy() -> None:
+    site = Site(3)
+    for name, report in site.reports.items():
+        held = replace(report.slots, held=slot_bits([5]), damaged={"n1": [5], "n2": [5]})
+        site.reports[name] = replace(report, slots=held)
+    assert site.report.problems == [], "the slot is served, so the nodes repair it"
+    others = slot_bits(set(range(SLOTS)) - {5})
+    for name, report in site.reports.items():
+        site.reports[name] = replace(report, slots=replace(report.slots, served=others))
+    (found,) = site.report.diagnosis
+    assert found.cause == "No node serves slot 5, and the copies on n1 and n2 are damaged"
+    assert found.remedy.endswith("#the-good-copy-of-a-slot-is-behind")
+
+
 def test_a_slot_without_any_copy_is_a_problem_once_all_nodes_have_reported() -> None:
     site = Site(3)
     others = slot_bits(set(range(SLOTS)) - {5})

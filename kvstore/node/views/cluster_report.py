@@ -98,7 +98,7 @@ class MachineRow(msgspec.Struct, frozen=True):
 
 
 class DamagedSlot(msgspec.Struct, frozen=True):
-    """A slot of which only damaged copies are left, on these nodes."""
+    """A slot, and the nodes whose copies of it are damaged."""
 
     slot: int
     nodes: list[str]
@@ -154,6 +154,9 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     backup_begun_ms: int = 0
     """When the newest backup began, complete or not."""
     damaged: list[DamagedSlot] = []
+    """Slots of which only damaged copies are left."""
+    mostly_damaged: list[DamagedSlot] = []
+    """Slots without a primary that have a good copy, but a majority of damaged copies."""
     without_copy: list[int] = []
     """Slots of which no node has a copy. Empty unless all nodes have reported."""
     machines: list[MachineRow] = []
@@ -218,6 +221,7 @@ def combine(
     figures = [report.figures for report in reports.values()]
     held = sum(one.slots_held for one in figures)
     copies = sum(one.keys_estimate for one in figures)
+    damaged, mostly_damaged = _damaged_slots(unserved, reports)
     return ClusterReport(
         cluster=topology.cluster_name,
         cluster_id=topology.cluster_id,
@@ -246,7 +250,8 @@ def combine(
         nodes=rows,
         backup_ms=max([one.backup_ms for one in figures], default=0),
         backup_begun_ms=max([one.backup_begun_ms for one in figures], default=0),
-        damaged=_only_damaged(reports),
+        damaged=damaged,
+        mostly_damaged=mostly_damaged,
         without_copy=_without_copy(unserved, members, reports),
         machines=[_machine_row(name, nodes, reports, census) for name, nodes in machines.items()],
         slots_needing_one_machine=(
@@ -345,23 +350,32 @@ def _members_of(
         yield known.get(number) or (owners[number],)
 
 
-def _only_damaged(reports: Mapping[str, NodeReport]) -> list[DamagedSlot]:
-    """List the slots of which the nodes that answer have only damaged copies."""
+def _damaged_slots(
+    unserved: Sequence[int], reports: Mapping[str, NodeReport]
+) -> tuple[list[DamagedSlot], list[DamagedSlot]]:
+    """Return the lists ``damaged`` and ``mostly_damaged`` of `ClusterReport`.
+
+    Only the copies on nodes that answer are counted.
+    """
     damaged: defaultdict[int, set[str]] = defaultdict(set)
     held: dict[str, int] = {}
     for reporter, report in reports.items():
         if report.slots is None or report.slots.held is None:
-            return []  # an older release does not say which copies it has
+            return [], []  # an older release does not say which copies it has
         held[reporter] = int.from_bytes(report.slots.held, "little")
         for name, numbers in report.slots.damaged.items():
             for number in numbers:
                 damaged[number].add(name)
-    found = []
+    wholly = []
+    mostly = []
     for number, names in sorted(damaged.items()):
         holders = {name for name, slots in held.items() if slots >> number & 1}
+        slot = DamagedSlot(number, sorted(holders & names, key=name_order))
         if holders and holders <= names:
-            found.append(DamagedSlot(number, sorted(holders, key=name_order)))
-    return found
+            wholly.append(slot)
+        elif 2 * len(slot.nodes) > len(holders) and number in unserved:
+            mostly.append(slot)
+    return wholly, mostly
 
 
 def _without_copy(

@@ -172,7 +172,7 @@ def find_problems(report: ClusterReport) -> list[Diagnosis]:
     if not damaged:
         found += _catching_up(report)
     found += [*_blocked_keys(report), *_full_disks(report), *_slow_disks(report), *_clocks(report)]
-    found += [*_releases(report), *_reported(report)]
+    found += [*_releases(report), *_mostly_damaged(report), *_reported(report)]
     return sorted(found, key=lambda problem: problem.level != "problem")
 
 
@@ -256,6 +256,24 @@ def _damaged(report: ClusterReport) -> list[Diagnosis]:
             f"All remaining copies of {slots} are damaged, on {join_names(names)}",
             "The nodes cannot repair that, and some keys cannot be used",
             remedy,
+            names,
+        )
+    ]
+
+
+def _mostly_damaged(report: ClusterReport) -> list[Diagnosis]:
+    """Report slots that elect no primary if their good copies are behind the damaged ones (R18)."""
+    if not report.mostly_damaged:
+        return []
+    slots = _slots({one.slot for one in report.mostly_damaged})
+    names = sorted({name for one in report.mostly_damaged for name in one.nodes}, key=name_order)
+    return [
+        Diagnosis(
+            "damaged-slots",
+            "warning",
+            f"No node serves {slots}, and the copies on {join_names(names)} are damaged",
+            "If this lasts, the good copies lack the newest writes, so no repair is possible",
+            "follow docs/operate/disaster-recovery.md#the-good-copy-of-a-slot-is-behind",
             names,
         )
     ]
