@@ -65,7 +65,8 @@ def _damage_of_slot(
     except CorruptValue as error:
         yield without_traceback(error)
         return
-    found, is_readable = SlotFile(file.name, 0, 0), True
+    found = SlotFile(file.name, 0, 0)
+    is_readable = True
     for piece in pieces:
         try:
             rows = piece.read(folder)

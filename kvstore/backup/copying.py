@@ -190,7 +190,8 @@ class _Copying:
 
     async def _copy_slots(self) -> None:
         """Copy all slots. Each node sends one of its slots at a time."""
-        nodes, holders = self._snapshot.nodes, self._snapshot.holders
+        nodes = self._snapshot.nodes
+        holders = self._snapshot.holders
         left = deque(slot for slot, places in enumerate(holders) if places)
         lost: dict[int, SnapshotLost] = {}
 
@@ -218,7 +219,8 @@ class _Copying:
         if name in self._there:
             with suppress(CorruptValue):  # damaged, perhaps by a power failure: copy it again
                 return await self._reuse(name)
-        file, writer = SlotFile(name, 0, 0), self._writer(name)
+        file = SlotFile(name, 0, 0)
+        writer = self._writer(name)
         try:
             async for rows in self._read_pieces(slot, address):
                 await asyncio.to_thread(writer.add, rows)

@@ -179,7 +179,8 @@ class ClusterFolder:
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder, by scanning their keys."""
         found: set[str] = set()
-        cut, cursor = len(self.prefix), None
+        cut = len(self.prefix)
+        cursor = None
         while True:
             page = self._client.scan_page(
                 self.prefix + folder, limit=1_000, cursor=cursor, values=False

@@ -61,7 +61,9 @@ class Nodes:
 
     def __init__(self, target: Target) -> None:
         # Two transports, because the client's request ids would collide with those of `_ids`.
-        seconds, credentials, given_up = target.connect_timeout, target.credentials, set[int]()
+        seconds = target.connect_timeout
+        credentials = target.credentials
+        given_up = set[int]()
         self._transport, of_client = (
             StreamTransport(connect_timeout=seconds, credentials=credentials, given_up=given_up)
             for _ in range(2)
@@ -91,7 +93,8 @@ class Nodes:
         Raises:
             Unavailable: the nodes did not agree on a snapshot in time.
         """
-        begun, why = self._core.now(), "no node answers"
+        begun = self._core.now()
+        why = "no node answers"
         await self._driver.run(self._core.ready(begun + TAKE_S))
         for address in cycle(self._core.table.addresses):
             passed = self._core.now() - begun
@@ -100,7 +103,8 @@ class Nodes:
             take = TakeSnapshot(partial=True, knows_transactions=True)
             answer = await self._ask(address, take, TAKE_S - passed)
             if isinstance(answer, Snapshot):
-                missing, slots = answer.holders.count([]), len(answer.holders)
+                missing = answer.holders.count([])
+                slots = len(answer.holders)
                 is_complete = not missing and not answer.may_split_transactions
                 if is_complete or (missing < slots and passed >= LEADER_S):
                     return answer
@@ -164,7 +168,8 @@ class Nodes:
             SnapshotLost: the content was deleted, because a node was restarted and did not keep
                 the snapshot.
         """
-        content, at = Content(self._core, key, record), 0
+        content = Content(self._core, key, record)
+        at = 0
         while at < content.size:
             begun = self._core.now()
             reading = self._driver.run(content.read(at, content.size, begun + ANSWER_S))

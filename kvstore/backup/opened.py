@@ -191,7 +191,8 @@ class BackupTransport:
         if isinstance(frame, PausedRead):  # a backup has no writers to pause
             return Response(frame.id, self._results([*map(Get, frame.keys)]), {})
         assert isinstance(frame, RouteQuery), "a client asks for nothing else"
-        backup, count = self._backup, self._backup.slot_count
+        backup = self._backup
+        count = self._backup.slot_count
         node = RouteNode(1, "backup", IN_PROCESS, "", "", "alive")
         about = frame.id, backup.cluster_id, backup.cluster, 1, count, [node]
         return Routes(*about, bytes(2 * count), bytes(VERSION_BYTES * count))
@@ -262,7 +263,8 @@ class BackupTransport:
         end = min(filter(None, (stop, end_of(scan.prefix))), default=b"")
         keys: list[bytes] = []
         records: list[bytes] = []
-        size, keys_max = 0, scan.keys_max
+        size = 0
+        keys_max = scan.keys_max
         for key, record in self._between(scan.slot, begin, end, reverse=scan.reverse):
             if len(keys) >= keys_max or size >= PAGE_BYTES:
                 return Page(keys, records, more=True)
@@ -310,7 +312,8 @@ class BackupTransport:
         with reading(name), self._folder.open(name) as file:
             file.seek(number * PART_BYTES)
             content = file.read(PART_BYTES)
-        sums, end = self._sums(name), CRC_BYTES * (number + 1)
+        sums = self._sums(name)
+        end = CRC_BYTES * (number + 1)
         before = int.from_bytes(sums[end - 2 * CRC_BYTES : end - CRC_BYTES], "big")
         if crc32(content, before) != int.from_bytes(sums[end - CRC_BYTES : end], "big"):
             raise CorruptValue(f"the file {name} of the backup is damaged")

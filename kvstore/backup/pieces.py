@@ -56,7 +56,9 @@ class Cutter:
         """Add the next records, and return the pieces that are now complete."""
         # Beyond the minimum size, each byte ends the piece with the same probability.
         hashes_per_byte = (1 << 32) // (PIECE_BYTES_MEAN - PIECE_BYTES_MIN)
-        pieces, size, begin = [], self._size, 0
+        pieces = []
+        size = self._size
+        begin = 0
         for end, (key, record) in enumerate(page, 1):
             length = len(key) + len(record) + _ROW_BYTES
             size += length
@@ -64,7 +66,9 @@ class Cutter:
                 size >= PIECE_BYTES_MAX or mmh3_32_uintdigest(key, _SEED) < length * hashes_per_byte
             ):
                 pieces.append(self.rest + page[begin:end])
-                self.rest, size, begin = [], 0, end
+                self.rest = []
+                size = 0
+                begin = end
         self.rest += page[begin:]
         self._size = size
         return pieces

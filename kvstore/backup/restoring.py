@@ -143,7 +143,8 @@ class Restoring:
         Raises:
             KVError: the cluster did not store a key. It is safe to restore again.
         """
-        done, total = 0, self._backup.bytes
+        done = 0
+        total = self._backup.bytes
         portions: list[Sequence[SlotFile]] = list(_portions(self._backup))
         plan_parallel_uploads(self._client)
         with ThreadPoolExecutor(THREADS) as threads:
@@ -202,7 +203,8 @@ class Restoring:
                         size += len(record)
                 if len(puts) >= PORTION_KEYS or size >= PORTION_BYTES:
                     counts += self._store_small(puts)
-                    puts, size = {}, 0
+                    puts = {}
+                    size = 0
         counts += self._store_small(puts)
         return _Stored(counts, sum(file.bytes for file in portion), large, [*later.values()])
 
@@ -267,7 +269,8 @@ class Restoring:
             conditional = [key for key, put in wanted.items() if put.expect is not None]
             for key in run_flow(self._client, _existing, conditional):
                 del puts[key]
-        kept, tries = len(wanted) - len(puts), 0
+        kept = len(wanted) - len(puts)
+        tries = 0
         unsettled: set[Key] = set()
         while puts:
             try:
@@ -364,9 +367,12 @@ def _portions(backup: Backup) -> Iterator[list[SlotFile]]:
     keys = size = 0
     for file in filter(None, backup.slots):
         portion.append(file)
-        keys, size = keys + file.keys, size + file.bytes
+        keys += file.keys
+        size += file.bytes
         if keys >= PORTION_KEYS or size >= PORTION_BYTES:
             yield portion
-            portion, keys, size = [], 0, 0
+            portion = []
+            keys = 0
+            size = 0
     if portion:
         yield portion

@@ -77,13 +77,15 @@ class Surplus:
         Raises:
             KVError: a slot cannot be listed.
         """
-        prefix, folder = self._choice.into + self._choice.prefix, self._folder
+        prefix = self._choice.into + self._choice.prefix
+        folder = self._folder
         protected = [FENCES]
         if isinstance(folder, ClusterFolder) and folder.cluster_id == cluster_id_of(self._client):
             protected.append(folder.prefix.encode())  # the backups themselves
         spared = tuple(protected)
         for slot in range(slot_count):
-            after, more = b"", True
+            after = b""
+            more = True
             while more:
                 page = run_flow(self._client, _page, slot, prefix, after)
                 self._database.executemany(
@@ -94,7 +96,8 @@ class Surplus:
                         if not key.startswith(spared) and not self._has_expired(record)
                     ),
                 )
-                after, more = page.keys[-1] if page.keys else after, page.more
+                after = page.keys[-1] if page.keys else after
+                more = page.more
             show((slot + 1) / slot_count)
 
     def _has_expired(self, head: bytes) -> bool:

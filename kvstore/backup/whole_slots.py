@@ -145,7 +145,8 @@ def read_spans(folder: BackupFolder, name: str) -> list[Span]:
         unpacker = msgpack.Unpacker(inflater, read_size=_BLOCK_BYTES)
         left = unpacker.read_array_header()
         while left:
-            begin, saved = unpacker.tell(), inflater.saved()
+            begin = unpacker.tell()
+            saved = inflater.saved()
             ((first_key, _),) = decode_rows(encode_rows([unpacker.unpack()]))  # checks the types
             keys = 1
             while keys < left and unpacker.tell() - begin < SPAN_BYTES:

@@ -312,7 +312,8 @@ async def ask_nodes(
         async with _session(timeout) as session:
             second = await asyncio.gather(*(_ask(session, n.http_address, target) for n in late))
         answers |= {node.id: answer for node, answer in zip(late, second, strict=True)}
-    found, unknown = {}, {}
+    found = {}
+    unknown = {}
     for node in listed:
         answer = answers[node.id]
         if (document := answer.read(kind)) is not None:
@@ -386,7 +387,8 @@ async def _ask(
         return HttpAnswer(None, f"{address}: no answer in time", 0, is_late=True)
     except aiohttp.ClientConnectorError as error:
         # For a refused connection, the text of aiohttp's error repeats the address but no reason.
-        reason, of_credentials = system_reason(error.os_error), is_certificate_error(error.os_error)
+        reason = system_reason(error.os_error)
+        of_credentials = is_certificate_error(error.os_error)
         return HttpAnswer(None, f"{address}: {reason}", 0, of_credentials)
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return _failed(f"{address}: {str(error) or type(error).__name__}")

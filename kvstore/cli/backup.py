@@ -143,7 +143,8 @@ def _described(found: Backup) -> str:
     also = f" and the content of {large:,} large value{'' if large == 1 else 's'}" if large else ""
     held = f"; writes waited for {found.held_ms} ms" if found.held_ms else ""
     keys = f"{found.keys:,} keys, {found.bytes:,} bytes"
-    missing, slots = len(found.missing), found.slot_count
+    missing = len(found.missing)
+    slots = found.slot_count
     partial = f"; {missing:,} of {slots:,} slots are missing" if missing else ""
     if found.transactions == "partial":
         partial += f"; it may have {PART_OF_A_TRANSACTION}"

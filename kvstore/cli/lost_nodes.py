@@ -197,7 +197,8 @@ def accept_loss(
     @asynccontextmanager
     async def connected() -> AsyncIterator[Survivors]:
         routes = await learn_routes(url, timeout)
-        now, credentials = asyncio.get_running_loop().time, parse_url(url).credentials
+        now = asyncio.get_running_loop().time
+        credentials = parse_url(url).credentials
         transport = StreamTransport(connect_timeout=timeout, now=now, credentials=credentials)
         try:
             yield Survivors(routes, nodes, transport, timeout)

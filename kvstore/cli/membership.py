@@ -239,7 +239,8 @@ def can_stop(
 def _can_stop(report: ClusterReport, name: str, output: str) -> ExitStatus:
     """Print whether a node can be stopped, and if not, why."""
     node = find_node(report.nodes, name)
-    lost, why = node.stops_slots or 0, node.must_stay
+    lost = node.stops_slots or 0
+    why = node.must_stay
     if why is None:  # a node of an older release made the report
         why = f"{lost} slots would have no quorum without {node.name}" if lost else ""
         why = report.headline if report.slots.stopped else why

@@ -75,7 +75,8 @@ class Moves(NamedTuple):
         """What is left to move, and how long it will take, in one line."""
         if not self.nodes:
             return "no node answers over HTTP"
-        total, bytes_left = self.total, sum(node.copies_bytes for node in self.nodes)
+        total = self.total
+        bytes_left = sum(node.copies_bytes for node in self.nodes)
         if not total.slots:
             if self.unknown:
                 return self.no_answer

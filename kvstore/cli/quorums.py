@@ -58,7 +58,8 @@ async def judge_machine(report: ClusterReport, host: str, timeout: float) -> Mac
         BadRequest: There is no such machine.
     """
     nodes = find_machine(report.nodes, host)
-    name, names = machine_named(host), [node.name for node in nodes]
+    name = machine_named(host)
+    names = [node.name for node in nodes]
     for machine in report.machines:
         if machine.name == name and machine.must_stay is not None:
             return machine

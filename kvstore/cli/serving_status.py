@@ -36,7 +36,8 @@ def replicas(url: str, timeout: float, output: str) -> None:
             if record is not None:
                 is_idle = record.wanted == 0 or record.has_failed
                 serves = _revision(record.revision) or ("nothing" if is_idle else "starting")
-                name, wants = rest.removeprefix(f"{record.model}:"), _revision(record.wanted)
+                name = rest.removeprefix(f"{record.model}:")
+                wants = _revision(record.wanted)
                 rows.append(
                     (name, record.model, serves, record.alias, record.url, wants, record.reason)
                 )

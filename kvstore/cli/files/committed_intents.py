@@ -51,7 +51,8 @@ class CommittedIntents:
         Raises:
             RecordError: a record is damaged. None of the rows was added.
         """
-        intents, decisions = [], []
+        intents = []
+        decisions = []
         for key, record in rows:
             if key.startswith(INTENTS):
                 intents.append((decode_record(record).version, decode_intent(record)))

@@ -34,7 +34,8 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
     an interrupted command again, it copies the finished files again, and resumes a partly copied
     large file.
     """
-    to_key, from_key = target.startswith(SCHEME), source.startswith(SCHEME)
+    to_key = target.startswith(SCHEME)
+    from_key = source.startswith(SCHEME)
     if to_key == from_key:
         raise BadRequest("one of SOURCE and TARGET is a key, written as kv:KEY, the other a file")
     name = target if to_key else source
@@ -46,7 +47,8 @@ def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> E
         )
     if Path(source).is_dir() and not recursive and to_key:
         raise BadRequest(f"{source} is a folder: copy it with -r")
-    count, left_out = 0, list[str]()
+    count = 0
+    left_out = list[str]()
     written: dict[str, str] = {}
     with connect(url, timeout) as client, TransferBar() as bar:
         if to_key:

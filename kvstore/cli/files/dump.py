@@ -164,7 +164,8 @@ def _dump(file: str, source: Source, prefix: str, form: str, job: dict[str, Any]
         if path is None:
             with Path(file).open("wb") as target:
                 return _stream(target, source, prefix, form)
-        part, remembered = _beside(path, ".part"), SavedPosition(_beside(path, ".progress"), job)
+        part = _beside(path, ".part")
+        remembered = SavedPosition(_beside(path, ".progress"), job)
         with claimed(part):
             position = _dump_to(part, source, prefix, form, remembered, stderr_console())
             part.replace(path)
@@ -303,7 +304,9 @@ class _Writer:
             The number of keys written: 1, or 0 if the value is left out.
         """
         assert isinstance(entry.value, LargeValue)
-        begin, done, size = position.bytes, 0, entry.value.size
+        begin = position.bytes
+        done = 0
+        size = entry.value.size
         if position.large is not None:
             done = position.large[1]
         elif self._is_file:

@@ -114,7 +114,8 @@ def _rows_within(values: Values, shape: Shape, note: Callable[[str], None]) -> V
     Web APIs respond in this form: ``{"count": 2, "next": null, "results": [...]}``. For any other
     file, `values` is yielded unchanged.
     """
-    first, second = next(values, None), next(values, None)
+    first = next(values, None)
+    second = next(values, None)
     if first is not None and second is None and isinstance(first[1], dict):
         number, answer = first
         refuse_dynamodb(answer)
@@ -145,7 +146,8 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
     This does not apply if the object looks like a row, and is an error for the format "jsonl". Any
     other input is passed through.
     """
-    first, second = next(values, None), next(values, None)
+    first = next(values, None)
+    second = next(values, None)
     if first is None or second is not None or not _is_no_entry(first[1]):
         yield from (found for found in (first, second) if found is not None)
         yield from values
@@ -252,7 +254,8 @@ class _Document:
         try:
             value, end = self._decode(PYTHON_DECODER, length_max)
         except BadRequest as error:  # if it is valid JSON that cannot be stored, find its end
-            value, (_, end) = error, self._decode(_SYNTAX, length_max)
+            value = error
+            _, end = self._decode(_SYNTAX, length_max)
         try:
             check_text(self._buffer[self._at : end])
         except BadRequest as error:
@@ -287,5 +290,6 @@ class _Document:
             more = self._text.read(max(_CHUNK_CHARS, len(rest)))
         except UnicodeDecodeError as error:
             raise BadRequest(f"not valid {self._text.encoding}: {error.reason}") from None
-        self._buffer, self._at = rest + more, 0
+        self._buffer = rest + more
+        self._at = 0
         return more != ""

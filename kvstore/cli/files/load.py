@@ -371,16 +371,20 @@ class Job:
             bar.show("")
             self._stretch_rows = STRETCH_ROWS
             self._store_parts(order, read, bar)
-        self._done, self._sorted = read, Sorted()
+        self._done = read
+        self._sorted = Sorted()
         return chain(left, stretches)
 
     def _store_parts(self, order: SlotOrder, end: int, bar: Bar) -> None:
         """Store the sorted rows, which are those before row ``end`` of the file."""
-        size, earlier = self._source.count_bytes, self._sorted
-        stored, done = earlier.rows, READING_SHARE * size
+        size = self._source.count_bytes
+        earlier = self._sorted
+        stored = earlier.rows
+        done = READING_SHARE * size
         with closing(ahead(order.parts(STRETCH_BYTES))) as parts:
             for part in parts:
-                before, done = done, (READING_SHARE + (1 - READING_SHARE) * part.share) * size
+                before = done
+                done = (READING_SHARE + (1 - READING_SHARE) * part.share) * size
                 self._report(sorted(self._store(part.rows, bar, before, done)))
                 stored += len(part.rows)
                 if part.slots_done >= earlier.slots:
@@ -438,7 +442,8 @@ class Job:
         source = self._source
         stretch: list[AnyRow] = []
         has_pieces = False
-        full, until = source.count_bytes + STRETCH_BYTES, time.monotonic() + longest_s
+        full = source.count_bytes + STRETCH_BYTES
+        until = time.monotonic() + longest_s
         for row, rows in self._runs():
             is_piece = type(row) is Piece
             if is_piece is not has_pieces:
@@ -456,7 +461,8 @@ class Job:
             ):
                 yield stretch, read
                 stretch = []
-                full, until = read + STRETCH_BYTES, time.monotonic() + longest_s
+                full = read + STRETCH_BYTES
+                until = time.monotonic() + longest_s
         if stretch:
             yield stretch, source.count_bytes
 

@@ -70,7 +70,9 @@ def _records(lines: Iterable[Line], line_end: str) -> Iterator[Record]:
         is_escaped = (len(body) - len(body.rstrip("\\"))) % 2 == 1
         if text is None or length > ROW_BYTES_MAX or (body != text and not is_escaped):
             yield Record(row, "".join([*texts, body]), is_complete=True)
-            row, texts, length = [], [], 0
+            row = []
+            texts = []
+            length = 0
         else:
             texts.append(text)
     if row:
@@ -148,7 +150,8 @@ class Export:
                 sample, lines = look_ahead(chain(record.lines, lines), SAMPLE_LINES)
                 if self._encloses(sample, line_end, note, has_text=has_text):
                     return lines
-                is_certain, records = True, _records(lines, line_end)
+                is_certain = True
+                records = _records(lines, line_end)
                 continue
             has_text = has_text or self._has_text(record.text)
             if line_end == "\n" and record.text.endswith("\r") and not is_noted:

@@ -145,7 +145,8 @@ class Assembly:
         if piece.expires_at is not None and piece.expires_at <= datetime.now(UTC):
             self.expired += 1
             return []
-        token, self.resume = self.resume, ""
+        token = self.resume
+        self.resume = ""
         about: dict[str, Any] = {
             "ttl": piece.expires_at,
             "content_type": piece.content_type,

@@ -89,7 +89,8 @@ def _of_each_read(source: Source, rows: Iterator[AnyRow]) -> Iterator[list[AnyRo
         found.append(row)
         if source.count_bytes != read:
             yield found
-            found, read = [], source.count_bytes
+            found = []
+            read = source.count_bytes
     if found:
         yield found
 

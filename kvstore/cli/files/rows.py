@@ -179,7 +179,9 @@ def _checked(
 
 def _place(fields: dict[Any, Any]) -> tuple[int, int, str] | None:
     """Return (offset, size, sha256) if the row is a valid piece of a large value, else None."""
-    offset, size, sha256 = fields.get("offset"), fields.get("size"), fields.get("sha256", "")
+    offset = fields.get("offset")
+    size = fields.get("size")
+    sha256 = fields.get("sha256", "")
     if (
         type(offset) is int
         and type(size) is int

@@ -177,7 +177,8 @@ class StoppedNodes:
 
         ``errors`` also has an entry if a part of the slot cannot be read from any disk.
         """
-        begin, now_ms = checked_prefix(prefix), int(1_000 * time.time())
+        begin = checked_prefix(prefix)
+        now_ms = int(1_000 * time.time())
         number, _, place = (cursor or "0:").partition(":")
         slot = int(number)
         following = f"{slot + 1}:" if slot + 1 < len(self._copies) else None
@@ -222,7 +223,8 @@ class StoppedNodes:
                 click.echo(f"kvstore: {failure}; continuing with {copy.disk.path}", err=True)
                 if not copy.is_equal_to(self._copies[slot][0]):
                     self._inexact.add(slot)
-            begin, end = copy.prefix + start, keyspace.prefix_end(copy.prefix)
+            begin = copy.prefix + start
+            end = keyspace.prefix_end(copy.prefix)
             try:
                 with closing(copy.disk.engine.cursor(Table.RECORDS, begin, end)) as cursor:
                     while (row := cursor.read()) is not None:

@@ -121,14 +121,16 @@ class SlotOrder:
 
         The slots are divided into `RANGES` consecutive ranges. Rows within a range are not sorted.
         """
-        returned, total = 0, max(self._ends[-1] + self._waiting_bytes, 1)
+        returned = 0
+        total = max(self._ends[-1] + self._waiting_bytes, 1)
         for number in range(RANGES):
             rows: list[Row] = []
             size = 0
             for packed in self._packed(number):
                 if size and size + len(packed) > size_max:
                     yield Part(rows, returned / total, self._first_slot(number))
-                    rows, size = [], 0
+                    rows = []
+                    size = 0
                 for some in _decode(packed):
                     rows += some
                 size += len(packed)

@@ -110,7 +110,8 @@ def read_table(
         BadRequest: There is no header with the wanted columns, or the delimiter is not certain.
     """
     lines = numbered_lines(source.text(options.encoding))
-    delimiter, escaped = options.delimiter, options.form == "mysql"
+    delimiter = options.delimiter
+    escaped = options.form == "mysql"
     csv.field_size_limit(ROW_BYTES_MAX)
     if delimiter is not None:
         delimiter = _DELIMITER_NAMES.get(delimiter.lower(), delimiter)
@@ -139,7 +140,8 @@ def read_table(
         except BadRequest as error:
             raise BadRequest(f"line {number}: {error}") from None
         if number == 1 and (named := _DELIMITER_LINE.fullmatch(above[0])) is not None:
-            delimiter, above[0] = delimiter or named[1], ""
+            delimiter = delimiter or named[1]
+            above[0] = ""
         delimiters = DELIMITERS if delimiter is None else [delimiter]
         found = [h for d in delimiters if (h := _find_header(above, d, shape.wanted)) is not None]
         if found:

@@ -71,7 +71,8 @@ class Dashboard:
         if key == "q":
             self._stopping.set()
         elif key == "a":
-            self._pending, self._note = "", self._controls.add()
+            self._pending = ""
+            self._note = self._controls.add()
         elif key in "kfr":
             self._pending = key
             count = len(self._cluster.nodes)
@@ -84,7 +85,8 @@ class Dashboard:
             self._note = self._controls.act(action, node.name)
             self._pending = ""
         else:
-            self._pending, self._note = "", ""
+            self._pending = ""
+            self._note = ""
 
     def picture(self) -> Table:
         """Draw the current state."""

@@ -301,7 +301,8 @@ class LocalCluster:
         Raises:
             SetupError: There is no free port, or the log file cannot be written.
         """
-        last, number = self.nodes[-1], len(self.nodes) + 1
+        last = self.nodes[-1]
+        number = len(self.nodes) + 1
         taken = {port for node in self.nodes for port in (node.port, node.http_port)}
         port = next_free_port(last.port + 1, taken)
         http_port = next_free_port(last.http_port + 1, taken | {port})

@@ -53,7 +53,8 @@ class SteadyLoad:
 
         This resets the longest time without a successful write, and the last error.
         """
-        self._pause_longest_s, self.last_error = 0.0, ""
+        self._pause_longest_s = 0.0
+        self.last_error = ""
 
     def pause_longest_s(self) -> float:
         """Return the longest time without a successful write since `begin_fault`, up to now."""

@@ -129,7 +129,8 @@ def up(
     os.environ[CONTROL_VARIABLE] = server.url  # the nodes inherit it
     nodes = nodes or nodes_in(directory) or NODES_DEFAULT
     cluster = LocalCluster(directory, nodes, port, http_port, ["--durability", durability])
-    cluster.copies, cluster.zones = copies, [zone for zone in zones.split(",") if zone]
+    cluster.copies = copies
+    cluster.zones = [zone for zone in zones.split(",") if zone]
     console = stderr_console()
     cluster.start()
     try:
@@ -170,7 +171,8 @@ def _run(
     from kvstore.cli.local.steady_load import SteadyLoad
     from kvstore.client import connect
 
-    console, starting = stderr_console(), f"starting {len(cluster.nodes)} nodes ..."
+    console = stderr_console()
+    starting = f"starting {len(cluster.nodes)} nodes ..."
     if not console.is_terminal:
         console.print(starting)
     with console.status(starting) as status:
