@@ -65,7 +65,7 @@ def _damage_of_slot(
     except CorruptValue as error:
         yield without_traceback(error)
         return
-    found = SlotFile(file.name, 0, 0)
+    found = SlotFile(file.name, keys=0, bytes=0)
     is_readable = True
     for piece in pieces:
         try:

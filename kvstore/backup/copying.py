@@ -1,8 +1,8 @@
-"""Takes a backup: lets the nodes keep a snapshot, and copies from them what the folder lacks.
+"""Takes a backup: asks the nodes for a snapshot, and copies the data that the folder lacks.
 
-Each node that kept a slot in its newest state can serve it, so all nodes share the work. If one of
-them dies, the others go on. If no node has a slot any more, a new snapshot begins; what was copied
-for the last one stays and counts, where nothing has changed.
+Every node whose snapshot has the newest state of a slot can send that slot, so all nodes share the
+work. If a node dies, the others continue. If no node has the snapshot of a slot any more, the
+backup takes a new snapshot, and reuses the files of the slots that have not changed since.
 """
 
 from __future__ import annotations
@@ -116,21 +116,21 @@ class _Copying:
         """The name of the newest backup in the folder, if there is one."""
         self._known: dict[str, SlotFile] = {}
         """The slot entries in the metadata of earlier backups, by file name."""
-        self._there: set[str] = set()
+        self._existing_files: set[str] = set()
         """The files of slots and values that are in the folder."""
         self._needed: set[str] = set()
         """The files that this backup consists of."""
-        self._few_slots = asyncio.Semaphore(SLOTS_AT_ONCE)
-        self._one_value = asyncio.Lock()
+        self._slots_semaphore = asyncio.Semaphore(SLOTS_AT_ONCE)
+        self._value_lock = asyncio.Lock()
         """Limits copying to one large value at a time. Its parts are spread over all nodes
         anyway."""
 
     async def run(self) -> Backup:
         """Copy the snapshot into the folder, release it, and return the backup's metadata."""
-        keeping = asyncio.create_task(self._nodes.keep(self._snapshot))
+        renewing = asyncio.create_task(self._nodes.keep_alive(self._snapshot))
         is_complete = False
         try:
-            await asyncio.to_thread(self._look_around)
+            await asyncio.to_thread(self._read_folder)
             await self._copy_slots()
             backup = self._describe()
             await asyncio.to_thread(self._finish, backup)
@@ -142,10 +142,10 @@ class _Copying:
                 "backup again, it goes on from here"
             ) from None
         finally:
-            keeping.cancel()
+            renewing.cancel()
             await self._nodes.end(self._snapshot, is_complete=is_complete)
 
-    def _look_around(self) -> None:
+    def _read_folder(self) -> None:
         """Read the metadata of the folder's earlier backups, and list the existing data files."""
         cluster_id = self._snapshot.cluster_id
         names = backup_names(self._folder, PARTIAL)
@@ -167,7 +167,7 @@ class _Copying:
             self._known |= {slot.name: slot for slot in earlier.slots if slot is not None}
             self._checksums |= earlier.checksums
             self._parts |= earlier.parts
-        self._there = data_files(self._folder)
+        self._existing_files = data_files(self._folder)
 
     def _check_eras(self, earlier: Backup) -> None:
         """Refuse to back up nodes that have missed a `kvstore accept-loss` (R19).
@@ -202,7 +202,7 @@ class _Copying:
                     return
                 left.remove(slot)
                 try:
-                    async with self._few_slots:
+                    async with self._slots_semaphore:
                         self._files[slot] = await self._copy_slot(slot, nodes[place])
                 except SnapshotLost as error:
                     lost[place] = error
@@ -216,10 +216,10 @@ class _Copying:
 
     async def _copy_slot(self, slot: int, address: str) -> SlotFile:
         name = slot_file_name(slot, self._position(slot), self._format)
-        if name in self._there:
+        if name in self._existing_files:
             with suppress(CorruptValue):  # damaged, perhaps by a power failure: copy it again
                 return await self._reuse(name)
-        file = SlotFile(name, 0, 0)
+        file = SlotFile(name, keys=0, bytes=0)
         writer = self._writer(name)
         try:
             async for rows in self._read_pieces(slot, address):
@@ -240,10 +240,10 @@ class _Copying:
         """
         if name in self._known:
             needed = await asyncio.to_thread(files_of, self._folder, self._known[name])
-            if self._there.issuperset(needed):
+            if self._existing_files.issuperset(needed):
                 self._needed.update(needed)
                 return self._known[name]
-        file = SlotFile(name, 0, 0)
+        file = SlotFile(name, keys=0, bytes=0)
         for piece in await asyncio.to_thread(pieces_in, self._folder, name):
             rows = await asyncio.to_thread(piece.read, self._folder)
             await self._copy_values(rows)
@@ -254,12 +254,13 @@ class _Copying:
     def _writer(self, name: str) -> SlotWriter:
         if self._format == 1:
             return WholeSlotWriter(self._folder, name)
-        return PieceWriter(self._folder, name, self._there)
+        return PieceWriter(self._folder, name, self._existing_files)
 
     async def _read_pieces(self, slot: int, address: str) -> AsyncIterator[list[Row]]:
         """Read a slot's records from a node, and yield them in chunks, ready to be stored."""
         cutter = Cutter()
         async for page in self._nodes.read_slot(self._snapshot, slot, address):
+            # Rows that do not change are reused, because this runs for each key.
             rows = [(row[0], as_in_backup(row[1])) if is_manifest(row[1]) else row for row in page]
             for piece in cutter.add(rows):
                 yield piece
@@ -273,28 +274,28 @@ class _Copying:
             if manifest is None:
                 continue
             name = value_file_name(manifest.content_id)
-            if name not in self._there:
+            if name not in self._existing_files:
                 content = self._nodes.read_value(key, as_in_store(record), loop)
-                async with self._one_value:
+                async with self._value_lock:
                     await asyncio.to_thread(self._copy_value, name, content)
-                self._there.add(name)
+                self._existing_files.add(name)
             elif name not in self._checksums:  # the last backup was interrupted
-                await asyncio.to_thread(self._read_value, name)
+                await asyncio.to_thread(self._checksum_existing_value, name)
 
     def _copy_value(self, name: str, content: Iterable[bytes]) -> None:
         """Write a large value to the backup file ``name``, and record its checksums."""
         sums = bytearray()
         self._folder.write(name, sums_of_parts(content, sums))
-        self._note_sums(name, sums)
+        self._record_checksums(name, sums)
 
-    def _read_value(self, name: str) -> None:
+    def _checksum_existing_value(self, name: str) -> None:
         """Compute the checksums of a large value that is already in the folder."""
         sums = bytearray()
         with self._folder.open(name) as file:
             deque(sums_of_parts(parts_of(file), sums), maxlen=0)
-        self._note_sums(name, sums)
+        self._record_checksums(name, sums)
 
-    def _note_sums(self, name: str, sums: bytearray) -> None:
+    def _record_checksums(self, name: str, sums: bytearray) -> None:
         self._parts[name] = bytes(sums)
         self._checksums[name] = int.from_bytes(sums[-CRC_BYTES:], "big")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from itertools import count, cycle
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,19 +34,20 @@ if TYPE_CHECKING:
     from kvstore.backup.contents import Row
     from kvstore.client.lowlevel import Target
 
-TAKE_S: Final = 70.0
+SNAPSHOT_TIMEOUT_S: Final = 70.0
 """Timeout for the nodes to agree on a snapshot."""
 
-LEADER_S: Final = 20.0
+LEADER_WAIT_S: Final = 20.0
 """A slot without a leader for this time is left out: two of its nodes are dead or cut off."""
 
 PAUSE_S: Final = 1.0
 """Pause between two attempts to take a snapshot. Each attempt briefly delays writes."""
 
-ANSWER_S: Final = 30.0
+READ_TIMEOUT_S: Final = 30.0
 """Timeout for reading one page. A node that needs longer counts as lost."""
 
-RENEW_S: Final = 15.0
+RENEW_INTERVAL_S: Final = 15.0
+"""How often the nodes are told to keep the snapshot."""
 
 
 class SnapshotLost(Exception):
@@ -61,15 +63,15 @@ class Nodes:
 
     def __init__(self, target: Target) -> None:
         # Two transports, because the client's request ids would collide with those of `_ids`.
-        seconds = target.connect_timeout
-        credentials = target.credentials
-        given_up = set[int]()
-        self._transport, of_client = (
-            StreamTransport(connect_timeout=seconds, credentials=credentials, given_up=given_up)
-            for _ in range(2)
+        new_transport = partial(
+            StreamTransport,
+            connect_timeout=target.connect_timeout,
+            credentials=target.credentials,
+            given_up=set[int](),  # shared by both
         )
+        self._transport = new_transport()
         self._core = ClientCore(target.seeds)
-        self._driver = AsyncDriver(self._core, of_client, ANSWER_S)
+        self._driver = AsyncDriver(self._core, new_transport(), READ_TIMEOUT_S)
         self._ids = count(1)
 
     @property
@@ -95,18 +97,18 @@ class Nodes:
         """
         begun = self._core.now()
         why = "no node answers"
-        await self._driver.run(self._core.ready(begun + TAKE_S))
+        await self._driver.run(self._core.ready(begun + SNAPSHOT_TIMEOUT_S))
         for address in cycle(self._core.table.addresses):
-            passed = self._core.now() - begun
-            if passed >= TAKE_S:
+            elapsed_s = self._core.now() - begun
+            if elapsed_s >= SNAPSHOT_TIMEOUT_S:
                 break
-            take = TakeSnapshot(partial=True, knows_transactions=True)
-            answer = await self._ask(address, take, TAKE_S - passed)
+            request = TakeSnapshot(partial=True, knows_transactions=True)
+            answer = await self._ask(address, request, SNAPSHOT_TIMEOUT_S - elapsed_s)
             if isinstance(answer, Snapshot):
                 missing = answer.holders.count([])
                 slots = len(answer.holders)
                 is_complete = not missing and not answer.may_split_transactions
-                if is_complete or (missing < slots and passed >= LEADER_S):
+                if is_complete or (missing < slots and elapsed_s >= LEADER_WAIT_S):
                     return answer
                 await self.end(answer, is_complete=False)
                 answer = NoSnapshot(
@@ -120,11 +122,11 @@ class Nodes:
             await asyncio.sleep(PAUSE_S)
         raise Unavailable(f"the nodes did not agree on a snapshot: {why}")
 
-    async def keep(self, snapshot: Snapshot) -> None:
+    async def keep_alive(self, snapshot: Snapshot) -> None:
         """Renew the snapshot on the nodes periodically, until this task is cancelled."""
         while True:
-            await asyncio.sleep(RENEW_S)
-            await self._tell_all(snapshot, RenewSnapshot(snapshot.snapshot))
+            await asyncio.sleep(RENEW_INTERVAL_S)
+            await self._broadcast(snapshot, RenewSnapshot(snapshot.snapshot))
 
     async def end(self, snapshot: Snapshot, *, is_complete: bool) -> None:
         """Release the snapshot. If ``is_complete``, the nodes also record the backup's time."""
@@ -133,7 +135,7 @@ class Nodes:
             if is_complete
             else EndSnapshot(snapshot.snapshot)
         )
-        await self._tell_all(snapshot, ask)
+        await self._broadcast(snapshot, ask)
 
     async def read_slot(
         self, snapshot: Snapshot, slot: int, address: str
@@ -146,15 +148,18 @@ class Nodes:
         after = b""
         while True:
             begun = self._core.now()
-            page = await self._ask(address, ReadSnapshot(snapshot.snapshot, slot, after), ANSWER_S)
+            page = await self._ask(
+                address, ReadSnapshot(snapshot.snapshot, slot, after), READ_TIMEOUT_S
+            )
             if not isinstance(page, Rows):
                 why = page.why if isinstance(page, NoSnapshot) else "it does not answer"
                 raise SnapshotLost(f"{address}: {why}")
             if not are_intact([record for _, record in page.rows]):
                 raise SnapshotLost(f"{address} has damaged records")
-            rested_at = 2 * self._core.now() - begun
+            answered_at = self._core.now()
+            pause_until = answered_at + (answered_at - begun)
             yield page.rows
-            await asyncio.sleep(rested_at - self._core.now())
+            await asyncio.sleep(pause_until - self._core.now())
             if not page.more:
                 return
             after = page.rows[-1][0]
@@ -172,7 +177,7 @@ class Nodes:
         at = 0
         while at < content.size:
             begun = self._core.now()
-            reading = self._driver.run(content.read(at, content.size, begun + ANSWER_S))
+            reading = self._driver.run(content.read(at, content.size, begun + READ_TIMEOUT_S))
             try:
                 pieces = asyncio.run_coroutine_threadsafe(reading, loop).result()
             except ValueReplaced:
@@ -192,6 +197,6 @@ class Nodes:
             )
         return reply.answer if isinstance(reply, SnapshotReply) else None
 
-    async def _tell_all(self, snapshot: Snapshot, ask: RenewSnapshot | EndSnapshot) -> None:
-        telling = (self._ask(address, ask, ANSWER_S) for address in snapshot.nodes)
+    async def _broadcast(self, snapshot: Snapshot, ask: RenewSnapshot | EndSnapshot) -> None:
+        telling = (self._ask(address, ask, READ_TIMEOUT_S) for address in snapshot.nodes)
         await asyncio.gather(*telling, return_exceptions=True)

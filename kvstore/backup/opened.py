@@ -1,6 +1,6 @@
-"""A backup as a store that one can read: every method of the client works, except those that write.
+"""A backup as a read-only store: every method of the client works, except those that write.
 
-The client's flows ask a node. Here the answers come from the files of the backup: a piece is read
+A client normally sends its requests to a node. Here the answers come from the files of the backup: a piece is read
 when one of its keys is needed, and the pieces that were used last stay in memory. They stay there
 as blocks of encoded rows, because small rows need twice as much memory as Python objects.
 """
@@ -193,9 +193,19 @@ class BackupTransport:
         assert isinstance(frame, RouteQuery), "a client asks for nothing else"
         backup = self._backup
         count = self._backup.slot_count
-        node = RouteNode(1, "backup", IN_PROCESS, "", "", "alive")
-        about = frame.id, backup.cluster_id, backup.cluster, 1, count, [node]
-        return Routes(*about, bytes(2 * count), bytes(VERSION_BYTES * count))
+        node = RouteNode(
+            id=1, name="backup", address=IN_PROCESS, http_address="", zone="", state="alive"
+        )
+        return Routes(
+            id=frame.id,
+            cluster_id=backup.cluster_id,
+            cluster_name=backup.cluster,
+            epoch=1,
+            slot_count=count,
+            nodes=[node],
+            primaries=bytes(2 * count),
+            positions=bytes(VERSION_BYTES * count),
+        )
 
     def _results(self, ops: Sequence[Operation]) -> list[Result]:
         """Run operations, and return their results in the same order.
@@ -207,9 +217,9 @@ class BackupTransport:
 
         def place(number: int) -> tuple[int, bytes]:
             op = ops[number]
-            return (
-                (slot_of(op.key, self._backup.slot_count), op.key) if type(op) is Get else (0, b"")
-            )
+            if type(op) is not Get:
+                return 0, b""
+            return slot_of(op.key, self._backup.slot_count), op.key
 
         results = {at: self._result(ops[at]) for at in sorted(range(len(ops)), key=place)}
         return [results[at] for at in range(len(ops))]

@@ -9,11 +9,12 @@ each other in the order of the keys, on which a Redis database relies: a gateway
 of a key whose head is absent.
 
 Models take three passes: their records with all other keys, then their lists, then their parts.
-Programs of all releases delete what a model's record and lists do not name, so each key must come
-after those that name it. Later passes read only the slots that have keys for them.
+Programs of all releases delete the keys to which no record or list of a model refers, so each key
+must come after the keys that refer to it.
+Later passes read only the slots that have keys for them.
 
-The rest of a damaged backup is worth having. So files that are damaged or missing are left out, and
-named at the end. A large value appears only after its checksum was compared.
+A damaged backup is restored as far as possible: files that are damaged or missing are skipped, and
+reported at the end. A large value appears only after its checksum was verified.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ MODEL_PARTS: Final = PARTS.encode()
 PASSES: Final = 3
 
 TRIES_MAX: Final = 60
-AGAIN_S: Final = 1.0
+RETRY_DELAY_S: Final = 1.0
 """With these retries, a restore survives a minute of overload or of a slot without a leader."""
 
 
@@ -191,8 +192,8 @@ class Restoring:
                 elif is_expired(record, self._now_ms):
                     counts["expired"] += 1
                 elif is_manifest(record):
-                    about = decode_record(record, MANIFEST_FORMAT)
-                    large.append(_Large(key, about, decode_manifest(about.value)))
+                    decoded = decode_record(record, MANIFEST_FORMAT)
+                    large.append(_Large(key, decoded, decode_manifest(decoded.value)))
                 else:
                     _, value, content_type, expires_at_ms = decode_record(record)
                     expect = None if replace and not key.startswith(FENCES) else ABSENT
@@ -255,7 +256,7 @@ class Restoring:
             except VersionConflict:
                 continue
             except KVError as error:
-                if not self._waited(next(tries), [error]):
+                if not self._wait_for_retry(next(tries), [error]):
                     raise
 
     def _store_small(self, wanted: dict[bytes, Put]) -> Counter[str]:
@@ -271,7 +272,7 @@ class Restoring:
                 del puts[key]
         kept = len(wanted) - len(puts)
         tries = 0
-        unsettled: set[Key] = set()
+        maybe_written: set[Key] = set()
         while puts:
             try:
                 self._client.put_many(puts)
@@ -283,10 +284,10 @@ class Restoring:
                     if not isinstance(error, VersionConflict)
                 }
                 tries = tries + 1 if len(left) == len(puts) else 1
-                if not self._waited(tries, left.values()):
+                if not self._wait_for_retry(tries, left.values()):
                     raise
-                kept += len(failure.errors.keys() - left.keys() - unsettled)
-                unsettled |= {
+                kept += len(failure.errors.keys() - left.keys() - maybe_written)
+                maybe_written |= {
                     key for key, error in left.items() if isinstance(error, OutcomeUnknown)
                 }
                 puts = Prepared({key: put for key, put in puts.items() if key in left})
@@ -307,7 +308,7 @@ class Restoring:
                 self._note_damage(error)
                 outcome = "damaged"
             except KVError as error:
-                if not self._waited(next(tries), [error]):
+                if not self._wait_for_retry(next(tries), [error]):
                     raise
                 continue
             return _Stored(Counter({outcome: 1}), large.manifest.size)
@@ -325,16 +326,16 @@ class Restoring:
             for part in self._parts(value_file_name(manifest.content_id)):
                 file.write(part)
 
-    def _waited(self, tries: int, errors: Collection[KVError]) -> bool:
+    def _wait_for_retry(self, tries: int, errors: Collection[KVError]) -> bool:
         """Decide whether to retry after ``errors``. If so, pause first and return True."""
-        may_pass = all(
+        are_temporary = all(
             isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, DiskFull)
             for error in errors
         )
-        if not may_pass or self._is_stopped or tries == TRIES_MAX:
+        if not are_temporary or self._is_stopped or tries == TRIES_MAX:
             return False
         if errors:
-            time.sleep(AGAIN_S)
+            time.sleep(RETRY_DELAY_S)
         return True
 
     def _parts(self, name: str) -> Iterator[bytes]:
@@ -351,7 +352,9 @@ def pass_of(key: bytes) -> int:
     other keys are in pass 0. Each key must be restored after the keys that refer to it, or the
     registry's cleanup could delete it as unused.
     """
-    return 1 + key.startswith(MODEL_PARTS) if key.startswith(MODEL_FILES) else 0
+    if not key.startswith(MODEL_FILES):
+        return 0
+    return 2 if key.startswith(MODEL_PARTS) else 1
 
 
 def _existing(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[list[bytes]]:

@@ -103,4 +103,4 @@ def end_of(prefix: bytes) -> bytes:
     (b'ac', b'b', b'')
     """
     stem = prefix.rstrip(b"\xff")
-    return stem and stem[:-1] + bytes([stem[-1] + 1])
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""

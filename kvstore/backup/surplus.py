@@ -1,10 +1,10 @@
 """The keys that a cluster has and a backup lacks, which `restore --exact` deletes.
 
-The two may have other numbers of slots, and ``--into`` moves keys to other slots, so they list
-their keys in different orders. Both lists go into a temporary SQLite database, which sorts them on
-disk in bounded memory.
+Cluster and backup may have different numbers of slots, and ``--into`` moves keys to other slots, so
+they list their keys in different orders. Both lists go into a temporary SQLite database, which
+sorts them on disk in bounded memory.
 
-Each key is noted with its version, and deleted only if it still has that version. So nothing is
+Each key is saved with its version, and deleted only if it still has that version. So nothing is
 deleted that the user was not told of, and a key that is written meanwhile stays.
 
 This machine's clock decides which keys of the backup have expired. If it is ahead, the cluster

@@ -252,17 +252,18 @@ async def learn_newest_routes(url: str, timeout: float) -> tuple[Routes, list[Ro
         routes = newest
 
 
-async def _first_routes(seeds: list[str], seconds: float) -> dict[str, Routes | NoRoutes]:
+async def _first_routes(seeds: list[str], timeout_s: float) -> dict[str, Routes | NoRoutes]:
     """Ask all seed nodes for their routing tables in parallel, and return the results by seed.
 
-    Once a seed has returned a table that lists nodes, the others get only `GRACE_S` more seconds.
+    Once a seed has returned a table that lists nodes, the others get only `GRACE_S` more timeout_s.
     """
-    asking = {seed: asyncio.create_task(_ask_routes(seed, seconds)) for seed in seeds}
+    asking = {seed: asyncio.create_task(_ask_routes(seed, timeout_s)) for seed in seeds}
     pending = set(asking.values())
     useful = False
     while pending and not useful:
         done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-        useful = any(isinstance(found := task.result(), Routes) and found.nodes for task in done)
+        answers = [task.result() for task in done]
+        useful = any(isinstance(answer, Routes) and answer.nodes for answer in answers)
     if pending:
         _, pending = await asyncio.wait(pending, timeout=GRACE_S)
     for task in pending:
@@ -273,16 +274,16 @@ async def _first_routes(seeds: list[str], seconds: float) -> dict[str, Routes | 
 
 async def ask_routes(addresses: list[str], timeout: float) -> list[Routes | NoRoutes]:
     """Ask every address for its routing table. Failures are returned as `NoRoutes`, not raised."""
-    seconds = min(timeout, ASK_TIMEOUT_S)
-    return await asyncio.gather(*(_ask_routes(address, seconds) for address in addresses))
+    timeout_s = min(timeout, ASK_TIMEOUT_S)
+    return await asyncio.gather(*(_ask_routes(address, timeout_s) for address in addresses))
 
 
-async def _ask_routes(address: str, seconds: float) -> Routes | NoRoutes:
+async def _ask_routes(address: str, timeout_s: float) -> Routes | NoRoutes:
     # Each address gets its own transport, because the addresses may belong to different clusters.
-    transport = StreamTransport(connect_timeout=seconds, credentials=_credentials())
+    transport = StreamTransport(connect_timeout=timeout_s, credentials=_credentials())
     try:
         send = Send(address, RouteQuery(1))
-        (reply,) = await transport.exchange([send], time.monotonic() + seconds)
+        (reply,) = await transport.exchange([send], time.monotonic() + timeout_s)
     finally:
         await transport.close()
     if isinstance(reply, Routes):
@@ -328,8 +329,8 @@ async def ask_http(addresses: list[str], target: str, timeout: float) -> list[Ht
 
     A failure is returned in `HttpAnswer.error`, not raised.
     """
-    seconds = min(timeout, ASK_TIMEOUT_S)
-    async with _session(seconds) as session:
+    timeout_s = min(timeout, ASK_TIMEOUT_S)
+    async with _session(timeout_s) as session:
         return await asyncio.gather(*(_ask(session, address, target) for address in addresses))
 
 
@@ -339,11 +340,11 @@ async def post_http(address: str, target: str, body: bytes, timeout: float) -> H
         return await _ask(session, address, target, body)
 
 
-def _session(seconds: float) -> aiohttp.ClientSession:
-    """Create an HTTP session with the command's TLS settings and a timeout of ``seconds``."""
+def _session(timeout_s: float) -> aiohttp.ClientSession:
+    """Create an HTTP session with the command's TLS settings and a timeout of ``timeout_s``."""
     context = _credentials().context
     return aiohttp.ClientSession(
-        timeout=aiohttp.ClientTimeout(total=seconds),
+        timeout=aiohttp.ClientTimeout(total=timeout_s),
         connector=aiohttp.TCPConnector(ssl=True if context is None else context),
     )
 
@@ -368,7 +369,8 @@ async def _ask(
     if not address:
         return _failed("the node has no HTTP address")
     try:
-        method, headers = ("GET", {}) if body is None else ("POST", {"Content-Type": JSON_TYPE})
+        method = "GET" if body is None else "POST"
+        headers = {} if body is None else {"Content-Type": JSON_TYPE}
         if token := _credentials().token_for(address):
             headers["Authorization"] = f"Bearer {token}"
         scheme = "https" if _credentials().uses_tls else "http"
@@ -384,12 +386,12 @@ async def _ask(
                     return _failed(f"{address}: the answer is over {ANSWER_BYTES_MAX:,} bytes")
             status = response.status
     except TimeoutError:
-        return HttpAnswer(None, f"{address}: no answer in time", 0, is_late=True)
+        return HttpAnswer(None, f"{address}: no answer in time", status=0, is_late=True)
     except aiohttp.ClientConnectorError as error:
         # For a refused connection, the text of aiohttp's error repeats the address but no reason.
         reason = system_reason(error.os_error)
         of_credentials = is_certificate_error(error.os_error)
-        return HttpAnswer(None, f"{address}: {reason}", 0, of_credentials)
+        return HttpAnswer(None, f"{address}: {reason}", status=0, of_credentials=of_credentials)
     except (aiohttp.ClientError, OSError, ValueError) as error:
         return _failed(f"{address}: {str(error) or type(error).__name__}")
     try:
@@ -421,4 +423,4 @@ def ballot_order(found: SlotStatus) -> tuple[bool, int, int]:
 
 
 def _failed(error: str) -> HttpAnswer:
-    return HttpAnswer(None, error, 0)
+    return HttpAnswer(None, error, status=0)

@@ -17,10 +17,10 @@ from kvstore.backup.copying import back_up, prune
 from kvstore.backup.folder import PARTIAL, backup_names, open_folder
 from kvstore.backup.restoring import Choice, Restoring
 from kvstore.cli.data import key_argument
-from kvstore.cli.files.bulk import Bar
+from kvstore.cli.files.bulk import Bar, slot_count_of
 from kvstore.cli.output import ExitStatus, cluster_options, connect, stderr_console
 from kvstore.client.address import parse_url
-from kvstore.client.lowlevel import run_flow, shown, text_key
+from kvstore.client.lowlevel import shown, text_key
 from kvstore.client.scanning import checked_prefix
 from kvstore.errors import BadRequest, KVError
 from kvstore.shared_directory import SharedAddress
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from kvstore.backup.contents import Backup
     from kvstore.backup.folder import BackupFolder
     from kvstore.backup.surplus import Surplus
-    from kvstore.client import ClientCore
-    from kvstore.client.lowlevel import Flow
     from kvstore.errors import CorruptValue
 
 ERRORS_SHOWN_MAX: Final = 20
@@ -79,7 +77,7 @@ def backup(
             return _check(place)
         else:
             with place.locked():
-                taken = _take(url, timeout, place, backup_format)
+                taken = _create_backup(url, timeout, place, backup_format)
                 if taken.is_partial:
                     return ExitStatus.UNAVAILABLE
                 if keep is not None:
@@ -91,7 +89,9 @@ def backup(
     return ExitStatus.OK
 
 
-def _take(url: str, timeout: float, place: BackupFolder, backup_format: int | None) -> Backup:
+def _create_backup(
+    url: str, timeout: float, place: BackupFolder, backup_format: int | None
+) -> Backup:
     target = parse_url(url, timeout=timeout)
     if isinstance(target.seeds[0], SharedAddress):
         raise BadRequest(
@@ -210,7 +210,7 @@ def restore(
         found = read_backup(place, name)
         _warn_of_date(found)
         client = stack.enter_context(connect(url, timeout))
-        slot_count = run_flow(client, _slot_count)
+        slot_count = slot_count_of(client)
         surplus = None
         if exact:
             # Imported here, so that a Python without SQLite can do everything else.
@@ -316,8 +316,3 @@ def _delete(surplus: Surplus) -> None:
 
 def _keys(count: int) -> str:
     return f"{count:,} key{'' if count == 1 else 's'}"
-
-
-def _slot_count(core: ClientCore, deadline: float) -> Flow[int]:
-    yield from core.ready(deadline)
-    return core.table.slot_count

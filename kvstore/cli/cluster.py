@@ -61,9 +61,7 @@ _STATUS_COLUMNS: Final = (
     *("led", "held", "keys", "disk", "memory", "fsync", "uptime"),
 )
 """Default columns of `kvstore status`. They fit into 120 characters, even with long addresses."""
-_STATUS_WIDE: Final = (
-    *(*_STATUS_COLUMNS, "http", "in_flight", "reads", "writes", "version", "id"),
-)
+_STATUS_WIDE: Final = (*_STATUS_COLUMNS, "http", "in_flight", "reads", "writes", "version", "id")
 _MEMBER_COLUMNS: Final = (
     *("name", "id", "state", "since", "address", "http_address", "zone", "led", "held"),
 )
@@ -97,7 +95,7 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
             for node in report.nodes:
                 click.echo(node.name)
         else:
-            _print_status(report, output, _moving(report, timeout))
+            _print_status(report, output, _moves_summary(report, timeout))
 
     if wait is not None:
         _wait_until_served(url, timeout, wait)
@@ -120,7 +118,7 @@ def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
         except Unavailable as error:
             why = str(error)
         else:
-            if not report.slots.stopped + report.slots.changing:
+            if not report.slots.stopped and not report.slots.changing:
                 return
             why = report.headline
         if time.monotonic() >= until:
@@ -183,7 +181,7 @@ def slots_by_primary(routes: Routes) -> dict[str, int]:
     return found | {"": missing} if missing else found
 
 
-def _moving(report: ClusterReport, timeout: float) -> str:
+def _moves_summary(report: ClusterReport, timeout: float) -> str:
     """Summarise which slots are moving, with the time left; empty if none is."""
     if not report.moves.slots:
         return ""
@@ -214,7 +212,7 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
     if report.backup_begun_ms > report.backup_ms:
         begun = human_time(int(1_000 * time.time()) - report.backup_begun_ms)
         click.echo(f"a backup began {begun} ago and is not complete")
-    if why := _outgrown(report):
+    if why := _why_more_slots(report):
         click.echo(
             f"the cluster has outgrown its {report.slot_count:,} slots: {why}. For more slots, "
             "restore a backup into a new cluster with a larger --slot-count"
@@ -251,14 +249,14 @@ def _print_nodes(report: ClusterReport, columns: Sequence[str]) -> None:
 def _machine_heading(machine: MachineRow, report: ClusterReport) -> str:
     nodes = [node for node in report.nodes if node.name in machine.nodes]
     alive = sum(node.state == "alive" for node in nodes)
-    count = f"{len(nodes)} node{'s' * (len(nodes) > 1)}"
+    count = f"{len(nodes)} nodes" if len(nodes) > 1 else f"{len(nodes)} node"
     facts = [count if alive == len(nodes) else f"{alive} of {count} alive"]
     if alive and machine.must_stay is not None:
         facts.append("must not stop" if machine.must_stay else "can stop")
     return f"machine {machine.name}: {', '.join(facts)}"
 
 
-def _outgrown(report: ClusterReport) -> str:
+def _why_more_slots(report: ClusterReport) -> str:
     """Return the reason why the cluster needs more slots, or an empty string if it has enough."""
     if len(report.nodes) > max(report.replicas, report.slot_count // SLOTS_PER_NODE_MIN):
         return f"{len(report.nodes):,} nodes cannot share them evenly"

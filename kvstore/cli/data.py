@@ -230,10 +230,10 @@ def get(
 
 def _large_file(value: str | None) -> Path | None:
     """Return the path of an @PATH argument if the file is larger than `PART_BYTES`, else None."""
-    path = Path(value[1:]) if value is not None and value.startswith("@") else None
-    return (
-        path if path is not None and path.is_file() and path.stat().st_size > PART_BYTES else None
-    )
+    if value is None or not value.startswith("@"):
+        return None
+    path = Path(value[1:])
+    return path if path.is_file() and path.stat().st_size > PART_BYTES else None
 
 
 def _save(client: Client, key: str, path: Path) -> ExitStatus:
@@ -279,7 +279,9 @@ def delete(
 
     --prefix first says how many keys begin with it, and asks whether to delete them.
     """
-    if (prefix is None) == (not keys) or (prefix is not None and (if_version or operation_id)):
+    is_by_keys = keys and prefix is None
+    is_by_prefix = prefix is not None and not (keys or if_version or operation_id)
+    if not is_by_keys and not is_by_prefix:
         raise BadRequest("give KEY..., or --prefix without other conditions")
     if prefix is not None:
         with connect(url, timeout) as client:
@@ -432,14 +434,7 @@ def scan(
                 for key, entry in zip(keys, entries, strict=True):
                     write_line(dump_json(entry_object(key, entry)))
             else:
-                wide = output == "wide"
-                columns = ["key", "version", "value"] if wide else ["key", "value"]
-                pairs = zip(keys, entries, strict=True)
-                rows = [
-                    (shown(k), *([e.version] * wide), preview(e.value, whole=wide))
-                    for k, e in pairs
-                ]
-                print_columns(columns, rows, head=number == 0)
+                _print_entries(keys, entries, wide=output == "wide", head=number == 0)
     if number < 0 and prefix.endswith("*"):
         command = shlex.join(("kvstore", "scan", prefix.rstrip("*")))
         click.echo(
@@ -451,6 +446,21 @@ def scan(
     elif number < 0:
         found = f"no key begins with {prefix!r}" if prefix else "there are no keys yet"
         click.echo(f"kvstore: {found}", err=True)
+
+
+def _print_entries(
+    keys: list[str | bytes], entries: list[Entry], *, wide: bool, head: bool
+) -> None:
+    """Print one page of a scan as a table. ``head`` adds the column names."""
+    pairs = zip(keys, entries, strict=True)
+    if wide:
+        rows = [
+            [shown(key), entry.version, preview(entry.value, whole=True)] for key, entry in pairs
+        ]
+        print_columns(["key", "version", "value"], rows, head=head)
+    else:
+        rows = [[shown(key), preview(entry.value, whole=False)] for key, entry in pairs]
+        print_columns(["key", "value"], rows, head=head)
 
 
 def scan_pages(

@@ -113,23 +113,24 @@ def doctor(url: str, timeout: float, output: str, directory: Path) -> int:
         "cluster": asyncio.run(_cluster(url, timeout)),
         "machine": [*_own_certificates(parse_url(url).credentials.certs), *machine(directory)],
     }
+    results = [*groups["cluster"], *groups["machine"]]
     if output == "json":
         print_json(
             [{"group": name} | one._asdict() for name, checks in groups.items() for one in checks]
         )
     elif output == "name":
-        for one in (one for checks in groups.values() for one in checks):
+        for one in results:
             if one.state in ("warn", "bad"):
                 click.echo(one.name)
     else:
-        rows = [(one.state, one.name, one.found) for checks in groups.values() for one in checks]
+        rows = [(one.state, one.name, one.found) for one in results]
         print_columns(["state", "check", "found"], rows)
-        advice = [one for checks in groups.values() for one in checks if one.advice]
+        advice = [one for one in results if one.advice]
         if advice:
             click.echo()
         for one in advice:
             click.echo(f"{one.name}: {one.advice}")
-    return int(any(one.state == "bad" for checks in groups.values() for one in checks))
+    return int(any(one.state == "bad" for one in results))
 
 
 async def _cluster(url: str, timeout: float) -> list[Check]:
@@ -310,8 +311,10 @@ def python_check(build: str) -> Check:
 def _open_files(directory: Path) -> int:
     """Return the open file limit of the node running in ``directory``, or else of a new node."""
     with suppress(OSError, ValueError):
-        return open_files_limits(int((directory / "PID").read_text()))[0]
-    return open_files_limits()[1]
+        soft_limit, _ = open_files_limits(int((directory / "PID").read_text()))
+        return soft_limit
+    _, hard_limit = open_files_limits()  # a node raises its soft limit when it starts
+    return hard_limit
 
 
 def _existing(directory: Path) -> Path:

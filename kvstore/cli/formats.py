@@ -95,7 +95,9 @@ def _csv_line(key: str | bytes, entry: Entry) -> bytes:
         raise BadRequest(f"the key {key!r:.60} is not text, so CSV cannot hold it: use jsonl")
     expires = "" if entry.expires_at is None else datetime_text(entry.expires_at)
     line = io.StringIO()
-    name, exact = (f"'{key}", dump_json(key).decode()) if key.startswith(_FORMULA) else (key, "")
+    is_formula = key.startswith(_FORMULA)
+    name = f"'{key}" if is_formula else key
+    exact = dump_json(key).decode() if is_formula else ""
     fields = (name, dump_json(entry.value).decode(), expires, entry.content_type, exact)
     # The writer quotes only the characters of its line terminator, so keep the default CRLF here
     # and replace it afterwards.

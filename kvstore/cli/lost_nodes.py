@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 RESCUES_AT_ONCE: Final = 64
 """Number of slots recovered per request, which blocks the node for some tens of milliseconds."""
 
-SERVED_S_MAX: Final = 60.0
-LOOK_INTERVAL_S: Final = 0.5
+RECOVERY_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.5
 
 MAY_BE_MISSING: Final = (
     "Writes to these slots that only the lost nodes had are gone, although they were acknowledged. "
@@ -141,11 +141,11 @@ class Survivors:
         if loss.extent != agreed.extent:
             raise Unavailable("the cluster has changed, so nothing was done: run the command again")
         for node in self.nodes:  # first, every node fences off the lost nodes
-            await self._tell(node, AcceptLoss(loss.lost, []))
+            await self._send_accept(node, AcceptLoss(loss.lost, []))
         for node in self.nodes:
             own = [order for order in loss.rescues if order.members[0] == node.id]
             for at in range(0, len(own), RESCUES_AT_ONCE):
-                await self._tell(node, AcceptLoss(loss.lost, own[at : at + RESCUES_AT_ONCE]))
+                await self._send_accept(node, AcceptLoss(loss.lost, own[at : at + RESCUES_AT_ONCE]))
         await self._wait_served({order.slot for order in loss.rescues})
 
     async def _wait_served(self, waiting: set[int]) -> None:
@@ -154,7 +154,7 @@ class Survivors:
         That shows that the slot's recovered state has reached a quorum.
         """
         now = asyncio.get_running_loop().time
-        until = now() + SERVED_S_MAX
+        until = now() + RECOVERY_TIMEOUT_S
         while True:
             for reply in await asyncio.gather(*map(self._ask, self.nodes)):
                 if isinstance(reply, LossReply) and reply.survivor:
@@ -163,11 +163,12 @@ class Survivors:
                 return
             if now() > until:
                 raise Unavailable(f"{len(waiting):,} slots are not served yet: see kvstore status")
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _tell(self, node: RouteNode, accept: AcceptLoss) -> None:
+    async def _send_accept(self, node: RouteNode, accept: AcceptLoss) -> None:
         reply = await self._ask(node, accept)
-        if why := reply.refusal if isinstance(reply, LossReply) else reply:
+        why = reply.refusal if isinstance(reply, LossReply) else reply
+        if why:
             raise Unavailable(f"{node.name}: {why}. Run the command again to do the rest")
 
     async def _ask(self, node: RouteNode, accept: AcceptLoss | None = None) -> LossReply | str:

@@ -86,9 +86,9 @@ _COMMANDS: Final = {name: row for group in COMMAND_GROUPS.values() for name, row
 _DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 _OTHER_NAMES: Final = {
-    **dict.fromkeys(("export",), "dump"),
+    "export": "dump",
     **dict.fromkeys(("del", "rm"), "delete"),
-    **dict.fromkeys(("import",), "load"),
+    "import": "load",
     **dict.fromkeys(("keys", "list", "ls"), "scan"),
     **dict.fromkeys(("expire", "persist"), "touch"),
     "set": "put",
@@ -240,13 +240,11 @@ def main() -> None:
     except click.exceptions.Abort:
         sys.exit(130)
     except click.ClickException as error:
-        error.show(shown := io.StringIO())
-        text = shown.getvalue()
-        click.echo(
-            text if isinstance(error, click.exceptions.NoArgsIsHelpError) else shortened(text),
-            err=True,
-            nl=False,
-        )
+        buffer = io.StringIO()
+        error.show(buffer)
+        text = buffer.getvalue()
+        is_help = isinstance(error, click.exceptions.NoArgsIsHelpError)
+        click.echo(text if is_help else shortened(text), err=True, nl=False)
         if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
             click.echo("Write -- before the arguments if one is a negative number.", err=True)
         status = error.exit_code

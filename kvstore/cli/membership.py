@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from kvstore.node.views.cluster_report import ClusterReport
     from kvstore.wire.protocol import RouteNode
 
-LOOK_INTERVAL_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 RATE_MAX: Final = 1 << 40
 
 PAIRS_SHOWN_MAX: Final = 20
@@ -185,7 +185,7 @@ async def _wait_drained(
                 if left != {LEAVING}:
                     return not left
             progress.show(await moves_of(nodes, min(timeout, ASK_TIMEOUT_S)))
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             nodes = await _nodes_now(url, nodes, timeout)
 
 
@@ -242,8 +242,10 @@ def _can_stop(report: ClusterReport, name: str, output: str) -> ExitStatus:
     lost = node.stops_slots or 0
     why = node.must_stay
     if why is None:  # a node of an older release made the report
-        why = f"{lost} slots would have no quorum without {node.name}" if lost else ""
-        why = report.headline if report.slots.stopped else why
+        if report.slots.stopped:
+            why = report.headline
+        else:
+            why = f"{lost} slots would have no quorum without {node.name}" if lost else ""
     if output == "json":
         lost += report.slots.stopped
         print_json({"node": node.name, "can_stop": not why, "slots_lost": lost, "why": why})
@@ -380,16 +382,16 @@ def rebalance(
         topology = asyncio.run(send_change(url, change, timeout))
         click.echo(f"epoch {topology.epoch}", err=True)
     if not changes or wait:
-        asyncio.run(_follow(url, timeout, output, wait=wait))
+        asyncio.run(_show_moves(url, timeout, output, wait=wait))
 
 
-async def _follow(url: str, timeout: float, output: str, *, wait: bool) -> None:
+async def _show_moves(url: str, timeout: float, output: str, *, wait: bool) -> None:
     nodes = (await learn_routes(url, timeout)).nodes
     found = await moves_of(nodes, timeout)
     with Progress("slots move") as progress:
         while wait and (found.total.slots or found.waits_for_nodes):
             progress.show(found)
-            await asyncio.sleep(LOOK_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             nodes = await _nodes_now(url, nodes, timeout)
             found = await moves_of(nodes, timeout)
     found.show(output)
@@ -435,7 +437,8 @@ def changes_of(
         except ValueError as error:
             raise BadRequest(f"--rate {rate!r}: {error}") from None
     if pause or resume or bytes_per_s is not None:
-        changes.append(Pace(pause if pause or resume else None, bytes_per_s))
+        paused = pause if pause or resume else None  # None leaves the state as it is
+        changes.append(Pace(paused, bytes_per_s))
     for given in weight:
         name, _, number = given.partition("=")
         try:
@@ -472,7 +475,7 @@ def show_plan(found: PlanStatus, output: str) -> None:
     click.echo(f"copies  {found.copies}, {human_bytes(found.copies_bytes)}, {duration}")
     click.echo()
     rows = [
-        (s.node, *(s.held_before, s.held_after), *(s.led_before, s.led_after), s.receives, s.sends)
+        (s.node, s.held_before, s.held_after, s.led_before, s.led_after, s.receives, s.sends)
         for s in sorted(found.nodes, key=lambda share: name_order(share.node))
     ]
     print_columns(["node", "held", "then", "led", "then", "receives", "sends"], rows)

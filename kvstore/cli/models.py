@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _COLUMNS = ("revision", "created", "size", "metrics", "tags", "current", "aliases")
 
 
-class _Which(click.ParamType):  # type: ignore[type-arg]
+class _NumberOrAlias(click.ParamType):  # type: ignore[type-arg]
     """A command line argument that names a revision by its number or alias."""
 
     name = "revision"
@@ -97,15 +97,16 @@ def _progress(name: str) -> Iterator[Callable[[int, int], None]]:
         yield show
 
 
-def _metrics(_: object, __: object, pairs: tuple[str, ...]) -> dict[str, float]:
+def _metrics(_context: object, _option: object, pairs: tuple[str, ...]) -> dict[str, float]:
     found = {}
     for pair in pairs:
-        name, equals, number = pair.partition("=")
+        name, _, number = pair.partition("=")
         try:
             found[name] = float(number)
+            is_valid = bool(name)
         except ValueError:
-            equals = ""
-        if not (name and equals):
+            is_valid = False
+        if not is_valid:
             raise click.BadParameter(f"{pair!r} is no metric: write accuracy=0.97")
     return found
 
@@ -155,7 +156,7 @@ def publish(
 @models.command()
 @cluster_options
 @click.argument("name")
-@click.argument("revision", type=_Which())
+@click.argument("revision", type=_NumberOrAlias())
 @click.option("--as", "alias", help="Give it this alias instead, such as canary.")
 @wait_options
 def promote(
@@ -268,8 +269,8 @@ def list_(url: str, timeout: float, output: str, name: str | None) -> None:
             reason = _reason(output, service, number or 0) if service else ""
             rows.append((model, number, len(registry.revisions(model)), serves, reason))
     columns = ("model", "current", "revisions", "served", "reason")
-    shown = len(columns) if any(services.values()) else 3
-    print_rows(output, columns[:shown], [row[:shown] for row in rows])
+    count = len(columns) if any(services.values()) else columns.index("served")
+    print_rows(output, columns[:count], [row[:count] for row in rows])
 
 
 @models.command()
@@ -293,7 +294,7 @@ def watch(url: str, timeout: float, output: str, name: str, alias: str | None) -
 @models.command()
 @cluster_options
 @click.argument("name")
-@click.argument("revision", type=_Which(), required=False)
+@click.argument("revision", type=_NumberOrAlias(), required=False)
 @click.option(
     "--to", type=_UserPath(file_okay=False, path_type=Path), help="By default a shared cache."
 )

@@ -102,7 +102,10 @@ class ExitStatus(IntEnum):
 
 
 _WORST_FIRST: Final = (
-    *(ExitStatus.OUTCOME_UNKNOWN, ExitStatus.UNAVAILABLE, ExitStatus.CONFLICT, ExitStatus.USAGE),
+    ExitStatus.OUTCOME_UNKNOWN,
+    ExitStatus.UNAVAILABLE,
+    ExitStatus.CONFLICT,
+    ExitStatus.USAGE,
 )
 """Which status a command reports when its keys failed for different reasons: first a write that may
 have been applied, then errors that a retry may solve, then errors that the caller must solve."""

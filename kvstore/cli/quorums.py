@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from kvstore.node.views.census import Census
     from kvstore.node.views.cluster_report import ClusterReport
 
-LINKS_RETURN_S: Final = 10.0
+RECONNECT_WAIT_S: Final = 10.0
 """How long to wait for nodes to reconnect to each other before reporting a network fault."""
 
 
@@ -80,13 +80,13 @@ async def check_links(url: str, leaving: Sequence[str], timeout: float) -> None:
     """Check that the nodes which remain after ``leaving`` have left can all reach each other.
 
     After a restart or a brief outage, nodes reconnect within seconds, so the check is retried for
-    `LINKS_RETURN_S`.
+    `RECONNECT_WAIT_S`.
 
     Raises:
         BadRequest: Some remaining nodes cannot reach each other, or a named node does not exist.
         Unavailable: No node answers.
     """
-    end = time.monotonic() + LINKS_RETURN_S
+    end = time.monotonic() + RECONNECT_WAIT_S
     while True:
         report = await ask_newest_report(url, timeout)
         leavers = [find_node(report.nodes, node).name for node in leaving]

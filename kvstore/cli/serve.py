@@ -134,10 +134,12 @@ def replace(
     for the list of nodes as `kvstore members` does, so it needs the same KVSTORE_CERTS and
     KVSTORE_TOKEN.
     """
-    if machine is None and node is not None:
+    if node is not None and machine is not None:
+        raise click.UsageError(NODE_OR_MACHINE)
+    if node is not None:
         return _run(ctx, settings_file, options, replace=node)
-    if machine is None or node is not None:
-        raise click.UsageError("Missing argument 'NODE'." if node is None else NODE_OR_MACHINE)
+    if machine is None:
+        raise click.UsageError("Missing argument 'NODE'.")
     from kvstore.cli.machines import replacing_settings
 
     settings = _settings(ctx, settings_file, options)

@@ -188,9 +188,10 @@ def _engine_url(text: str) -> str:
 def _engine_key(text: str) -> str:
     """Return the API key of ``--engine-key``, reading it from a file if given as ``@FILE``."""
     try:
-        key = (Path(text[1:]).read_text(encoding="utf-8") if text[:1] == "@" else text).strip()
+        content = Path(text[1:]).read_text(encoding="utf-8") if text.startswith("@") else text
     except (OSError, ValueError) as error:
         raise click.BadParameter(str(error), param_hint="--engine-key") from None
+    key = content.strip()
     if not key.isprintable():
         raise click.BadParameter("a key is one line of text", param_hint="--engine-key")
     return key

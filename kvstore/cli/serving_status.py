@@ -49,7 +49,9 @@ def replicas(url: str, timeout: float, output: str) -> None:
 def _revision(number: int | None) -> str:
     from kvstore.serving.records import EXTERNAL
 
-    return "external engine" if number == EXTERNAL else f"revision {number}" if number else ""
+    if number == EXTERNAL:
+        return "external engine"
+    return f"revision {number}" if number else ""
 
 
 @click.command()

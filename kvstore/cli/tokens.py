@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-TAKEN_UP_S: Final = 2.0
+PROPAGATION_S: Final = 2.0
 """Time until all nodes accept a new token. They reload the token list every second."""
 
 
@@ -85,7 +85,7 @@ def create(
         ) from error
     click.echo(text)
     _keep_names(url, timeout, expired, "expired")
-    time.sleep(TAKEN_UP_S)
+    time.sleep(PROPAGATION_S)
 
 
 @tokens.command(name="list")

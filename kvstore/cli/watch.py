@@ -21,7 +21,7 @@ from kvstore.json_values import dump_json
 if TYPE_CHECKING:
     from kvstore.client import Watch, WatchEvent
 
-SAVE_S: Final = 1.0
+SAVE_INTERVAL_S: Final = 1.0
 """How often the position is written to the file of --resume."""
 
 
@@ -66,7 +66,7 @@ def watch(
         suppress(KeyboardInterrupt),
     ):
         position = _Position(resume_file)
-        position.keep(events)  # an interruption from here on loses no change
+        position.save(events)  # an interruption from here on loses no change
         missing = events.missing_slots
         without = f", for now without {slots_named(missing)}" if missing else ""
         click.echo(f"kvstore: watching {prefix!r}{without}", err=True)
@@ -74,20 +74,20 @@ def watch(
         try:
             left = limit
             while left is None or left > 0:
-                event = events.poll(SAVE_S)
+                event = events.poll(SAVE_INTERVAL_S)
                 if event is not None:
                     _print_event(event, output)
                     printed = event
                     left = None if left is None else left - 1
                 if position.is_old:
-                    position.keep(events)
+                    position.save(events)
         except CorruptValue:  # the error names the key; without this the next run would fail again
-            position.keep(events)
+            position.save(events)
             raise
         finally:
             if printed is not None:
                 with suppress(BadRequest):  # a later event was received, but not printed
-                    position.keep(printed)
+                    position.save(printed)
 
 
 class _Position:
@@ -95,15 +95,15 @@ class _Position:
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self._kept_at = 0.0
-        self._kept = ""
+        self._saved_at = 0.0
+        self._saved = ""
 
     @property
     def is_old(self) -> bool:
-        """Whether `SAVE_S` have passed since the watch's resume token was last saved."""
-        return time.monotonic() - self._kept_at >= SAVE_S
+        """Whether `SAVE_INTERVAL_S` has passed since the watch's resume token was last saved."""
+        return time.monotonic() - self._saved_at >= SAVE_INTERVAL_S
 
-    def keep(self, latest: Watch | WatchEvent) -> None:
+    def save(self, latest: Watch | WatchEvent) -> None:
         """Save the resume token of ``latest`` to the ``--resume`` file, if there is one.
 
         The token of a `Watch` resumes after all events that the watch has returned so far.
@@ -114,9 +114,9 @@ class _Position:
         """
         if self._path is None:
             return
-        self._kept_at = time.monotonic()
+        self._saved_at = time.monotonic()
         token = latest.token
-        if token != self._kept:
+        if token != self._saved:
             sys.stdout.flush()
             new = self._path.with_name(f"{self._path.name}.new")
             try:
@@ -124,7 +124,7 @@ class _Position:
                 os.replace(new, self._path)
             except OSError as error:
                 raise SetupError(f"cannot write {new}: {error.strerror}") from error
-            self._kept = token
+            self._saved = token
 
 
 def _saved_token(path: Path | None) -> str | None:
@@ -146,7 +146,8 @@ def _print_event(event: WatchEvent, output: str) -> None:
     else:
         wide = output == "wide"
         value = preview(event.value, whole=wide) if event.type == "put" else ""
-        about = [shown(event.key), *([event.version] * wide), value]
+        key = shown(event.key)
+        about = [key, event.version, value] if wide else [key, value]
         write_line("  ".join([f"{event.type:<10}", *about]).rstrip().encode(errors="replace"))
     sys.stdout.buffer.flush()
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from kvstore.backoff import backoff_s
 from kvstore.errors import SetupError, system_reason
 from kvstore.log import get_logger
 from kvstore.settings import as_flags, without_settings
@@ -38,7 +39,8 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 NO_MEMBER_STATUS: Final = 6
-FINAL_STATUSES: Final = (NO_MEMBER_STATUS, 74)
+DISK_FAILED_STATUS: Final = 74
+FINAL_STATUSES: Final = (NO_MEMBER_STATUS, DISK_FAILED_STATUS)
 """Exit statuses that prevent a restart: the node has left the cluster, or its disk has failed.
 
 The systemd unit does not restart after these either.
@@ -123,7 +125,7 @@ class Supervisor:
     async def _keep_running(self, number: int) -> None:
         loop = asyncio.get_running_loop()
         name = plan.process_name(self._settings.name, number)
-        pause_s = PAUSE_S_MIN
+        restarts = 0
         while not self._stopping.is_set():
             begun = loop.time()
             status, has_served = await self._run_once(number, name)
@@ -139,11 +141,12 @@ class Supervisor:
                 log.error("a process has ended and stays down", node=name, status=status)
                 return
             if loop.time() - begun > PAUSE_S_MAX:
-                pause_s = PAUSE_S_MIN
+                restarts = 0
+            pause_s = backoff_s(restarts, PAUSE_S_MIN, PAUSE_S_MAX)
             log.warning("a process has ended", node=name, status=status, restart_in_s=pause_s)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+            restarts += 1
 
     def _note_failure(self, number: int, status: int) -> None:
         """Record that a process cannot run, and stop the supervisor if no other process can."""
@@ -172,8 +175,9 @@ class Supervisor:
         try:
             settings = plan.process_settings(self._settings, number, self._count, self._first)
             # All settings are passed as flags. Config files and the environment must not add any.
+            command = [*self._program, "--config", os.devnull, "serve", *as_flags(settings)]
             process = await asyncio.create_subprocess_exec(
-                *(*self._program, "--config", os.devnull, "serve", *as_flags(settings)),
+                *command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env=without_settings(os.environ) | {SUPERVISED_VARIABLE: "1"},

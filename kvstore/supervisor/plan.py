@@ -7,6 +7,7 @@ budgets for memory, key logs and scrubbing are those of the machine, and are div
 
 from __future__ import annotations
 
+from math import ceil
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -118,11 +119,13 @@ def check_none_dropped(data_dir: Path, count: int) -> None:
     # A node that was removed while it was down does not know that, but the other local nodes may.
     topologies = [topology for _, topology in found.values() if topology is not None]
     newest = max(topologies, key=lambda topology: topology.epoch, default=None)
-    dropped = {
-        number: node.name
-        for number, (member, _) in found.items()
-        if number >= count and newest is not None and (node := newest.node(member)) is not None
-    }
+    if newest is None:
+        return
+    dropped = {}
+    for number, (member, _) in found.items():
+        node = newest.node(member)
+        if number >= count and node is not None:
+            dropped[number] = node.name
     if dropped:
         raise SetupError(
             f"{data_dir} also has the data of {', '.join(dropped.values())}, which would not run "
@@ -188,12 +191,12 @@ def process_settings(
         "name": name,
         "port": machine.port + number,
         "http_port": machine.http_port + number,
-        "advertised_address": _raised(machine.advertised_address, number),
-        "advertised_http_address": _raised(machine.advertised_http_address, number),
+        "advertised_address": _with_port_offset(machine.advertised_address, number),
+        "advertised_http_address": _with_port_offset(machine.advertised_http_address, number),
         "data_dir": process_dir(machine.data_dir, number),
         "cache_bytes": machine.cache_bytes // count,
         "key_log_bytes": key_log_bytes // count,
-        "scrub_bytes_per_s": -(-machine.scrub_bytes_per_s // count),  # 0 would mean never
+        "scrub_bytes_per_s": ceil(machine.scrub_bytes_per_s / count),  # 0 would mean never
     }
     if number:
         own |= {"founders": (), "join": (machine.advertised_address,), "replace": ""}
@@ -206,6 +209,6 @@ def process_settings(
     return msgspec.structs.replace(machine, **own)
 
 
-def _raised(address: str, number: int) -> str:
+def _with_port_offset(address: str, number: int) -> str:
     host, port = split_address(address)
     return join_address(host, port + number)

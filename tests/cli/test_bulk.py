@@ -12,7 +12,8 @@ from kvstore.cli.files.bulk import (
     BATCH_KEYS_FIRST,
     BATCH_KEYS_MAX,
     BATCH_KEYS_MIN,
-    BATCH_S,
+    BATCH_S_MAX,
+    BATCH_S_MIN,
     DistinctKeys,
     Pace,
     ahead,
@@ -53,9 +54,8 @@ def test_batches_grow_while_they_are_quick() -> None:
 
 
 def test_batches_settle_at_about_a_second() -> None:
-    shortest_s, longest_s = BATCH_S
     settled = sizes(300_000, 20e-6)[-2]
-    assert shortest_s <= settled * 20e-6 <= longest_s
+    assert BATCH_S_MIN <= settled * 20e-6 <= BATCH_S_MAX
 
 
 def test_batches_of_large_rows_are_small() -> None:

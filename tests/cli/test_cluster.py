@@ -130,7 +130,7 @@ def test_status_says_when_the_slots_are_too_few(
     report = asyncio.run(commands.ask_report(admin.url, 30))
     report = replace(report, slot_count=256, nodes=report.nodes[:1] * count)
     why = f"{count} nodes cannot share them evenly"
-    assert commands._outgrown(report) == why * is_outgrown
+    assert commands._why_more_slots(report) == why * is_outgrown
 
 
 def test_an_upgrade_is_no_problem(admin: FakeAdmin) -> None:
@@ -311,7 +311,7 @@ def test_waiting_for_a_leave_ends_when_somebody_cancels_it(
             node.operator_.document = apply_change(node.operator_.document, Stay("n9"))
 
     monkeypatch.setattr(Progress, "show", show)
-    monkeypatch.setattr("kvstore.cli.membership.LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("kvstore.cli.membership.POLL_INTERVAL_S", 0.01)
     arguments = ["--url", admin.url, "n9", "--force"]
     ended = CliRunner().invoke(leave, arguments, standalone_mode=False)
     assert ended.return_value is ExitStatus.CONFLICT
@@ -348,7 +348,7 @@ def test_waiting_continues_when_the_node_in_the_url_stops(
         moving(admin, monkeypatch, replace(MOVES, slots=0))
 
     monkeypatch.setattr(Progress, "show", show)
-    monkeypatch.setattr("kvstore.cli.membership.LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("kvstore.cli.membership.POLL_INTERVAL_S", 0.01)
     output = run(rebalance, f"kv://{admin.addresses[2]}", "--wait")
     assert shown == [8]
     assert output.startswith("all slots are on the right nodes")
@@ -555,7 +555,7 @@ def test_wait_goes_on_while_a_node_does_not_answer_and_ends_when_it_is_dead(
         monkeypatch.setattr(admin, "routes", with_dead_n1)
 
     monkeypatch.setattr(Progress, "show", show)
-    monkeypatch.setattr("kvstore.cli.membership.LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvstore.cli.membership.POLL_INTERVAL_S", 0)
     assert run(rebalance, admin.url, "--wait").startswith("all slots are on the right nodes")
     assert shown == ["no answer over HTTP from n1, where slots may be moving"]
 
@@ -586,6 +586,6 @@ def test_wait_learns_from_another_node_that_a_node_out_of_reach_has_finished(
         moving(admin, monkeypatch, finished)
 
     monkeypatch.setattr(Progress, "show", show)
-    monkeypatch.setattr("kvstore.cli.membership.LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr("kvstore.cli.membership.POLL_INTERVAL_S", 0)
     assert run(rebalance, admin.url, "--wait").startswith("all slots are on the right nodes")
     assert shown == ["no answer over HTTP from n1, where slots may be moving"]

@@ -95,7 +95,7 @@ async def test_a_node_with_a_full_disk_counts_as_down() -> None:
 def test_with_a_cut_link_the_third_node_must_neither_stop_nor_leave(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(quorums, "LINKS_RETURN_S", 0)
+    monkeypatch.setattr(quorums, "RECONNECT_WAIT_S", 0)
     with FakeAdmin() as admin:
         report_quorums(admin)
         admin.nodes[0].unlinked = lambda: ["n3"]  # type: ignore[method-assign]

@@ -135,7 +135,7 @@ async def test_a_key_may_use_the_models_that_it_may_read(certs, tmp_path):
 
 @pytest.mark.long
 async def test_usage_names_keys_that_are_gone_and_writes_nothing(certs, tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.cli.tokens.TAKEN_UP_S", 0)
+    monkeypatch.setattr("kvstore.cli.tokens.PROPAGATION_S", 0)
 
     def check(url, ada, bob):
         def tokens(*words):

@@ -30,6 +30,7 @@ from rich.progress import (
 from rich.text import Text
 
 from kvstore.cli.files.rows import BadRow, Row
+from kvstore.client.lowlevel import run_flow
 from kvstore.client.many import Prepared
 from kvstore.errors import BadRequest, PartialFailure, VersionConflict
 from kvstore.system import MOVES_OPEN_FILES, lock_file
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from kvstore.client import Client
+    from kvstore.client import Client, ClientCore
+    from kvstore.client.lowlevel import Flow
 
 T = TypeVar("T")
 
@@ -52,7 +54,8 @@ BATCH_KEYS_FIRST: Final = 128
 BATCH_KEYS_MAX: Final = 65_536
 """The smallest, first and largest number of keys in a batch."""
 
-BATCH_S: Final = (0.5, 1.5)
+BATCH_S_MIN: Final = 0.5
+BATCH_S_MAX: Final = 1.5
 """Target range for the duration of one batch, in seconds. It is well below a call's timeout."""
 
 REMEMBER_EVERY_S: Final = 1.0
@@ -132,14 +135,13 @@ class Pace:
     def batches(self, rows: Iterable[T]) -> Iterator[list[T]]:
         """Yield the rows in batches. The caller stores a batch before it takes the next one."""
         walk = iter(rows)
-        shortest_s, longest_s = BATCH_S
         while batch := list(islice(walk, self._size)):
             begun = self._now()
             yield batch
             duration_s = self._now() - begun
-            if duration_s < shortest_s and len(batch) == self._size:
+            if duration_s < BATCH_S_MIN and len(batch) == self._size:
                 self._size = min(2 * self._size, BATCH_KEYS_MAX)
-            elif duration_s > longest_s:
+            elif duration_s > BATCH_S_MAX:
                 self._size = max(self._size // 2, BATCH_KEYS_MIN)
 
 
@@ -151,6 +153,16 @@ def ahead(items: Iterator[T]) -> Generator[T, None, None]:
             following = executor.submit(next, items, None)
             yield item
             item = following.result()
+
+
+def slot_count_of(client: Client) -> int:
+    """Return the number of slots of the client's cluster, connecting first if necessary."""
+
+    def flow(core: ClientCore, deadline: float) -> Flow[int]:
+        yield from core.ready(deadline)
+        return core.table.slot_count
+
+    return run_flow(client, flow)
 
 
 class StoreResult(NamedTuple):

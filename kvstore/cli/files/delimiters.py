@@ -62,9 +62,11 @@ def find_delimiter(
     fitness = {d: (_fitting_rows(sample, names, d, mysql=mysql), 0) for d in DELIMITERS}
     if mysql:
         fitness = {d: max(fitness[d], Export(names, d).fitness(sample)) for d in DELIMITERS}
-    if not max(fitness.values())[0]:
+    best_fitness = max(fitness.values())
+    fitting_rows, _ = best_fitness
+    if not fitting_rows:
         return most_frequent, lines
-    best = [d for d in DELIMITERS if fitness[d] == max(fitness.values())]
+    best = [d for d in DELIMITERS if fitness[d] == best_fitness]
     chosen = most_frequent if most_frequent in best else best[0]
     texts = [text for _, text in sample if text and text.strip()]
 
@@ -108,7 +110,8 @@ def _fitting_rows(
     count = 0
     for _ in sample:
         try:
-            count += fits(next(rows, []), names)
+            if fits(next(rows, []), names):
+                count += 1
         except csv.Error:
             continue
     return count

@@ -75,7 +75,10 @@ class Position(NamedTuple):
     @property
     def end(self) -> int:
         """The file offset up to which the dump is written, including a partial large value."""
-        return self.bytes if self.large is None else self.large[2]
+        if self.large is None:
+            return self.bytes
+        _, _, end = self.large
+        return end
 
 
 @click.command()
@@ -165,11 +168,11 @@ def _dump(file: str, source: Source, prefix: str, form: str, job: dict[str, Any]
             with Path(file).open("wb") as target:
                 return _stream(target, source, prefix, form)
         part = _beside(path, ".part")
-        remembered = SavedPosition(_beside(path, ".progress"), job)
+        checkpoint = SavedPosition(_beside(path, ".progress"), job)
         with claimed(part):
-            position = _dump_to(part, source, prefix, form, remembered, stderr_console())
+            position = _dump_to(part, source, prefix, form, checkpoint, stderr_console())
             part.replace(path)
-            remembered.forget()
+            checkpoint.forget()
         return position
     except OSError as error:
         raise _unwritable(Path(file), error) from error
@@ -188,11 +191,11 @@ def _dump_to(
     source: Source,
     prefix: str,
     form: str,
-    remembered: SavedPosition,
+    checkpoint: SavedPosition,
     console: Console,
 ) -> Position:
     position = Position()
-    found = remembered.recall()
+    found = checkpoint.recall()
     if found is not None and part.stat().st_size >= Position(**found).end:
         position = Position(**found)
         console.print(f"continuing after the {position.keys:,} keys of the last run")
@@ -210,10 +213,10 @@ def _dump_to(
                 position = reached
                 if position.large is None:
                     bar.advance(position.keys - bar.count, position.progress)
-                remembered.remember(position._asdict())
+                checkpoint.remember(position._asdict())
             os.fsync(target.fileno())
     except (KVError, KeyboardInterrupt, OSError) as error:
-        remembered.remember(position._asdict(), now=True)
+        checkpoint.remember(position._asdict(), now=True)
         console.print(f"stopped: {position.keys:,} keys are in {part}; the same command continues")
         if isinstance(error, OSError):
             raise _unwritable(part, error) from error
@@ -265,11 +268,11 @@ class _Writer:
             if large and len(page.keys) > 1:
                 limit = max(large[0], 1)
                 continue
-            if position.large is not None and (
-                not large or page.entries[0].version != position.large[0]
-            ):
-                self._take_back(position.bytes)  # the value was replaced since
-                position = position._replace(large=None)
+            if position.large is not None:
+                version, _, _ = position.large
+                if not large or page.entries[0].version != version:  # the value was replaced since
+                    self._truncate(position.bytes)
+                    position = position._replace(large=None)
             limit = min(2 * limit, PAGE_KEYS)
             report_unreadable(page)
             if large:
@@ -308,17 +311,17 @@ class _Writer:
         done = 0
         size = entry.value.size
         if position.large is not None:
-            done = position.large[1]
+            _, done, _ = position.large
         elif self._is_file:
             begin = self._target.tell()
 
-        def take_back() -> None:
+        def discard_written() -> None:
             nonlocal done
             done = 0
-            self._take_back(begin)
+            self._truncate(begin)
 
         try:
-            for row in value_rows(self._source, self._form, key, entry, take_back, done):
+            for row in value_rows(self._source, self._form, key, entry, discard_written, done):
                 self._target.write(row)
                 if self._is_file:
                     self._target.flush()
@@ -328,14 +331,14 @@ class _Writer:
                     yield position._replace(large=(entry.version, done, end))
         except (BadRequest, CorruptValue) as error:
             if isinstance(error, CorruptValue):
-                take_back()
+                discard_written()
             _report(error)
             return 0
         finally:
             self._show("")
         return 1
 
-    def _take_back(self, begin: int) -> None:
+    def _truncate(self, begin: int) -> None:
         if self._is_file:
             self._target.seek(begin)
             self._target.truncate()

@@ -34,6 +34,7 @@ from kvstore.cli.files.bulk import (
     Pace,
     SavedPosition,
     ahead,
+    slot_count_of,
     store_rows,
 )
 from kvstore.cli.files.pieces import Assembly
@@ -42,7 +43,6 @@ from kvstore.cli.files.rows import AnyRow, BadRow, Piece, Row, Shape
 from kvstore.cli.files.slot_order import SlotOrder, in_slot_order, open_slot_order, row_slots
 from kvstore.cli.files.source import Source, open_source
 from kvstore.cli.output import ExitStatus, cluster_options, connect, shortened, stderr_console
-from kvstore.client.lowlevel import run_flow
 from kvstore.client.outcomes import text_key
 from kvstore.client.scanning import checked_prefix
 from kvstore.cluster.operations import ABSENT
@@ -53,8 +53,7 @@ if TYPE_CHECKING:
 
     from rich.console import Console
 
-    from kvstore.client import Client, ClientCore
-    from kvstore.client.lowlevel import Flow
+    from kvstore.client import Client
 
 BAD_SHOWN_MAX: Final = 20
 
@@ -86,7 +85,7 @@ READING_SHARE: Final = 0.2
 PIPE_STRETCH_S: Final = 2.0
 """Maximum time to collect rows from a slow pipe before storing them.
 
-Reading a full stretch at normal speed takes half this time.
+Reading a until_bytes stretch at normal speed takes half this time.
 """
 
 
@@ -182,11 +181,6 @@ class Sorted(NamedTuple):
     """The slot count used for sorting. Releases up to 0.4 always used 4,096."""
 
 
-def _slots_of_cluster(core: ClientCore, deadline: float) -> Flow[int]:
-    yield from core.ready(deadline)
-    return core.table.slot_count
-
-
 class Job:
     """A run of `kvstore load`: stores the rows of one file, and tracks progress and errors.
 
@@ -217,7 +211,7 @@ class Job:
         self._rows = self._chosen(rows) if only or if_absent else rows
         self._not_chosen = 0
         self._kept = 0
-        self._remembered: SavedPosition | None = None
+        self._checkpoint: SavedPosition | None = None
         self._done = 0
         """Number of rows, from the start of the file, that are durable or reported as bad."""
         self._good = 0
@@ -236,7 +230,7 @@ class Job:
         """The slot count to sort by: the cluster's, unless an interrupted sort is being resumed."""
         if self._sorted.end:
             return self._sorted.slot_count
-        return run_flow(self._client, _slots_of_cluster)
+        return slot_count_of(self._client)
 
     def resume(self, job: dict[str, Any], *, restart: bool) -> None:
         """Load the position saved by an earlier run of this job, and enable saving it."""
@@ -244,8 +238,8 @@ class Job:
         assert status is not None
         job |= {"size": status.st_size, "modified_ns": status.st_mtime_ns}
         path = Path(self._source.name)
-        self._remembered = SavedPosition(path.with_name(path.name + ".progress"), job)
-        position = None if restart else self._remembered.recall()
+        self._checkpoint = SavedPosition(path.with_name(path.name + ".progress"), job)
+        position = None if restart else self._checkpoint.recall()
         if position is not None:
             self._done = int(position["rows"])
             self._large.resume = str(position.get("large", ""))
@@ -262,17 +256,17 @@ class Job:
         except BadRequest:  # a resumed run would fail at the same row
             raise
         except (KVError, KeyboardInterrupt):
-            if self._remembered is None:
+            if self._checkpoint is None:
                 self._large.end()
             else:
-                self._remembered.remember(self._position(), now=True)
+                self._checkpoint.remember(self._position(), now=True)
                 done = self._done + self._sorted.rows
                 self._console.print(
                     f"stopped after {done:,} rows; the same command continues from there"
                 )
             raise
-        if self._remembered is not None:
-            self._remembered.forget()
+        if self._checkpoint is not None:
+            self._checkpoint.forget()
         self._print_counts()
         return ExitStatus.USAGE if self._bad else ExitStatus.OK
 
@@ -285,7 +279,8 @@ class Job:
                 if isinstance(row, BadRow):
                     chosen.append(row)
                 elif not row.key.startswith(prefix):
-                    self._not_chosen += isinstance(row, Row) or row.ends_value
+                    if isinstance(row, Row) or row.ends_value:  # a large value counts once
+                        self._not_chosen += 1
                 elif isinstance(row, Row) and self._if_absent:
                     chosen.append(Row(row.number, replace(row.put, expect=ABSENT)))
                 else:
@@ -324,7 +319,7 @@ class Job:
                 read += len(stretch)
                 if not self._large.is_open:
                     self._done = read
-                self._remember()
+                self._save_position()
             self._report(self._large.end())
 
     def _skip(self, count: int) -> None:
@@ -346,7 +341,7 @@ class Job:
         """
         order = open_slot_order(total - self._source.count_bytes, self._slot_count)
         if order is None:
-            self._say_no_room()
+            self._warn_no_space()
             return stretches
         left: list[Stretch] = []
         read = self._done
@@ -366,7 +361,7 @@ class Job:
                 try:
                     order.write(STRETCH_BYTES)
                 except OSError:
-                    self._say_no_room()
+                    self._warn_no_space()
                     break
             bar.show("")
             self._stretch_rows = STRETCH_ROWS
@@ -389,9 +384,9 @@ class Job:
                 stored += len(part.rows)
                 if part.slots_done >= earlier.slots:
                     self._sorted = Sorted(end, part.slots_done, stored, self._slot_count)
-                    self._remember()
+                    self._save_position()
 
-    def _say_no_room(self) -> None:
+    def _warn_no_space(self) -> None:
         self._console.print(
             f"no room in {gettempdir()} to sort the rows, so the load takes longer (TMPDIR names "
             "another directory)",
@@ -429,9 +424,9 @@ class Job:
             bar.advance(len(batch) - len(outcome.bad), done)
         return bad
 
-    def _remember(self) -> None:
-        if self._remembered is not None:
-            self._remembered.remember(self._position())
+    def _save_position(self) -> None:
+        if self._checkpoint is not None:
+            self._checkpoint.remember(self._position())
 
     def _stretches(self, longest_s: float) -> Iterator[Stretch]:
         """Group the rows into chunks, and yield each with the number of bytes read so far.
@@ -442,9 +437,9 @@ class Job:
         source = self._source
         stretch: list[AnyRow] = []
         has_pieces = False
-        full = source.count_bytes + STRETCH_BYTES
+        until_bytes = source.count_bytes + STRETCH_BYTES
         until = time.monotonic() + longest_s
-        for row, rows in self._runs():
+        for row, rows in self._slices():
             is_piece = type(row) is Piece
             if is_piece is not has_pieces:
                 has_pieces = is_piece
@@ -455,18 +450,18 @@ class Job:
             read = source.count_bytes
             if (
                 len(stretch) >= self._stretch_rows
-                or read >= full
+                or read >= until_bytes
                 or time.monotonic() >= until
                 or (type(row) is Piece and row.ends_value)
             ):
                 yield stretch, read
                 stretch = []
-                full = read + STRETCH_BYTES
+                until_bytes = read + STRETCH_BYTES
                 until = time.monotonic() + longest_s
         if stretch:
             yield stretch, source.count_bytes
 
-    def _runs(self) -> Iterator[tuple[AnyRow, list[AnyRow]]]:
+    def _slices(self) -> Iterator[tuple[AnyRow, list[AnyRow]]]:
         """Split the input into slices of rows, and yield each as (its first row, its rows).
 
         Each piece of a large value gets a slice of its own.
@@ -496,9 +491,8 @@ class Job:
         for row in bad:
             self._bad += 1
             if self._bad <= BAD_SHOWN_MAX:
-                text = (
-                    f"{self._source.row_unit} {row.number}: {shortened(row.reason, 400)}; left out"
-                )
+                reason = shortened(row.reason, 400)
+                text = f"{self._source.row_unit} {row.number}: {reason}; left out"
                 self._console.print(text, markup=False, soft_wrap=True)
             elif self._bad == BAD_SHOWN_MAX + 1:
                 self._console.print("more rows are left out; the end shows how many")

@@ -29,7 +29,7 @@ _SUFFIXES: Final = {
     **dict.fromkeys((".csv", ".tsv", ".tab"), "csv"),
     **dict.fromkeys((".msgpack", ".mp"), "msgpack"),
 }
-_BAD_ROWS_FIRST: Final = 100
+_LEADING_BAD_ROWS_MAX: Final = 100
 """If this many rows at the beginning cannot be read, the whole file is refused."""
 
 
@@ -56,19 +56,19 @@ def read_rows(
     if form == "msgpack":
         rows = _read_msgpack(source, shape)
     elif form in ("csv", "mysql"):
-        rows = _of_each_read(source, read_table(source, shape, options, note))
+        rows = _batched_by_read(source, read_table(source, shape, options, note))
     else:
         text = source.text(options.encoding)
-        rows = _of_each_read(source, read_json(text, shape, note, form))
+        rows = _batched_by_read(source, read_json(text, shape, note, form))
     seen: list[AnyRow] = []
     bad: list[BadRow] = []
     for found in rows:
         seen += found
-        first = seen[:_BAD_ROWS_FIRST]
+        first = seen[:_LEADING_BAD_ROWS_MAX]
         bad = [row for row in first if isinstance(row, BadRow) and not row.was_read]
-        if len(bad) < min(len(seen), _BAD_ROWS_FIRST):
+        if len(bad) < min(len(seen), _LEADING_BAD_ROWS_MAX):
             return chain([seen], rows)
-        if len(bad) == _BAD_ROWS_FIRST:
+        if len(bad) == _LEADING_BAD_ROWS_MAX:
             break
     if bad:
         count = "the only row" if len(bad) == 1 else f"any of the first {len(bad)} rows"
@@ -77,7 +77,7 @@ def read_rows(
     return iter(())
 
 
-def _of_each_read(source: Source, rows: Iterator[AnyRow]) -> Iterator[list[AnyRow]]:
+def _batched_by_read(source: Source, rows: Iterator[AnyRow]) -> Iterator[list[AnyRow]]:
     """Group ``rows`` into batches, about one for each block of bytes read from ``source``.
 
     ``rows`` parses ``source`` lazily. A batch ends with the first row whose parsing had to read

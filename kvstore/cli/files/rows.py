@@ -143,7 +143,7 @@ def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
         key = shape.prefix + key if isinstance(key, str) else shape.prefix.encode() + key
     if len(fields) == 2:  # the most frequent case
         return _checked(number, key, fields["value"])
-    place = _place(fields)
+    place = _piece_position(fields)
     known = ENTRY_FIELDS if place is None else ENTRY_FIELDS | PIECE_FIELDS | {"sha256"}
     if not fields.keys() <= known:
         raise BadRequest(extra_fields([name for name in fields if name not in known]))
@@ -177,7 +177,7 @@ def _checked(
         return BadRow(number, str(error), was_read=True)
 
 
-def _place(fields: dict[Any, Any]) -> tuple[int, int, str] | None:
+def _piece_position(fields: dict[Any, Any]) -> tuple[int, int, str] | None:
     """Return (offset, size, sha256) if the row is a valid piece of a large value, else None."""
     offset = fields.get("offset")
     size = fields.get("size")

@@ -133,7 +133,9 @@ class StoppedNodes:
 
     def __init__(self, paths: Sequence[str], *, even_lost: bool) -> None:
         with ExitStack() as opened:
-            disks = [_open_any(path, opened, even_lost=even_lost) for path in _with_further(paths)]
+            disks = [
+                _open_any(path, opened, even_lost=even_lost) for path in _with_process_dirs(paths)
+            ]
             self._copies = _copies(disks)
             self._intents = CommittedIntents()
             self._inexact: set[int] = set()
@@ -283,16 +285,16 @@ class StoppedNodes:
 
     def _content(self, name: bytes, key: Key) -> bytes:
         """Return the chunk of a large value stored under ``name``; empty if no disk has it."""
-        for record in self._each(Table.CONTENT, name):
+        for record in self._records_of_key(Table.CONTENT, name):
             with suppress(CorruptValue):
                 if type(found := value_of(record, key)) is bytes:
                     return found
         return b""
 
     def _find(self, table: Table, key: bytes) -> bytes | None:
-        return next(self._each(table, key), None)
+        return next(self._records_of_key(table, key), None)
 
-    def _each(self, table: Table, key: bytes) -> Iterator[bytes]:
+    def _records_of_key(self, table: Table, key: bytes) -> Iterator[bytes]:
         """Yield the record of a key from each disk that has it, the best copy first."""
         for copy in self._copies[slot_of(key, len(self._copies))]:
             with suppress(EngineError):
@@ -370,7 +372,8 @@ class _Parts(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         """Move to a byte offset in the value, and return the new position."""
-        self._at = offset + (0, self._at, self._manifest.size)[whence]
+        origins = (0, self._at, self._manifest.size)  # for SEEK_SET, SEEK_CUR and SEEK_END
+        self._at = offset + origins[whence]
         return self._at
 
     def readinto(self, buffer: Any, /) -> int:
@@ -395,7 +398,7 @@ def _listed(slots: Sequence[int]) -> str:
     return f"slots {', '.join(map(str, slots[:SLOTS_SHOWN_MAX]))}{more}"
 
 
-def _with_further(paths: Sequence[str]) -> list[str]:
+def _with_process_dirs(paths: Sequence[str]) -> list[str]:
     """Return the data directories ``paths``, plus the additional ones that belong to them.
 
     With `serve --processes`, each process after the first has a data directory of its own.
@@ -423,12 +426,10 @@ def _open(path: str, opened: ExitStack, *, is_sound: bool) -> _Disk:
         member = int.from_bytes(engine.get(Table.META, keyspace.MEMBER_ID) or b"", "big")
         try:
             slots = list(stored_slots(engine))
-        except EngineError:
+        except EngineError:  # the key logs are unreadable
             if is_sound:
                 raise
-            slots = [
-                (number, row, 0) for number, row in stored_rows(engine)
-            ]  # the key logs are unreadable
+            slots = [(number, row, 0) for number, row in stored_rows(engine)]
         opened.enter_context(here.pop_all())
         return _Disk(path, engine, member, topology, slots, is_sound)
 

@@ -143,7 +143,8 @@ def read_table(
             delimiter = delimiter or named[1]
             above[0] = ""
         delimiters = DELIMITERS if delimiter is None else [delimiter]
-        found = [h for d in delimiters if (h := _find_header(above, d, shape.wanted)) is not None]
+        headers = (_find_header(above, candidate, shape.wanted) for candidate in delimiters)
+        found = [header for header in headers if header is not None]
         if found:
             header = max(found, key=lambda header: len(header.names))
             titles = [title.strip() for title in above[: header.begin] if title.strip()]
@@ -184,9 +185,8 @@ def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None
         reader = csv.reader(lines[begin:], delimiter=delimiter, skipinitialspace=True, strict=True)
         try:
             cells = next(reader)
-        except (
-            csv.Error
-        ):  # a title with odd quotes, or a header whose last line is still to be read
+        except csv.Error:
+            # A title with odd quotes, or a header whose last line is still to be read.
             begin += 1
             continue
         names = [name.strip() for name in cells]
@@ -378,7 +378,7 @@ def _cells(
             return found
         if isinstance(found, list) and not any(map(str.strip, found[len(header.names) :])):
             return found
-        cells = _alone(line, header._replace(is_escaped=True))
+        cells = _parse_line(line, header._replace(is_escaped=True))
         if isinstance(cells, str) or len(cells) != len(header.names):
             advice = 'it has \\", so if MySQL wrote the file, add --format mysql'
             return f"{found}; {advice}" if isinstance(found, str) else found
@@ -408,14 +408,14 @@ def _cells(
             reason = f"its quote is still open in line {last[0]}: {error}"
             yield first, or_escaped(first, line, reason)
             for number, line in others:
-                yield number, or_escaped(number, line, _alone(line, header))
+                yield number, or_escaped(number, line, _parse_line(line, header))
             lines.again = last
         else:
             first, line = lines.row[0]
             yield first, or_escaped(first, line, cells) if len(lines.row) == 1 else cells
 
 
-def _alone(line: str | None, header: Header) -> list[str] | str:
+def _parse_line(line: str | None, header: Header) -> list[str] | str:
     """Parse a single line as a row. Return its cells, or an error message."""
     try:
         return next(_reader([check_text(line)], header))

@@ -140,7 +140,8 @@ def download(client: Client, key: str | bytes, path: Path, bar: TransferBar) -> 
                 with part.open("ab") as target:
                     done = target.tell()
                     if done > size:
-                        target.truncate(done := 0)
+                        target.truncate(0)
+                        done = 0
                     _copy(source, target, done, bar, path.name, size)
                 part.replace(file)
         except OSError as error:

@@ -79,7 +79,9 @@ class ControlServer:
                 return web.json_response(describe(controls), headers=headers)
             try:
                 order = json.loads(await request.read())
-                note = await asyncio.to_thread(_obey, controls, order["action"], order["node"])
+                note = await asyncio.to_thread(
+                    _run_action, controls, order["action"], order["node"]
+                )
             except (ValueError, TypeError, KeyError, RecursionError):
                 text = "There is no such action or node."
                 return web.json_response({"note": text}, status=400, headers=headers)
@@ -107,7 +109,7 @@ def describe(controls: Controls) -> dict[str, Any]:
     return {"nodes": nodes, "load": figures}
 
 
-def _obey(controls: Controls, action: str, node: str) -> str:
+def _run_action(controls: Controls, action: str, node: str) -> str:
     return controls.add() if action == "add" else controls.act(action, node)
 
 

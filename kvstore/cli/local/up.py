@@ -195,7 +195,8 @@ def _run(
             return
     print_welcome(cluster, cities)
     on_terminal = can_press_keys()
-    steady = SteadyLoad(cluster.url) if (on_terminal if load is None else load) else None
+    runs_load = on_terminal if load is None else load
+    steady = SteadyLoad(cluster.url) if runs_load else None
     controls = Controls(cluster, steady)
     with server.serving(controls), steady or nullcontext():
         _watch(controls, stopping, console, on_terminal=on_terminal)

@@ -292,7 +292,7 @@ def test_a_restore_into_a_cluster_of_another_size(fresh, tmp_path):
 @pytest.mark.long
 def test_a_backup_beside_stopped_slots_saves_the_others(tmp_path, monkeypatch):
     """Two of four nodes are dead, and with them the quorum of some slots."""
-    monkeypatch.setattr(nodes, "LEADER_S", 3.0)
+    monkeypatch.setattr(nodes, "LEADER_WAIT_S", 3.0)
     folder = str(tmp_path / "backups")
     keys = {f"user:{n}": n for n in range(300)}
     with running_cluster(tmp_path / "nodes", 4, ["--slot-count", "64"]) as cluster:

@@ -64,7 +64,7 @@ def test_dump_and_restore_warn_only_after_the_first_transaction(tmp_path, monkey
 
 def test_without_a_quorum_backup_and_accept_loss_warn(tmp_path, monkeypatch):
     """The last node leads all slots, so no slot is missing from its backup."""
-    monkeypatch.setattr(nodes, "LEADER_S", 0.0)
+    monkeypatch.setattr(nodes, "LEADER_WAIT_S", 0.0)
     folder = tmp_path / "backups"
 
     def run(*arguments):
