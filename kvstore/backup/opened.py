@@ -1,8 +1,9 @@
 """A backup as a read-only store: every method of the client works, except those that write.
 
-A client normally sends its requests to a node. Here the answers come from the files of the backup: a piece is read
-when one of its keys is needed, and the pieces that were used last stay in memory. They stay there
-as blocks of encoded rows, because small rows need twice as much memory as Python objects.
+A client normally sends its requests to a node. Here the answers come from the files of the backup:
+a piece is read when one of its keys is needed, and the pieces that were used last stay in memory.
+They stay there as blocks of encoded rows, because small rows need twice as much memory as Python
+objects.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ of a key whose head is absent.
 
 Models take three passes: their records with all other keys, then their lists, then their parts.
 Programs of all releases delete the keys to which no record or list of a model refers, so each key
-must come after the keys that refer to it.
-Later passes read only the slots that have keys for them.
+must come after the keys that refer to it. Later passes read only the slots that have
+keys for them.
 
 A damaged backup is restored as far as possible: files that are damaged or missing are skipped, and
 reported at the end. A large value appears only after its checksum was verified.

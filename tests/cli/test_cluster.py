@@ -406,11 +406,11 @@ def test_without_http_there_is_no_report(admin: FakeAdmin) -> None:
 def test_an_error_status_is_reported_with_the_address(
     admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def refuse(*_: object) -> None:
-        raise Unavailable("the node is starting")
+    async def fail(*_: object) -> None:
+        raise RuntimeError("this becomes HTTP status 500")
 
-    monkeypatch.setattr(FakeOverview, "report", refuse)
-    with pytest.raises(Unavailable, match=f"{admin.http_addresses[1]}: .*starting"):
+    monkeypatch.setattr(FakeOverview, "report", fail)
+    with pytest.raises(Unavailable, match=f"{admin.http_addresses[1]}: "):
         run(commands.status, admin.url)
 
 
