@@ -44,13 +44,15 @@ def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Ac
         return EVERYTHING
     kind, _, token = request.headers.get("Authorization", "").partition(" ")
     if kind and kind.lower() != "bearer":
-        raise ProblemError("unauthenticated", "Authorization must be 'Bearer TOKEN'.", headers=_ASK)
+        raise ProblemError(
+            "unauthenticated", "Authorization must be 'Bearer TOKEN'.", headers=_CHALLENGE
+        )
     admitted = security.guard.admit(token.strip(), "", request.remote or "?")
     if isinstance(admitted, Refusal):
-        if admitted.is_for_now:
+        if admitted.is_temporary:
             seconds = ceil(admitted.retry_after_s)
             raise ProblemError("unavailable", f"{admitted.detail}.", retry_s=seconds)
-        headers = dict(_ASK)
+        headers = dict(_CHALLENGE)
         if admitted.retry_after_s:
             headers["Retry-After"] = str(int(admitted.retry_after_s) + 1)
         raise ProblemError("unauthenticated", f"{admitted.detail}.", headers=headers)
@@ -93,4 +95,4 @@ def check_site(
         raise ProblemError("cross-site", why)
 
 
-_ASK: Final = {"WWW-Authenticate": 'Bearer realm="kvstore"'}
+_CHALLENGE: Final = {"WWW-Authenticate": 'Bearer realm="kvstore"'}

@@ -45,16 +45,19 @@ async def cluster(call: Call) -> Answer:
 async def slots(call: Call) -> Answer:
     """Show which nodes hold the slot of a key, or a range of slots."""
     query = call.query
-    ways = [name for name in ("key", "slot", "from") if name in query]
-    if len(ways) > 1 or ("limit" in query and ways not in ([], ["from"])):
+    selectors = [name for name in ("key", "slot", "from") if name in query]
+    is_range = selectors in ([], ["from"])
+    if len(selectors) > 1 or ("limit" in query and not is_range):
         raise ProblemError(
             "bad-parameter", "Give one of 'key', 'slot' and 'from'; 'limit' goes with 'from'."
         )
-    count, status = call.slot_count, call.context.node.board.slot_status
+    count = call.slot_count
+    status = call.context.node.board.slot_status
     key = query.get("key")
     if key is not None or "slot" in query:
         slot = query.integer("slot", 0, least=0, most=count - 1)
-        slot = slot if key is None else slot_of(check_key(key), count)
+        if key is not None:
+            slot = slot_of(check_key(key), count)
         return json_answer({"slots": [status(slot)], "next": None})
     begin = query.integer("from", 0, least=0, most=count - 1)
     end = min(begin + query.integer("limit", SLOTS_DEFAULT, least=1, most=SLOTS_MAX), count)

@@ -21,7 +21,7 @@ from kvstore.http.access import CALLER, CORS, check_site, identify
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.conditions import refuse_unsupported
 from kvstore.http.context import ENTRY_POINT, AppContext, Call, Route, timeout_of
-from kvstore.http.messages import Answer, Request
+from kvstore.http.messages import FIELD_OVERHEAD_BYTES, Answer, Request
 from kvstore.http.overview import Overview
 from kvstore.http.problems import ProblemError
 from kvstore.http.startup import StartupContext
@@ -44,20 +44,27 @@ _log = get_logger(__name__)
 _REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._~+/=:@-]{1,128}")
 
 _ROUTES: Final = (
-    *(*listing.ROUTES, *batch.ROUTES, *watching.ROUTES),
-    *(*admin.ROUTES, *dashboard.ROUTES, *topology.ROUTES, *openapi.ROUTES),
+    *listing.ROUTES,
+    *batch.ROUTES,
+    *watching.ROUTES,
+    *admin.ROUTES,
+    *dashboard.ROUTES,
+    *topology.ROUTES,
+    *openapi.ROUTES,
 )
 
-EXACT: Final[Mapping[str, Mapping[str, Route]]] = {
+FIXED_PATH_ROUTES: Final[Mapping[str, Mapping[str, Route]]] = {
     path: {route.method: route for route in _ROUTES if route.path == path}
     for path in [route.path for route in _ROUTES]
 }
 """Routes with a fixed path, by path and method."""
 
-OF_A_KEY: Final[Mapping[str, Route]] = {
+KEY_ROUTES: Final[Mapping[str, Route]] = {
     route.method: route for route in keys.ROUTES if not route.path
 }
-BELOW_A_KEY: Final[Mapping[str, Route]] = {route.path: route for route in keys.ROUTES if route.path}
+KEY_SUFFIX_ROUTES: Final[Mapping[str, Route]] = {
+    route.path: route for route in keys.ROUTES if route.path
+}
 """POST routes for the sub-resources of a key, by path suffix (``/incr``, ``/touch``)."""
 
 
@@ -69,34 +76,34 @@ def resolve(method: str, path: str) -> tuple[Route, str]:
     """
     if method == "HEAD":
         method = "GET"
+    key = ""
     if path.startswith(KV_PREFIX):
         key = path[len(KV_PREFIX) :]
         if method == "POST":
-            for ending, route_below in BELOW_A_KEY.items():
+            for ending, suffix_route in KEY_SUFFIX_ROUTES.items():
                 if key.endswith(ending):
-                    return route_below, key.removesuffix(ending)
-        methods, text = OF_A_KEY, key
+                    return suffix_route, key.removesuffix(ending)
+        methods = KEY_ROUTES
     elif path.startswith(dashboard.PAGE.path):
-        methods, text = {"GET": dashboard.PAGE}, ""
-    elif path in EXACT:
-        methods, text = EXACT[path], ""
+        methods = {"GET": dashboard.PAGE}
+    elif path in FIXED_PATH_ROUTES:
+        methods = FIXED_PATH_ROUTES[path]
     else:
         raise ProblemError("unknown-path", f"{path!r:.120} is unknown; see /v1/openapi.json.")
     route = methods.get(method)
     if route is None:
-        allowed = sorted(
-            {
-                *methods,
-                *(("HEAD",) if "GET" in methods else ()),
-                *(("POST",) if path.endswith(tuple(BELOW_A_KEY)) else ()),
-            }
-        )
+        allowed_methods = set(methods)
+        if "GET" in methods:
+            allowed_methods.add("HEAD")
+        if path.endswith(tuple(KEY_SUFFIX_ROUTES)):
+            allowed_methods.add("POST")
+        allowed = ", ".join(sorted(allowed_methods))
         raise ProblemError(
             "method-not-allowed",
-            f"{method!r:.40} is not possible here (possible: {', '.join(allowed)}).",
-            headers={"Allow": ", ".join(allowed)},
+            f"{method!r:.40} is not possible here (possible: {allowed}).",
+            headers={"Allow": allowed},
         )
-    return route, text
+    return route, key
 
 
 class App:
@@ -114,8 +121,8 @@ class App:
         self.metrics = metrics
         self.settings = settings
         self.security = host.security
-        self._prefix = secrets.token_hex(6)
-        self._numbers = count(1)
+        self._request_id_prefix = secrets.token_hex(6)
+        self._request_numbers = count(1)
         self._has_node = asyncio.Event()
         self.context: AppContext | StartupContext
         if isinstance(host, Startup):
@@ -136,7 +143,8 @@ class App:
         begun = time.perf_counter()
         operation = "unknown"
         head = request.head
-        method, headers = head.method, head.headers
+        method = head.method
+        headers = head.headers
         request_id = headers.get("X-Request-Id")
         if request_id is None or not _REQUEST_ID.fullmatch(request_id):
             request_id = self.new_request_id()
@@ -180,13 +188,13 @@ class App:
 
     def new_request_id(self) -> str:
         """Generate an id for a request that has no valid `X-Request-Id` header."""
-        return f"{self._prefix}-{next(self._numbers):x}"
+        return f"{self._request_id_prefix}-{next(self._request_numbers):x}"
 
     def failure(self, error: Exception, method: str, target: str) -> Answer:
         """Return the answer to a request whose handler has raised this exception."""
         if not isinstance(error, ProblemError):
             _log.exception("http request failed", method=method, target=target)
-            return ProblemError("internal-error", _INTERNAL).response()
+            return ProblemError("internal-error", _INTERNAL_ERROR_DETAIL).response()
         if error.kind.refusal:
             self.metrics.refused(error.kind.slug)
         return error.response()
@@ -228,8 +236,10 @@ class App:
         Raises:
             ProblemError: the first check that fails.
         """
-        headers, settings = request.head.headers, self.settings
-        size = sum(map(len, chain.from_iterable(request.head.raw_headers))) + 4 * len(headers)
+        headers = request.head.headers
+        settings = self.settings
+        size = sum(map(len, chain.from_iterable(request.head.raw_headers)))
+        size += FIELD_OVERHEAD_BYTES * len(headers)
         if size > settings.header_bytes_max:
             limit = settings.header_bytes_max
             raise ProblemError("headers-too-large", f"{size:,} bytes; the limit is {limit:,}.")
@@ -242,13 +252,15 @@ class App:
             or headers.get("User-Agent", "").startswith("Mozilla/")
         ):
             check_site(request, settings.cors_origins, self.context.members)
-        is_anyone = self.security.guard.is_open and "Authorization" not in headers
-        CALLER.set(EVERYTHING if is_anyone else identify(request, route.needs, self.security))
+        skips_authentication = self.security.guard.is_open and "Authorization" not in headers
+        CALLER.set(
+            EVERYTHING if skips_authentication else identify(request, route.needs, self.security)
+        )
         if route.method != "GET":
             refuse_unsupported(headers, route.conditions)
 
 
-_INTERNAL: Final = (
+_INTERNAL_ERROR_DETAIL: Final = (
     "The node's log has the cause, at the time of this answer. A write may have happened."
 )
 

@@ -43,7 +43,7 @@ from kvstore.cluster.operations import (
     touch_if,
 )
 from kvstore.errors import BadRequest, ValueTooLarge
-from kvstore.http.bodies import check_room, read_body
+from kvstore.http.bodies import read_body, refuse_if_overloaded
 from kvstore.http.context import Call, Route, offload, single_header
 from kvstore.http.forms import dump, load, negotiate, structured_type
 from kvstore.http.listing import described
@@ -69,41 +69,42 @@ async def batch(call: Call) -> Answer:
     """Handle `POST /v1/batch`: execute the operations and return their results in order."""
     form = negotiate(call.request.headers)
     timeout = call.timeout_s
-    sent = structured_type(single_header(call.request, "Content-Type") or "")
-    if sent is None:
+    body_form = structured_type(single_header(call.request, "Content-Type") or "")
+    if body_form is None:
         raise ProblemError(
             "unsupported-media-type",
             "A batch is sent as application/json or application/msgpack.",
             headers={"Accept-Post": "application/json, application/msgpack"},
         )
-    check_room(call)
+    refuse_if_overloaded(call)
     body = await read_body(call, call.context.settings.batch_bytes_max)
     id_ = await offload(len(body), call.idempotency, body)
     try:
-        ops, atomic = await offload(len(body), _parse, sent, body)
+        ops, atomic = await offload(len(body), _parse, body_form, body)
     except BadRequest as error:
         raise ProblemError("bad-value", f"{error}.") from None
     if atomic:
-        results = await _all_or_nothing(call, ops, timeout, id_)
+        results = await _execute_atomic(call, ops, timeout, id_)
         encoded = dump(form, {"results": results})
     else:
         _check_id(id_, ops)
         outcomes = await call.context.client.call(ops, timeout, id_)
         size = sum(len(found.record) for found in outcomes if isinstance(found, Found))
         budget = call.context.settings.answer_bytes_max
-        encoded = await offload(min(size, budget), _encoded, form, ops, outcomes, budget)
+        encoded = await offload(min(size, budget), _encode_results, form, ops, outcomes, budget)
     return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
 
 
 ROUTES: Final = (Route("POST", "/v1/batch", "batch", batch, ("timeout",)),)
 
 
-def _encoded(form: str, ops: list[Operation], outcomes: list[Outcome], budget: int) -> bytes:
+def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], budget: int) -> bytes:
     """Encode the results of a batch, with values up to a total of `budget` bytes."""
     results = []
     for op, outcome in zip(ops, outcomes, strict=True):
-        budget -= len(outcome.record) if isinstance(outcome, Found) else 0
-        results.append(_shown(op, outcome, fits=budget >= 0))
+        if isinstance(outcome, Found):
+            budget -= len(outcome.record)
+        results.append(_result_entry(op, outcome, fits=budget >= 0))
     return dump(form, {"results": results})
 
 
@@ -122,7 +123,7 @@ def _check_id(id_: OwnId | None, ops: list[Operation]) -> None:
         )
 
 
-async def _all_or_nothing(
+async def _execute_atomic(
     call: Call, ops: list[Operation], timeout: float, id_: OwnId | None
 ) -> list[dict[str, Any]]:
     writes: dict[bytes, Put | Delete] = {}
@@ -172,7 +173,8 @@ def _parse(form: str, body: bytes) -> tuple[list[Operation], bool]:
         BadRequest: the body is not JSON or MessagePack.
         ProblemError: it is not a batch; the message names the wrong operation.
     """
-    document, atomic = load(form, body), False
+    document = load(form, body)
+    atomic = False
     if isinstance(document, dict):
         unknown = sorted(str(name) for name in document if name not in ("operations", "atomic"))
         if unknown:
@@ -188,16 +190,18 @@ def _parse(form: str, body: bytes) -> tuple[list[Operation], bool]:
         raise ProblemError(
             "bad-operation", f"{len(document):,} operations; the limit is {OPERATIONS_MAX:,}."
         )
-    return [_operation(index, item) for index, item in enumerate(document)], atomic
+    return [_parse_operation(index, item) for index, item in enumerate(document)], atomic
 
 
-def _operation(index: int, item: Any) -> Operation:
+def _parse_operation(index: int, item: Any) -> Operation:
     if not isinstance(item, dict):
         raise _bad(index, "it must be an object")
     name = item.get("op")
-    known = _KNOWN.get(name) if isinstance(name, str) else None
+    known = _OPERATION_PARSERS.get(name) if isinstance(name, str) else None
     if known is None:
-        raise _bad(index, f"'op' is {name!r:.40}; it must be one of {', '.join(_KNOWN)}")
+        raise _bad(
+            index, f"'op' is {name!r:.40}; it must be one of {', '.join(_OPERATION_PARSERS)}"
+        )
     members, make = known
     for member in item:
         if member not in ("op", "key", *members):
@@ -208,17 +212,17 @@ def _operation(index: int, item: Any) -> Operation:
         raise _bad(index, str(error)) from None
 
 
-def _put(key: bytes, item: dict[str, Any]) -> Put:
+def _parse_put(key: bytes, item: dict[str, Any]) -> Put:
     if "value" not in item:
         raise BadRequest("'value' is missing")
     absent = item.get("if_absent", False)
     if not isinstance(absent, bool):
         raise BadRequest(f"'if_absent' is {absent!r:.40}; it must be true or false")
-    expect = _expected(item)
+    expect = _expected_version(item)
     if absent and expect is not None:
         raise BadRequest("'if_absent' and 'if_version' exclude each other")
     value = msgspec.Raw(pack_value(item["value"]))
-    return Put(key, value, "", _ttl_ms(item), ABSENT if absent else expect)
+    return Put(key, value, ttl_ms=_ttl_ms(item), expect=ABSENT if absent else expect)
 
 
 def _ttl_ms(item: dict[str, Any]) -> int:
@@ -232,43 +236,45 @@ def _ttl_ms(item: dict[str, Any]) -> int:
     return max(round(ttl * 1000), 1) if ttl else 0
 
 
-def _touch(key: bytes, item: dict[str, Any]) -> Touch:
-    return touch_if(key, _ttl_ms(item), _expected(item))
+def _parse_touch(key: bytes, item: dict[str, Any]) -> Touch:
+    return touch_if(key, _ttl_ms(item), _expected_version(item))
 
 
-def _delete(key: bytes, item: dict[str, Any]) -> Delete:
-    return Delete(key, _expected(item))
+def _parse_delete(key: bytes, item: dict[str, Any]) -> Delete:
+    return Delete(key, _expected_version(item))
 
 
-def _incr(key: bytes, item: dict[str, Any]) -> Incr:
+def _parse_incr(key: bytes, item: dict[str, Any]) -> Incr:
     by = item.get("by", 1)
     if isinstance(by, bool) or not isinstance(by, int) or not -(2**63) <= by < 2**63:
         raise BadRequest(f"'by' is {by!r:.40}; it must be a 64-bit whole number")
     return incr_with_ttl(key, by, _ttl_ms(item))
 
 
-def _get(key: bytes, item: dict[str, Any]) -> Get:
+def _parse_get(key: bytes, item: dict[str, Any]) -> Get:
     consistency = item.get("consistency", "linearizable")
     if consistency not in ("linearizable", "eventual"):
         raise BadRequest(f"'consistency' is {consistency!r:.40}; linearizable or eventual")
     return Get(key, consistency == "eventual")
 
 
-_KNOWN: Final[dict[str, tuple[tuple[str, ...], Callable[[bytes, dict[str, Any]], Operation]]]] = {
-    "get": (("consistency",), _get),
-    "put": (("value", "ttl", "if_version", "if_absent"), _put),
-    "delete": (("if_version",), _delete),
-    "incr": (("by", "ttl"), _incr),
-    "touch": (("ttl", "if_version"), _touch),
+_OPERATION_PARSERS: Final[
+    dict[str, tuple[tuple[str, ...], Callable[[bytes, dict[str, Any]], Operation]]]
+] = {
+    "get": (("consistency",), _parse_get),
+    "put": (("value", "ttl", "if_version", "if_absent"), _parse_put),
+    "delete": (("if_version",), _parse_delete),
+    "incr": (("by", "ttl"), _parse_incr),
+    "touch": (("ttl", "if_version"), _parse_touch),
 }
 
 
-def _expected(item: dict[str, Any]) -> bytes | None:
+def _expected_version(item: dict[str, Any]) -> bytes | None:
     version = item.get("if_version")
     return None if version is None else version_from_text(version)
 
 
-def _shown(op: Operation, result: Outcome, *, fits: bool) -> dict[str, Any]:
+def _result_entry(op: Operation, result: Outcome, *, fits: bool) -> dict[str, Any]:
     """Convert the result of one operation to its entry in the batch response.
 
     The entry of a failed operation has the fields of a problem document (RFC 9457). If `fits` is

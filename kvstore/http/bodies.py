@@ -23,14 +23,16 @@ if TYPE_CHECKING:
 _CODINGS: Final = (("Content-Encoding", "identity"), ("Transfer-Encoding", "chunked"))
 """Headers that can declare a compressed body, each with its value for an uncompressed body."""
 
-_LEAST: Final = Request(0, 0, 0, False, 2**31, 0, [], [])
+_EMPTY_REQUEST: Final = Request(
+    id=0, client=0, number=0, retry=False, timeout_ms=2**31, hops=0, ops=[], seen=[]
+)
 """An empty request with an unlimited timeout, used to probe for overload.
 
 A node that would refuse this request would refuse any request.
 """
 
 
-def check_room(call: Call) -> None:
+def refuse_if_overloaded(call: Call) -> None:
     """If the node is overloaded, refuse a request before reading its body.
 
     Two kinds of requests skip this check, though the node may still refuse them later:
@@ -49,23 +51,21 @@ def check_room(call: Call) -> None:
     own = call.idempotency()
     if own is not None and own.settles:
         return
-    refusal = call.context.node.overload(_LEAST)
+    refusal = call.context.node.overload(_EMPTY_REQUEST)
     if refusal is not None:
         raise failure(refusal)
-    _take_room(call)
+    _reserve_memory(call)
 
 
-def _take_room(call: Call) -> None:
+def _reserve_memory(call: Call) -> None:
     """Count a large request body against the memory limit for all bodies being read.
 
     Raise a `ProblemError` with status 429 if the body would exceed the limit. `kvstore.http.app`
     releases the reserved bytes when the request has been answered.
     """
-    declared, bodies, settings = (
-        call.request.content_length,
-        call.context.bodies,
-        call.context.settings,
-    )
+    declared = call.request.content_length
+    bodies = call.context.bodies
+    settings = call.context.settings
     size = settings.body_bytes_max if declared is None else declared
     if not SHORT_BODY_BYTES_MAX < size <= settings.batch_bytes_max:
         return  # short bodies do not count; bodies over the limit stream, or are refused unread
@@ -85,7 +85,8 @@ async def read_body(call: Call, limit_bytes: int) -> bytes:
     Raises:
         ProblemError: the body is too large, too slow, compressed, or cut off.
     """
-    pieces, content = await body_pieces(call, limit_bytes), call.request.content
+    pieces = await body_pieces(call, limit_bytes)
+    content = call.request.content
     if content.is_eof() and content.exception() is None:  # it arrived with the head, like most
         body = content.read_nowait()
     else:
@@ -138,7 +139,7 @@ async def body_pieces(call: Call, limit_bytes: int = SIZE_BYTES_MAX) -> AsyncIte
     if "Expect" in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0  # nothing of the answer itself has been sent
-    return _arriving(call)
+    return _read_chunks(call)
 
 
 async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int) -> bytes:
@@ -160,7 +161,7 @@ async def first_bytes(call: Call, pieces: AsyncIterator[bytes], limit_bytes: int
     return bytes(body)
 
 
-async def _arriving(call: Call) -> AsyncIterator[bytes]:
+async def _read_chunks(call: Call) -> AsyncIterator[bytes]:
     seconds = call.context.settings.body_s_max
     while True:
         try:

@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 CONNECT_S: Final = 2.0
 
-_UNSERVED: Final = (Overloaded, DeadlineExceeded, DiskFull, AuthError, Unavailable)
+_NOT_EXECUTED: Final = (Overloaded, DeadlineExceeded, DiskFull, AuthError, Unavailable)
 """Client errors which mean that the operation was not executed."""
 
 
@@ -81,7 +81,7 @@ class ClusterClient:
         """
         try:
             return await self._driver.run(flow)
-        except _UNSERVED as error:
+        except _NOT_EXECUTED as error:
             raise _problem_of(error) from None
 
     def call(
@@ -101,12 +101,13 @@ class ClusterClient:
 
         `own` is the operation id from the request's `Idempotency-Key`, if it has that header.
         """
-        key, deadline = first_key(op), self.core.now() + seconds
+        key = first_key(op)
+        deadline = self.core.now() + seconds
         if own is not None:
             return await self.run(self.core.execute_one(op, key, deadline, own))
         try:
             return await self._driver.carry_out(op, key, deadline)
-        except _UNSERVED as error:
+        except _NOT_EXECUTED as error:
             raise _problem_of(error) from None
 
     async def watch(self, prefix: bytes, resume: str | None, seconds: float) -> AsyncWatch:
@@ -164,9 +165,9 @@ class _NodeTransport:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._inside = InProcessTransport(_ForCaller(node))
-        self._outside = StreamTransport(connect_timeout=CONNECT_S, dial=node.dialler.connect)
-        self.exchange = self._inside.exchange
+        self._local = InProcessTransport(_ForCaller(node))
+        self._remote = StreamTransport(connect_timeout=CONNECT_S, dial=node.dialler.connect)
+        self.exchange = self._local.exchange
 
     def ask(self, address: str, request: Request, deadline: float) -> Awaitable[Response]:
         """Execute a request with one operation on the local node; `address` is ignored."""
@@ -178,13 +179,13 @@ class _NodeTransport:
 
     async def close(self) -> None:
         """Close the connections to other nodes."""
-        await self._outside.close()
+        await self._remote.close()
 
     async def _open(self, address: str, receiver: Receiver) -> Link | LinkLost:
         own = self._node.topology.node(self._node.id)
         if own is None or address == own.address:
-            return await self._inside.open(address, receiver)
-        return await self._outside.open(address, receiver)
+            return await self._local.open(address, receiver)
+        return await self._remote.open(address, receiver)
 
 
 def _problem_of(error: KVError) -> ProblemError:

@@ -30,7 +30,7 @@ from kvstore.values import version_from_text, version_to_text
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-GUARDS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
+WRITE_CONDITIONS: Final = ("If-Match", "If-None-Match", "If-Unmodified-Since")
 """The condition headers that protect a write."""
 
 TAGS_MAX: Final = 32
@@ -99,7 +99,11 @@ def parse_tags(name: str, text: str) -> EntityTags:
         found = _TAG.match(text, at)
         if found is None:
             break
-        (weak if found[1] else strong).add(found[2])
+        weak_marker, tag = found.groups()
+        if weak_marker:
+            weak.add(tag)
+        else:
+            strong.add(tag)
         at = found.end()
     if text[at:].strip(" \t,") or not (strong or weak):
         raise ProblemError(
@@ -117,7 +121,7 @@ def refuse_unsupported(headers: Mapping[str, str], supported: Collection[str]) -
     Raises:
         ProblemError: 501, naming the header.
     """
-    for name in GUARDS:
+    for name in WRITE_CONDITIONS:
         if name in headers and name not in supported:
             possible = ", ".join(supported) or "none"
             raise ProblemError(
@@ -141,7 +145,7 @@ def parse_range(text: str, size: int) -> slice | None:
     if unit.strip().lower() != "bytes" or found is None:
         return None
     first, last = map(_position, found.groups())
-    if first is None:
+    if first is None:  # "-N" asks for the last N bytes
         if last is None or (last and not size):
             return None
         if last:
@@ -159,5 +163,7 @@ def parse_range(text: str, size: int) -> slice | None:
 
 def _position(digits: str) -> int | None:
     """Parse a byte offset; None if empty. Capped at 10**12, since no value is that long."""
-    digits = digits.lstrip("0") or digits[:1]
-    return None if not digits else int(digits) if len(digits) < 13 else 10**12
+    if not digits:
+        return None
+    digits = digits.lstrip("0") or "0"
+    return int(digits) if len(digits) < 13 else 10**12

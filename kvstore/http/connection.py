@@ -5,7 +5,7 @@ connection itself, because that limits the resources that a client can use: it d
 connections, slow or oversized requests, and clients that have stopped reading or have disconnected.
 
 The listener checks the timeouts of all its connections several times a second
-(`HttpConnection.look`), so that a request needs no timers of its own.
+(`HttpConnection.check_timeouts`), so that a request needs no timers of its own.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from aiohttp.http import HttpProcessingError, HttpRequestParser, HttpVersion11, 
 from aiohttp.http_exceptions import LineTooLong
 
 from kvstore.http.context import ENTRY_POINT
-from kvstore.http.messages import Answer, Request
+from kvstore.http.messages import FIELD_OVERHEAD_BYTES, Answer, Request
 from kvstore.http.problems import ProblemError
 from kvstore.log import get_logger
 
@@ -44,13 +44,6 @@ PIPELINED_MAX: Final = 64
 BODY_BYTES_READ_AHEAD: Final = 262_144
 """Bytes of a request body that are buffered ahead of its handler. Beyond it, reading pauses."""
 
-_FIELD_OVERHEAD_BYTES: Final = 4
-"""Size of the colon, space and line end of a header field.
-
-Subtracting it also makes the size limit of a header differ from that of the request line, which is
-how the parser's two errors are told apart.
-"""
-
 
 class HttpConnection(BaseProtocol):
     """A connection of the HTTP port.
@@ -61,19 +54,21 @@ class HttpConnection(BaseProtocol):
     """
 
     def __init__(self, app: App, connections: set[HttpConnection]) -> None:
-        settings, loop = app.settings, asyncio.get_running_loop()
-        self._parse = HttpRequestParser(
-            cast("BaseProtocol", proxy(self)),  # or the two would keep each other in memory
+        settings = app.settings
+        loop = asyncio.get_running_loop()
+        self._http_parser = HttpRequestParser(
+            cast("BaseProtocol", proxy(self)),  # a weak reference, to avoid a reference cycle
             loop,
             BODY_BYTES_READ_AHEAD,
             max_line_size=settings.line_bytes_max,
-            max_field_size=settings.header_bytes_max - _FIELD_OVERHEAD_BYTES,
+            # This differs from `max_line_size`, which is how the parser's errors are told apart.
+            max_field_size=settings.header_bytes_max - FIELD_OVERHEAD_BYTES,
             max_headers=settings.headers_max,
             payload_exception=web.RequestPayloadError,
             auto_decompress=False,  # a compressed body is refused, never decompressed
             max_msg_queue_size=PIPELINED_MAX,
         )
-        super().__init__(loop, self._parse)
+        super().__init__(loop, self._http_parser)
         self._app = app
         self._settings = settings
         self._connections = connections
@@ -91,25 +86,25 @@ class HttpConnection(BaseProtocol):
         self._is_half_closed = False
         """Whether the client has closed its sending side."""
         self._is_probed = False
+        """Whether `_probe_half_closed` has sent its probe."""
         self._is_new = True
+        """Whether the connection has not had a request yet."""
         self._head_bytes = 0
         """Bytes received so far of the next request's line and headers."""
-        self._since = self._clock()
+        self._timeout_start = self._clock()
         """Start of the running timeout (idle, request head or slow reader), in loop time."""
         self._unread_bytes = 0
-        """Bytes that the client had not read yet when `look` was last called."""
+        """Bytes that the client had not read yet at the last `check_timeouts`."""
         self.ssl_context: Any = None
         self.peername: Any = None
         self.sockname: Any = None
 
-    # -- what arrives --------------------------------------------------------------------------
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start serving the client, or reject it if the connection limit is exceeded."""
         super().connection_made(transport)
-        about = transport.get_extra_info
-        self.ssl_context, self.peername = about("sslcontext"), about("peername")
-        self.sockname = about("sockname")
+        self.ssl_context = transport.get_extra_info("sslcontext")
+        self.peername = transport.get_extra_info("peername")
+        self.sockname = transport.get_extra_info("sockname")
         self._connections.add(self)
         self._app.metrics.http.connection_opened(ENTRY_POINT)
         connections_max = self._settings.connections_max
@@ -121,30 +116,33 @@ class HttpConnection(BaseProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, and queue the requests found in them."""
-        is_between = self._newest_body.is_eof()
-        if self._is_ending and is_between:
+        is_between_requests = self._newest_body.is_eof()
+        if self._is_ending and is_between_requests:
             return
         arrived: Sequence[tuple[RawRequestMessage | ProblemError, StreamReader]]
         try:
-            arrived, is_other_protocol, _ = self._parse.feed_data(data)
+            arrived, is_other_protocol, _ = self._http_parser.feed_data(data)
         except HttpProcessingError as error:
             problem = _parser_problem(error, self._settings.line_bytes_max)
-            arrived, is_other_protocol = [(problem, EMPTY_PAYLOAD)], True
-        self._is_ending |= is_other_protocol  # what follows cannot be understood
+            arrived = [(problem, EMPTY_PAYLOAD)]
+            is_other_protocol = True
+        if is_other_protocol:  # further input cannot be parsed
+            self._is_ending = True
         if arrived:
             self._waiting += arrived
-            self._newest_body, self._head_bytes = arrived[-1][1], 0
+            self._newest_body = arrived[-1][1]
+            self._head_bytes = 0
             if self._arrival is not None and not self._arrival.done():
                 self._arrival.set_result(None)
             if len(self._waiting) >= PIPELINED_MAX and self.transport is not None:
                 self.transport.pause_reading()
-        elif data and is_between:
-            self._note_head(len(data))
+        elif data and is_between_requests:
+            self._count_head_bytes(len(data))
 
-    def _note_head(self, count: int) -> None:
+    def _count_head_bytes(self, count: int) -> None:
         """Count bytes of an incomplete request head: start its timeout and limit its size."""
         if not self._head_bytes:
-            self._since = self._clock()
+            self._timeout_start = self._clock()
         self._head_bytes += count
         if self._head_bytes > self._settings.line_bytes_max + self._settings.header_bytes_max:
             self._reject(ProblemError("headers-too-large", "The request's head is endless."))
@@ -157,7 +155,8 @@ class HttpConnection(BaseProtocol):
         """
         if self.ssl_context or self._arrival is not None or not self._newest_body.is_eof():
             return False
-        self._is_half_closed = self._is_ending = True
+        self._is_half_closed = True
+        self._is_ending = True
         return True
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -169,8 +168,6 @@ class HttpConnection(BaseProtocol):
             self._task.cancel()
             self._task = None
 
-    # -- answers -------------------------------------------------------------------------------
-
     async def _serve(self) -> None:
         """Answer requests until the connection ends."""
         try:
@@ -179,10 +176,10 @@ class HttpConnection(BaseProtocol):
                 if isinstance(head, ProblemError):
                     self._reject(head)
                     return
-                self._parse.message_consumed()
+                self._http_parser.message_consumed()
                 self._is_new = False
                 if len(self._waiting) == PIPELINED_MAX // 2:
-                    self._read_on()
+                    self._resume_parsing()
                 if not await self._answer(head, body):
                     break
         except (ConnectionError, asyncio.CancelledError):
@@ -195,13 +192,13 @@ class HttpConnection(BaseProtocol):
     async def _has_request(self) -> bool:
         """Wait for a request; return False if none will come."""
         if not self._waiting and not self._is_ending:
-            self._since = self._clock()
+            self._timeout_start = self._clock()
             self._arrival = self._loop.create_future()
             await self._arrival
             self._arrival = None
         return bool(self._waiting)
 
-    def _read_on(self) -> None:
+    def _resume_parsing(self) -> None:
         """Resume parsing and reading, and pause again if that fills the request queue."""
         self.resume_reading()
         if len(self._waiting) >= PIPELINED_MAX and self.transport is not None:
@@ -211,24 +208,26 @@ class HttpConnection(BaseProtocol):
         """Answer a request; return whether the connection stays open."""
         writer = StreamWriter(self, self._loop)
         task = cast("asyncio.Task[None]", self._task)
-        self._request = request = Request(head, body, cast("Any", self), writer, task, self._loop)
+        request = Request(head, body, cast("Any", self), writer, task, self._loop)
+        self._request = request
         try:
             answer = await self._app.answer(request)
         finally:
             self._request = None
-        goes_on = not head.should_close and answer.keep_alive is not False
+        stays_open = not head.should_close and answer.keep_alive is not False
         if isinstance(answer, Answer):
             if self.transport is None:
                 return False
-            self.transport.write(answer.encode(head, goes_on=goes_on))
+            self.transport.write(answer.encode(head, stays_open=stays_open))
             if self.writing_paused:
                 await writer.drain()
         else:
             await answer.prepare(request)
             await answer.write_eof()
-        return (body.is_eof() or await self._drop(body)) and goes_on
+        is_body_consumed = body.is_eof() or await self._discard_body(body)
+        return is_body_consumed and stays_open
 
-    async def _drop(self, body: StreamReader) -> bool:
+    async def _discard_body(self, body: StreamReader) -> bool:
         """Discard the rest of a refused body, so that the client receives the response.
 
         Returns False if the body does not end within `linger_s_max`.
@@ -258,18 +257,16 @@ class HttpConnection(BaseProtocol):
         answer = problem.response()
         answer.request_id = secrets.token_hex(8)
         if self.transport is not None:
-            self.transport.write(answer.encode(None, goes_on=False))
+            self.transport.write(answer.encode(None, stays_open=False))
             self.transport.close()
-
-    # -- time limits ---------------------------------------------------------------------------
 
     def pause_writing(self) -> None:
         """Start the slow-reader timeout, because the write buffer is full."""
         super().pause_writing()
-        self._since = self._clock()
+        self._timeout_start = self._clock()
         self._unread_bytes = self.transport.get_write_buffer_size() if self.transport else 0
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Enforce the connection's timeouts; called periodically.
 
         Closes the connection if it is idle, if the client sends or reads too slowly, or if the
@@ -277,24 +274,26 @@ class HttpConnection(BaseProtocol):
         """
         if self.transport is None or self.transport.is_closing():
             return
-        settings, waited = self._settings, now - self._since
+        settings = self._settings
+        waited_s = now - self._timeout_start
         if self.writing_paused:
             unread = self.transport.get_write_buffer_size()
             if unread < self._unread_bytes:  # slow, but it reads
-                self._unread_bytes, self._since = unread, now
-            elif waited >= settings.answer_s_max:
+                self._unread_bytes = unread
+                self._timeout_start = now
+            elif waited_s >= settings.answer_s_max:
                 self._app.metrics.refused("slow_reader")
                 self.transport.abort()
         elif self._is_half_closed:
-            self._look_for_client(self.transport)
+            self._probe_half_closed(self.transport)
         elif self._arrival is not None and (self._is_new or self._head_bytes):
-            if waited >= settings.head_s_max:
+            if waited_s >= settings.head_s_max:
                 detail = f"No whole request arrived within {settings.head_s_max:g} seconds."
                 self._reject(ProblemError("slow-request", detail))
-        elif self._arrival is not None and waited >= settings.keepalive_s_max:
+        elif self._arrival is not None and waited_s >= settings.keepalive_s_max:
             self.transport.close()
 
-    def _look_for_client(self, transport: asyncio.Transport) -> None:
+    def _probe_half_closed(self, transport: asyncio.Transport) -> None:
         """Find out whether a half-closed client has closed its receiving side too.
 
         Sends a "100 Continue" as a probe. A closed socket answers with a reset, which the next

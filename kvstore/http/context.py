@@ -57,7 +57,7 @@ Smaller values take milliseconds. A full batch takes seconds, and if it blocked 
 other nodes would consider this node dead.
 """
 
-_OF_A_WRITE: Final = ("Content-Type", "If-Match", "If-None-Match")
+_WRITE_HEADERS: Final = ("Content-Type", "If-Match", "If-None-Match")
 """Headers that change the meaning of a write, and so are hashed into its operation id."""
 
 
@@ -124,7 +124,7 @@ class Call(msgspec.Struct, frozen=True):
         text = single_header(self.request, "Idempotency-Key")
         if text is None:
             return None
-        headers = [self.request.headers.getall(name, ()) for name in _OF_A_WRITE]
+        headers = [self.request.headers.getall(name, ()) for name in _WRITE_HEADERS]
         asked = repr((self.request.method, self.key, self.query.get("ttl"), headers)).encode()
         return operation_id_of(text, asked + content)
 
@@ -176,7 +176,8 @@ def check_key(key: bytes) -> bytes:
     Raises:
         ProblemError: the key is empty or too long, or its prefix is reserved for internal use.
     """
-    if 0 < len(key) <= KEY_BYTES_MAX and (key[0] or not is_hidden(key)):
+    # Internal keys begin with a zero byte. Testing that first saves a call for each request.
+    if 0 < len(key) <= KEY_BYTES_MAX and (key[0] != 0 or not is_hidden(key)):
         return key
     if is_hidden(key):
         raise ProblemError("bad-key", "The key begins as those of the store itself do.")
@@ -185,6 +186,18 @@ def check_key(key: bytes) -> bytes:
     raise ProblemError(
         "bad-key", f"The key has {len(key):,} bytes, the limit is {KEY_BYTES_MAX:,}: use its hash."
     )
+
+
+def prefix_of(query: Query) -> bytes:
+    """Return a request's `?prefix=`; empty without that parameter.
+
+    Raises:
+        ProblemError: the prefix is longer than any key.
+    """
+    prefix = query.get("prefix", b"")
+    if len(prefix) > KEY_BYTES_MAX:
+        raise ProblemError("bad-parameter", f"'prefix' has over {KEY_BYTES_MAX:,} bytes.")
+    return prefix
 
 
 def single_header(request: web.BaseRequest, name: str) -> str | None:

@@ -43,7 +43,7 @@ _POLICY: Final = (
     "connect-src 'self'{control}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
 
-REPEATED_S: Final = 15
+HISTORY_OVERLAP_S: Final = 15
 """Seconds of history that each dashboard update repeats, because a busy node reports late."""
 
 
@@ -99,7 +99,8 @@ async def live(call: Call) -> Answer | web.StreamResponse:
     if call.request.method == "HEAD":
         return head_of_stream()
     overview = call.context.overview
-    since_s, is_first = 0, True
+    since_s = 0
+    is_first = True
     response = EventSourceResponse(headers=call.stream_headers, sep="\n")
     response.force_close()
     while True:
@@ -109,7 +110,8 @@ async def live(call: Call) -> Answer | web.StreamResponse:
         snapshot["caller"] = {"name": caller.name, "admin": caller.admin}
         if is_first:
             await response.prepare(call.request)
-        is_first, since_s = False, int(time.time()) - REPEATED_S
+        is_first = False
+        since_s = int(time.time()) - HISTORY_OVERLAP_S
         with suppress(ConnectionError):
             await response.send(msgspec.json.encode(snapshot).decode())
         await asyncio.sleep(INTERVAL_S)

@@ -55,12 +55,16 @@ def expose(
     ProcessCollector(registry=registry)
     PlatformCollector(registry=registry)
     GCCollector(registry=registry)
-    of_node = [*_ports(metrics, traffic), *_node(status), *_transactions(status.transactions)]
-    registry.register(_Figures([*of_node, *_cluster(report)]))
+    of_node = [
+        *_port_metrics(metrics, traffic),
+        *_node_metrics(status),
+        *_transaction_metrics(status.transactions),
+    ]
+    registry.register(_FixedCollector([*of_node, *_cluster_metrics(report)]))
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
-class _Figures(Collector):
+class _FixedCollector(Collector):
     """A Prometheus collector that returns a fixed list of metric families."""
 
     def __init__(self, families: list[Metric]) -> None:
@@ -70,12 +74,12 @@ class _Figures(Collector):
         return self._families
 
 
-def _ports(metrics: Metrics, of_clients: Traffic) -> Iterator[Metric]:
+def _port_metrics(metrics: Metrics, client_traffic: Traffic) -> Iterator[Metric]:
     """Yield the request, refusal and connection metrics of the node's ports."""
     tallies: dict[tuple[str, str], Tally] = {}
     accepted: dict[str, int] = {}
     opened: dict[str, int] = {}
-    for traffic in (metrics.http, of_clients):
+    for traffic in (metrics.http, client_traffic):
         tallies |= traffic.tallies
         accepted |= traffic.accepted
         opened |= traffic.open
@@ -95,13 +99,18 @@ def _ports(metrics: Metrics, of_clients: Traffic) -> Iterator[Metric]:
         seconds.add_metric((entry_point, operation), *tally.histogram())
     yield requests
     yield seconds
-    total, now = CounterMetricFamily, GaugeMetricFamily
-    yield _counts(total, "refused", "Inputs refused, by reason.", "reason", metrics.refusals)
-    yield _counts(total, "connections_accepted", "Connections accepted.", "door", accepted)
-    yield _counts(now, "connections", "Connections open now.", "door", opened)
+    yield _labelled_family(
+        CounterMetricFamily, "refused", "Inputs refused, by reason.", "reason", metrics.refusals
+    )
+    yield _labelled_family(
+        CounterMetricFamily, "connections_accepted", "Connections accepted.", "door", accepted
+    )
+    yield _labelled_family(
+        GaugeMetricFamily, "connections", "Connections open now.", "door", opened
+    )
 
 
-def _node(status: NodeStatus) -> Iterator[Metric]:
+def _node_metrics(status: NodeStatus) -> Iterator[Metric]:
     """Yield the metrics of this node's status."""
     about = {"name": status.name, "id": f"{status.id:012x}", "version": status.version}
     yield InfoMetricFamily("kvstore_node", "The node that answers.", value=about)
@@ -168,7 +177,7 @@ def _node(status: NodeStatus) -> Iterator[Metric]:
         yield CounterMetricFamily(f"kvstore_{name}", text, float(total))
 
 
-def _transactions(status: TransactionStatus) -> Iterator[Metric]:
+def _transaction_metrics(status: TransactionStatus) -> Iterator[Metric]:
     """Yield the metrics of cross-slot transactions."""
     outcomes = {
         "committed": status.committed_total,
@@ -176,17 +185,17 @@ def _transactions(status: TransactionStatus) -> Iterator[Metric]:
         "aborted": status.aborted_total,
     }
     text = "Attempts of transactions across slots that this node coordinated, by outcome."
-    yield _counts(CounterMetricFamily, "transactions", text, "outcome", outcomes)
+    yield _labelled_family(CounterMetricFamily, "transactions", text, "outcome", outcomes)
     text = "Waits for a key that a transaction across slots has locked or paused."
     yield CounterMetricFamily("kvstore_transaction_lock_waits", text, status.lock_waits_total)
     text = "Parts of unfinished transactions in the slots led by this node."
     yield GaugeMetricFamily("kvstore_transaction_intents", text, status.intents)
     text = "Keys locked for more than a second, by the slot that coordinates their transaction."
     keys = {str(each.home): each.keys for each in status.blocked}
-    yield _counts(GaugeMetricFamily, "transaction_blocked_keys", text, "home", keys)
+    yield _labelled_family(GaugeMetricFamily, "transaction_blocked_keys", text, "home", keys)
 
 
-def _cluster(report: ClusterReport) -> Iterator[Metric]:
+def _cluster_metrics(report: ClusterReport) -> Iterator[Metric]:
     """Yield cluster-wide metrics. Every node exports them, so aggregate with max, not sum."""
     for name, text, value in (
         ("problems", "Problems of the cluster; kvstore status lists them.", len(report.problems)),
@@ -212,13 +221,13 @@ def _cluster(report: ClusterReport) -> Iterator[Metric]:
         yield GaugeMetricFamily(f"kvstore_{name}", text, float(value))
     states = dict.fromkeys(MEMBER_STATES, 0) | Counter(node.state for node in report.nodes)
     text = "Nodes of the cluster by their state."
-    yield _counts(GaugeMetricFamily, "members", text, "state", states)
+    yield _labelled_family(GaugeMetricFamily, "members", text, "state", states)
     kinds = dict.fromkeys(KINDS, 0) | Counter(problem.kind for problem in report.diagnosis)
     text = "Problems of the cluster by their kind."
-    yield _counts(GaugeMetricFamily, "problems_by_kind", text, "kind", kinds)
+    yield _labelled_family(GaugeMetricFamily, "problems_by_kind", text, "kind", kinds)
 
 
-def _counts(
+def _labelled_family(
     kind: type[_Family], name: str, text: str, label: str, counts: Mapping[str, int]
 ) -> _Family:
     """Build a metric family with one label, and one series for each entry of `counts`."""

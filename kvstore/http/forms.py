@@ -149,14 +149,15 @@ _FORMS: Final[dict[str, tuple[str, ...]]] = {JSON: (JSON,), MSGPACK: _MSGPACK_NA
 
 def _quality(accept: str, names: tuple[str, ...]) -> float:
     """Return the weight of a media type. The most specific range decides (RFC 9110, 12.5.1)."""
-    found: tuple[int, float] = (0, 0.0)
+    best = (0, 0.0)  # specificity and weight
     for part in accept.split(","):
         name, *parameters = (piece.strip().lower() for piece in part.split(";"))
-        fits = 3 if name in names else {"application/*": 2, "*/*": 1}.get(name, 0)
+        specificity = 3 if name in names else {"application/*": 2, "*/*": 1}.get(name, 0)
         weight = 1.0
         for parameter in parameters:
             if parameter.startswith("q="):
                 weight = float(parameter[2:]) if _QUALITY.fullmatch(parameter[2:]) else 0.0
-        if fits:
-            found = max(found, (fits, weight))
-    return found[1]
+        if specificity:
+            best = max(best, (specificity, weight))
+    _, weight = best
+    return weight

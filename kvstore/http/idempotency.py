@@ -60,5 +60,6 @@ def next_id(own: OwnId) -> OwnId:
 
 def _hashed(key: str, content: bytes) -> OperationId:
     digest = blake2b(content, key=blake2b(key.encode()).digest(), digest_size=14).digest()
-    client, number = int.from_bytes(digest[:8], "big") >> 1, int.from_bytes(digest[8:], "big")
-    return OperationId(client, number, b"")
+    client = int.from_bytes(digest[:8], "big") >> 1
+    number = int.from_bytes(digest[8:], "big")
+    return OperationId(client, number, seen=b"")

@@ -50,10 +50,10 @@ from kvstore.cluster.records import (
 from kvstore.errors import CorruptValue
 from kvstore.http.bodies import (
     body_pieces,
-    check_room,
     first_bytes,
     read_body,
     refuse_arguments,
+    refuse_if_overloaded,
 )
 from kvstore.http.conditions import EntityTags, etag_of, parse_range, parse_tags
 from kvstore.http.context import (
@@ -118,23 +118,28 @@ async def get(call: Call) -> Answer | web.StreamResponse:
         raise absent(key) if isinstance(result, Absent) else failure(result)
     is_large = is_manifest(result.record)
     record = open_record(result.record, MANIFEST_FORMAT if is_large else RECORD_FORMAT)
-    asked = call.request.headers
+    request_headers = call.request.headers
     large = content_of(call, result.record) if is_large else None
     raw = b"" if large else raw_bytes(record.value)
-    form = negotiate(asked) if raw is None else None
+    form = negotiate(request_headers) if raw is None else None
     headers = _headers(record, form, call.primary_headers())
     if large:
         headers |= digest_header(large)
     etag = headers["ETag"]
-    if ("If-Match" in asked or "If-None-Match" in asked) and _not_modified(call, record, etag):
+    is_conditional = "If-Match" in request_headers or "If-None-Match" in request_headers
+    if is_conditional and _not_modified(call, record, etag):
         del headers["Content-Type"]
         return Answer(status=304, headers=headers)
     if raw is not None:
         body = raw
     else:
-        body = await offload(len(record.value), _structured, record, form or JSON, key)
+        body = await offload(len(record.value), _encode_structured, record, form or JSON, key)
     size = large.size if large else len(body)
-    if "Range" in asked and call.request.method == "GET" and _range_holds(call, etag):
+    if (
+        "Range" in request_headers
+        and call.request.method == "GET"
+        and _if_range_matches(call, etag)
+    ):
         part = parse_range(single_header(call.request, "Range") or "", size)
         if part is not None:
             headers["Content-Range"] = f"bytes {part.start}-{part.stop - 1}/{size}"
@@ -155,7 +160,8 @@ def _headers(record: Record, form: str | None, primary: dict[str, str]) -> dict[
     if record.expires_at_ms:
         headers["X-KV-Expires-At"] = datetime_text(datetime_of(record.expires_at_ms))
     headers |= primary
-    given = record.content_type if record.content_type.isprintable() else ""  # header injection
+    # A stored content type with a line break could inject headers.
+    given = record.content_type if record.content_type.isprintable() else ""
     headers["Content-Type"] = form or given or RAW
     return headers
 
@@ -163,27 +169,29 @@ def _headers(record: Record, form: str | None, primary: dict[str, str]) -> dict[
 async def put(call: Call) -> Answer:
     """Answer PUT of a key: 201 if the key is new, 200 if it was replaced."""
     key = check_key(call.key)
-    asked, ttl = call.request.headers, 0
+    request_headers = call.request.headers
+    ttl = 0
     if call.query:
         ttl = KEEP_TTL_MS if call.query.get("ttl") == b"keep" else ttl_ms(call)
     match, if_absent = _conditions_of_put(call)
     timeout = call.timeout_s
     content_type = single_header(call.request, "Content-Type") or ""
     is_raw = structured_type(content_type) is None
-    check_room(call)
+    refuse_if_overloaded(call)
     size = call.request.content_length
     if is_raw and (size is None or size > PART_BYTES):
         pieces = await body_pieces(call)
         body = await first_bytes(call, pieces, PART_BYTES)
         if len(body) > PART_BYTES:
-            about = content_type or RAW, ttl
-            return await _put_large(call, body, pieces, match, about, if_absent=if_absent)
+            return await _put_large(
+                call, body, pieces, match, content_type or RAW, ttl, if_absent=if_absent
+            )
     else:
         body = await read_body(call, call.context.settings.body_bytes_max)
     if wanted := digest_of(call):
         check_digest(wanted, await offload(len(body), _sha256, body))
     id_ = None
-    if "Idempotency-Key" in asked:
+    if "Idempotency-Key" in request_headers:
         id_ = await offload(len(body), call.idempotency, body)
     if is_raw:
         form = stored_form(content_type, body)
@@ -207,16 +215,16 @@ def _conditions_of_put(call: Call) -> tuple[EntityTags | None, bool]:
     Raises:
         ProblemError: the request has a condition that PUT does not support, or `Content-Range`.
     """
-    asked = call.request.headers
-    match = _tags(call, "If-Match") if "If-Match" in asked else None
-    none_match = _tags(call, "If-None-Match") if "If-None-Match" in asked else None
+    request_headers = call.request.headers
+    match = _tags(call, "If-Match") if "If-Match" in request_headers else None
+    none_match = _tags(call, "If-None-Match") if "If-None-Match" in request_headers else None
     if none_match is not None and (match is not None or not none_match.anything):
         raise ProblemError(
             "condition-not-supported",
             "A PUT takes If-Match, or 'If-None-Match: *' for a key that must not exist; not both, "
             "and no ETag in If-None-Match. Nothing was done.",
         )
-    if "Content-Range" in asked:  # of a resumed upload (RFC 9110, 14.5)
+    if "Content-Range" in request_headers:  # of a resumed upload (RFC 9110, 14.5)
         raise ProblemError(
             "bad-header", "A value is put whole, not by Content-Range. Nothing was done."
         )
@@ -239,18 +247,21 @@ async def _put_large(
     begin: bytes,
     pieces: AsyncIterator[bytes],
     match: EntityTags | None,
-    about: tuple[str, int],
+    content_type: str,
+    ttl_ms: int,
     *,
     if_absent: bool,
 ) -> Answer:
-    """Store a large value from a streamed body. ``about`` is (content type, TTL in ms)."""
+    """Store a large value from a streamed body. The arguments are those of `receive`."""
     if "Idempotency-Key" in call.request.headers:
         raise ProblemError(
             "bad-header",
             "An Idempotency-Key is for values up to 1 MiB. Repeat a longer PUT under If-Match. "
             "Nothing was done.",
         )
-    version, existed = await receive(call, begin, pieces, match, *about, if_absent=if_absent)
+    version, existed = await receive(
+        call, begin, pieces, match, content_type, ttl_ms, if_absent=if_absent
+    )
     headers = {"ETag": f'"{version}"'} | call.primary_headers()
     return Answer(status=200 if existed else 201, headers=headers)
 
@@ -259,7 +270,8 @@ async def delete(call: Call) -> Answer:
     """Answer DELETE of a key: 204, or 404 if it did not exist."""
     key = check_key(call.key)
     match = _tags(call, "If-Match")
-    id_, timeout = call.idempotency(), call.timeout_s
+    id_ = call.idempotency()
+    timeout = call.timeout_s
 
     def remove(expect: bytes | None) -> Delete:
         return Delete(key, expect)
@@ -295,7 +307,8 @@ async def touch(call: Call) -> Answer:
     await refuse_arguments(call)
     ttl = ttl_ms(call)
     match = _tags(call, "If-Match")
-    id_, timeout = call.idempotency(b"touch"), call.timeout_s
+    id_ = call.idempotency(b"touch")
+    timeout = call.timeout_s
     if match is None or match.anything:  # only an existing key can be touched
         result = await call.context.client.call_one(Touch(key, ttl), timeout, id_)
     else:
@@ -342,7 +355,7 @@ def _sha256(body: bytes) -> bytes:
     return sha256(body).digest()
 
 
-def _structured(record: Record, form: str, key: bytes) -> bytes:
+def _encode_structured(record: Record, form: str, key: bytes) -> bytes:
     if form == MSGPACK:
         return record.value
     try:
@@ -355,13 +368,14 @@ def _structured(record: Record, form: str, key: bytes) -> bytes:
 
 
 def _not_modified(call: Call, record: Record, etag: str) -> bool:
-    match, none_match = _tags(call, "If-Match"), _tags(call, "If-None-Match")
+    match = _tags(call, "If-Match")
+    none_match = _tags(call, "If-None-Match")
     if match is not None and not match.matches(etag, weakly=False):
         raise conflict(Conflict(record.version), _shown(call.key))
     return none_match is not None and none_match.matches(etag, weakly=True)
 
 
-def _range_holds(call: Call, etag: str) -> bool:
+def _if_range_matches(call: Call, etag: str) -> bool:
     """Whether to honour the `Range` header: `If-Range` is absent or matches (RFC 9110, 13.1.5)."""
     text = single_header(call.request, "If-Range")
     if text is None:
@@ -402,7 +416,8 @@ async def _write_matching(
     for _ in versions[1:]:
         if not isinstance(result, Conflict) or result.current not in versions:
             break
-        id_ = id_ and next_id(id_)
+        if id_ is not None:
+            id_ = next_id(id_)
         result = await client.call_one(write(result.current), until - now(), id_)
     return result
 

@@ -64,18 +64,19 @@ async def send(
     await response.prepare(call.request)
     if call.request.method == "HEAD":
         return response
-    client, at = call.context.client, part.start
+    client = call.context.client
+    at = part.start
 
-    def read_on(begin: int) -> asyncio.Task[list[memoryview]]:
+    def start_read(begin: int) -> asyncio.Task[list[memoryview]]:
         deadline = client.core.now() + call.timeout_s
         return asyncio.ensure_future(client.run(content.read(begin, part.stop, deadline)))
 
-    reading = read_on(at)
+    reading = start_read(at)
     try:
         while at < part.stop:
             pieces = await reading
             at += sum(map(len, pieces))
-            reading = read_on(at)
+            reading = start_read(at)
             for piece in pieces:
                 await response.write(piece)
         await response.write_eof()
@@ -103,7 +104,7 @@ async def receive(
 
     Args:
         call: The request.
-        begin: What has been read of the body.
+        begin: The start of the body, which has been read already.
         pieces: The rest of the body.
         condition: `If-Match`.
         content_type: Stored with the value.
@@ -115,8 +116,10 @@ async def receive(
     """
     wanted = digest_of(call)
     expect, existed = await _expected(call, condition, if_absent=if_absent)
-    client, seconds = call.context.client, call.timeout_s
-    now, run = client.core.now, client.run
+    client = call.context.client
+    seconds = call.timeout_s
+    now = client.core.now
+    run = client.run
     upload = Upload(client.core, text_key(call.key), call.key, expect, ttl_ms, content_type)
     digest = sha256()
     try:
@@ -160,7 +163,8 @@ async def _windows(begin: bytes, pieces: AsyncIterator[bytes]) -> AsyncIterator[
     async for piece in pieces:
         buffer += piece
         while len(buffer) >= WINDOW_BYTES:
-            window, buffer = buffer[:WINDOW_BYTES], buffer[WINDOW_BYTES:]
+            window = buffer[:WINDOW_BYTES]
+            buffer = buffer[WINDOW_BYTES:]
             yield window
     if buffer:
         yield buffer

@@ -18,10 +18,9 @@ from kvstore.client.outcomes import datetime_of, datetime_text, text_key, text_k
 from kvstore.client.ranges import RangeUnsupported, checked_range
 from kvstore.client.scanning import Walk
 from kvstore.cluster.large_values import decode_manifest
-from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.records import MANIFEST_FORMAT, RECORD_FORMAT, RecordError, is_manifest
 from kvstore.errors import BadRequest, CorruptValue
-from kvstore.http.context import Call, Route, offload
+from kvstore.http.context import Call, Route, offload, prefix_of
 from kvstore.http.forms import dump, negotiate
 from kvstore.http.keys import open_record
 from kvstore.http.messages import Answer
@@ -44,7 +43,7 @@ PREVIEW_BYTES: Final = 160
 _NO: Final = ("0", "false")
 _YES: Final = ("1", "true")
 _CONTROL: Final = re.compile(r"[\x00-\x1f]")
-_KINDS: Final = {
+_TYPE_NAMES: Final = {
     dict: "object",
     list: "list",
     str: "text",
@@ -65,14 +64,14 @@ async def list_keys(call: Call) -> Answer:
     the next page retries it.
     """
     form = negotiate(call.request.headers)
-    query, client = call.query, call.context.client
-    prefix = query.get("prefix") or b""
-    if len(prefix) > KEY_BYTES_MAX:
-        raise ProblemError("bad-parameter", f"'prefix' has over {KEY_BYTES_MAX:,} bytes.")
+    query = call.query
+    client = call.context.client
+    prefix = prefix_of(query)
     limit = query.integer("limit", LIMIT_DEFAULT, least=1, most=LIMIT_MAX)
-    asked = query.choice("values", "0", ("0", "1", "false", "true", "about"))
-    values, describe = asked not in _NO, _about if asked == "about" else described
-    may_skip = query.choice("skip_stopped", "0", _NO + _YES) in _YES or asked == "about"
+    values_mode = query.choice("values", "0", ("0", "1", "false", "true", "about"))
+    values = values_mode not in _NO
+    describe = _summarized if values_mode == "about" else described
+    may_skip = query.choice("skip_stopped", "0", _NO + _YES) in _YES or values_mode == "about"
     reverse = query.choice("reverse", "0", _NO + _YES) in _YES
     try:
         within = checked_range(text_key(prefix), query.get("start"), query.get("stop"), reverse)
@@ -93,12 +92,14 @@ async def list_keys(call: Call) -> Answer:
         raise ProblemError("bad-cursor", f"{error}.") from None
     bytes_max = call.context.settings.answer_bytes_max
     sizes = accumulate(map(len, records))
+    # The page ends with the first record that reaches the limit, so it is never empty.
     fits = 1 + sum(1 for _ in takewhile(lambda size: size < bytes_max, sizes))
     if fits < len(records):
         walk.shorten_page(keys, records, fits)
-    size, cursor = sum(map(len, records)), walk.cursor
+    size = sum(map(len, records))
+    cursor = walk.cursor
     encoded = await offload(
-        size, _encoded, form, keys, records if values else None, cursor, describe, walk.skipped
+        size, _encode_page, form, keys, records if values else None, cursor, describe, walk.skipped
     )
     return Answer(body=encoded, headers={"Content-Type": form, "Vary": "Accept"})
 
@@ -151,7 +152,7 @@ def described(stored: bytes) -> dict[str, Any]:
     return entry
 
 
-def _about(stored: bytes) -> dict[str, Any]:
+def _summarized(stored: bytes) -> dict[str, Any]:
     """Convert a stored record to an entry with the value's type, size and preview only.
 
     The size is that of the body with which GET answers.
@@ -162,9 +163,11 @@ def _about(stored: bytes) -> dict[str, Any]:
     about = described(stored)
     value = about.pop("value", b"")
     if isinstance(value, bytes):
-        body, about["type"] = value, about.pop("content_type", "bytes")
+        body = value
+        about["type"] = about.pop("content_type", "bytes")
     else:
-        body, about["type"] = dump_json(value), _KINDS.get(type(value), "other")
+        body = dump_json(value)
+        about["type"] = _TYPE_NAMES.get(type(value), "other")
     about.setdefault("size", len(body))
     if preview := _preview(value.encode() if isinstance(value, str) else body):
         about["preview"] = preview
@@ -187,7 +190,7 @@ def _preview(body: bytes) -> str:
     return f"{line}…" if len(body) > PREVIEW_BYTES else line
 
 
-def _encoded(
+def _encode_page(
     form: str,
     keys: list[bytes],
     records: list[bytes] | None,
@@ -196,11 +199,11 @@ def _encoded(
     skipped: int,
 ) -> bytes:
     """Encode a page of a listing: entries, or only keys if `records` is None."""
-    passed_over = {"slots_skipped": skipped} if skipped else {}
+    skipped_member = {"slots_skipped": skipped} if skipped else {}
     if records is None:
-        return dump(form, {"keys": text_keys(keys), "next": cursor, **passed_over})
+        return dump(form, {"keys": text_keys(keys), "next": cursor, **skipped_member})
     entries = [_entry(key, record, describe) for key, record in zip(keys, records, strict=True)]
-    return dump(form, {"entries": entries, "next": cursor, **passed_over})
+    return dump(form, {"entries": entries, "next": cursor, **skipped_member})
 
 
 def _entry(

@@ -16,6 +16,9 @@ import msgspec
 from aiohttp import web
 from aiohttp.http import HttpVersion11, RawRequestMessage
 
+FIELD_OVERHEAD_BYTES: Final = 4
+"""Size of the colon, space and line end of a header field."""
+
 _PHRASES: Final = {status.value: f"{status.value} {status.phrase}" for status in HTTPStatus}
 
 
@@ -51,27 +54,27 @@ class Answer(msgspec.Struct):
     is_stream: bool = False
     request_id: str = ""
 
-    def encode(self, head: RawRequestMessage | None, *, goes_on: bool) -> bytes:
+    def encode(self, head: RawRequestMessage | None, *, stays_open: bool) -> bytes:
         """Serialize the response: status line, headers and body.
 
         Args:
             head: The head of the request; None if it could not be read.
-            goes_on: Whether the connection takes further requests.
+            stays_open: Whether the connection stays open for further requests.
         """
         lines = [f"{name}: {value}\r\n" for name, value in self.headers.items()]
         if "Cache-Control" not in self.headers:
             lines.append("Cache-Control: no-store\r\n")  # or a proxy may keep even a 404
-        version, body = "1.1", self.body
-        if (
-            self.status not in (204, 304) and not self.is_stream
-        ):  # these have no content (RFC 9110, 8.6)
+        version = "1.1"
+        body = self.body
+        has_content = self.status not in (204, 304)  # RFC 9110, 8.6
+        if has_content and not self.is_stream:
             lines.append(f"Content-Length: {len(body)}\r\n")
-        if not goes_on:
+        if not stays_open:
             lines.append("Connection: close\r\n")
         if head is not None:
             if head.version < HttpVersion11:
                 version = "1.0"
-                if goes_on:
+                if stays_open:
                     lines.append("Connection: keep-alive\r\n")
             if head.method == "HEAD":
                 body = b""

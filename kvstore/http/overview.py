@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvstore.node.node import Node
 
 INTERVAL_S: Final = 1.0
-ANSWER_S: Final = 0.8
+REPORT_TIMEOUT_S: Final = 0.8
 """Timeout in seconds for fetching another node's report."""
 
 _decode_report: Final = msgspec.json.Decoder(NodeReport).decode
@@ -46,9 +46,9 @@ class Overview:
         self._transport: StreamTransport | None = None
         self._ids = count(1)
         self._report: ClusterReport | None = None
-        self._known: dict[str, NodeReport] = {}
+        self._last_reports: dict[str, NodeReport] = {}
         """The last report of each node, also of those that are silent now."""
-        self._known_s: dict[str, int] = {}
+        self._fetched_until_s: dict[str, int] = {}
         """For each node, the Unix time in seconds up to which its history has been fetched."""
         self._collected_at = 0.0
         self._lock = asyncio.Lock()
@@ -65,7 +65,7 @@ class Overview:
         async with self._lock:
             epoch = self._node.topology.epoch
             if self._report is None or self._collected_at <= oldest or self._report.epoch != epoch:
-                self._report = await self._make()
+                self._report = await self._build_report()
                 self._collected_at = time.monotonic()
             return self._report
 
@@ -80,10 +80,10 @@ class Overview:
             **{name: getattr(report, name) for name in report.__struct_fields__},
             "history": {
                 name: [sample for sample in known.history if sample.at_s > since_s]
-                for name, known in self._known.items()
+                for name, known in self._last_reports.items()
             },
             "events": merge_events(
-                event for known in self._known.values() for event in known.events
+                event for known in self._last_reports.values() for event in known.events
             ),
         }
 
@@ -92,45 +92,56 @@ class Overview:
         if self._transport is not None:
             await self._transport.close()
 
-    async def _make(self) -> ClusterReport:
-        node, topology = self._node, self._node.topology
+    async def _build_report(self) -> ClusterReport:
+        node = self._node
+        topology = self._node.topology
         reports, offsets_ms = await self._collect()
         members = node.board.members()
         return diagnosed(combine(node.name, topology, members, reports, offsets_ms, node.leader_of))
 
     async def _collect(self) -> tuple[dict[str, NodeReport], dict[str, int]]:
         """Query all nodes; return the reports received and clock offsets in ms, by node name."""
-        node, topology = self._node, self._node.topology
+        node = self._node
+        topology = self._node.topology
         others = [n for n in topology.nodes if n.id != node.id]
         if self._transport is None:
-            self._transport = StreamTransport(connect_timeout=ANSWER_S, dial=node.dialler.connect)
+            self._transport = StreamTransport(
+                connect_timeout=REPORT_TIMEOUT_S, dial=node.dialler.connect
+            )
         now_s = int(time.time()) - 1  # ask for this second again: it is not over
         names = [node.name, *(other.name for other in others)]
-        known_s = {name: self._known_s.get(name, 0) for name in names}
+        fetched_until_s = {name: self._fetched_until_s.get(name, 0) for name in names}
         asked = await asyncio.gather(
-            *(self._ask(other.address, known_s[other.name]) for other in others)
+            *(self._fetch_report(other.address, fetched_until_s[other.name]) for other in others)
         )
-        reports = {node.name: await node.report(known_s[node.name])}
+        reports = {node.name: await node.report(fetched_until_s[node.name])}
         offsets_ms = {node.name: 0}
         for other, (report, offset_ms) in zip(others, asked, strict=True):
             if report is not None:
                 reports[other.name] = report
             if offset_ms is not None:
                 offsets_ms[other.name] = offset_ms
-        reports = {name: _merged(self._known.get(name), new) for name, new in reports.items()}
-        self._known = {n: r for n, r in (self._known | reports).items() if n in known_s}
-        self._known_s |= dict.fromkeys(reports, now_s)
+        reports = {
+            name: _merged(self._last_reports.get(name), new) for name, new in reports.items()
+        }
+        self._last_reports = {
+            n: r for n, r in (self._last_reports | reports).items() if n in fetched_until_s
+        }
+        self._fetched_until_s |= dict.fromkeys(reports, now_s)
         return reports, offsets_ms
 
-    async def _ask(self, address: str, since_s: int) -> tuple[NodeReport | None, int | None]:
+    async def _fetch_report(
+        self, address: str, since_s: int
+    ) -> tuple[NodeReport | None, int | None]:
         """Fetch a node's report, and estimate how far its clock is ahead of ours, in ms.
 
         The estimate assumes that the node read its clock halfway through the round trip.
         """
         assert self._transport is not None
-        begin, begin_ms = time.monotonic(), self._node.history.unix_ms()
+        begin = time.monotonic()
+        begin_ms = self._node.history.unix_ms()
         query = Send(address, ReportQuery(next(self._ids), since_s))
-        (reply,) = await self._transport.exchange([query], begin + ANSWER_S)
+        (reply,) = await self._transport.exchange([query], begin + REPORT_TIMEOUT_S)
         if not isinstance(reply, Report):
             return None, None
         try:
@@ -139,7 +150,8 @@ class Overview:
             return None, None
         if report.unix_ms is None:
             return report, None
-        middle_ms = begin_ms + (time.monotonic() - begin) * 500
+        round_trip_ms = 1_000 * (time.monotonic() - begin)
+        middle_ms = begin_ms + round_trip_ms / 2
         return report, round(report.unix_ms - middle_ms)
 
 

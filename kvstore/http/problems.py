@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from kvstore.client.core import Unsettled
@@ -67,7 +68,9 @@ PROBLEMS: Final[Mapping[str, Kind]] = {
         Kind("method-not-allowed", 405, "This resource does not know this method"),
         Kind("not-acceptable", 406, "The value has no form that Accept asks for"),
         Kind("slow-request", 408, "The request did not arrive in time"),
-        Kind("change-refused", 409, "This change of the topology makes no sense now", False),
+        Kind(
+            "change-refused", 409, "This change of the topology makes no sense now", refusal=False
+        ),
         Kind("condition-failed", 412, "The condition was not met", refusal=False),
         Kind("too-large", 413, "The body is over the limit"),
         Kind("line-too-long", 414, "The request line is over the limit"),
@@ -79,11 +82,18 @@ PROBLEMS: Final[Mapping[str, Kind]] = {
         Kind("corrupt-value", 500, "What is stored cannot be decoded", refusal=False),
         Kind("internal-error", 500, "The node made a mistake", refusal=False),
         Kind("condition-not-supported", 501, "This condition is not supported here"),
-        Kind("unavailable", 503, "The cluster cannot serve this now; nothing was done", False),
+        Kind(
+            "unavailable", 503, "The cluster cannot serve this now; nothing was done", refusal=False
+        ),
         Kind("deadline-exceeded", 503, "The time was over; nothing was done", refusal=False),
         Kind("not-ready", 503, "The node does not serve what could be served", refusal=False),
         Kind("too-many-connections", 503, "The node has as many connections as it takes"),
-        Kind("disk-full", 507, "The disks have no room for the value; nothing was written", False),
+        Kind(
+            "disk-full",
+            507,
+            "The disks have no room for the value; nothing was written",
+            refusal=False,
+        ),
         Kind("outcome-unknown", 504, "The write may or may not have happened", refusal=False),
     )
 }
@@ -188,4 +198,4 @@ def failure(outcome: Outcome) -> ProblemError:
         )
     # Only a read ends with this code: the outcome of a write would be `Unsettled`.
     slug = "unavailable" if outcome.code is Code.UNKNOWN else _CODES[outcome.code]
-    return ProblemError(slug, outcome.detail, retry_s=-(-outcome.retry_after_ms // 1000))
+    return ProblemError(slug, outcome.detail, retry_s=ceil(outcome.retry_after_ms / 1000))

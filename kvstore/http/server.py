@@ -14,7 +14,7 @@ from kvstore.security.listener import TlsListener
 if TYPE_CHECKING:
     from kvstore.http.app import App
 
-LOOK_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 """Interval in seconds between checks of all connections for timeouts and disconnects."""
 
 SHUTDOWN_S: Final = 5.0
@@ -65,7 +65,7 @@ class HttpRunner:
         self._connections: set[HttpConnection] = set()
         self._listener: asyncio.Server | TlsListener | None = None
         self._loop = asyncio.get_running_loop()
-        self._next_look = self._loop.call_later(LOOK_S, self._look)
+        self._next_check = self._loop.call_later(CHECK_INTERVAL_S, self._check_timeouts)
         self.port = 0
         """The port of the first socket."""
 
@@ -79,15 +79,18 @@ class HttpRunner:
         if security.credentials is None:
             everywhere = host == "::"  # asyncio would listen on IPv6 only
             self._listener = await self._loop.create_server(
-                self._make, None if everywhere else host, port, backlog=1024
+                self._new_connection, None if everywhere else host, port, backlog=1024
             )
             self.port = int(self._listener.sockets[0].getsockname()[1])
             return
         sockets = open_sockets(host, port)
         self.port = int(sockets[0].getsockname()[1])
-        context, plain = security.credentials.http, security.allows_plain
         self._listener = TlsListener(
-            sockets, self._make, context, allows_plain=plain, refusal=_NO_TLS
+            sockets,
+            self._new_connection,
+            security.credentials.http,
+            allows_plain=security.allows_plain,
+            refusal=_NO_TLS,
         )
         self._listener.serve()
 
@@ -99,13 +102,13 @@ class HttpRunner:
             self._listener.close()
         await self._app.close()
         await asyncio.gather(*[one.shutdown(SHUTDOWN_S) for one in self._connections])
-        self._next_look.cancel()
+        self._next_check.cancel()
 
-    def _make(self) -> HttpConnection:
+    def _new_connection(self) -> HttpConnection:
         return HttpConnection(self._app, self._connections)
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         now = self._loop.time()
         for connection in [*self._connections]:
-            connection.look(now)
-        self._next_look = self._loop.call_later(LOOK_S, self._look)
+            connection.check_timeouts(now)
+        self._next_check = self._loop.call_later(CHECK_INTERVAL_S, self._check_timeouts)

@@ -11,7 +11,7 @@ No stream joins a watch at a position after a reset. From there on, a resume tok
 describe what a stream has received: the current keys follow in many messages, and later changes
 that these already contain are left out.
 
-A stream that joins a watch may begin with changes that were made up to `LATE_S` before it.
+A stream that joins a watch may begin with changes that were made up to `BATCH_DELAY_S` before it.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from kvstore.client.watch.watch import AsyncWatch, WatchEvent
     from kvstore.http.context import AppContext
 
-LATE_S: Final = 0.1
+BATCH_DELAY_S: Final = 0.1
 """Seconds for which changes are batched into one message, so that they share a resume token."""
 
-LOOK_S: Final = 1.0
+IDLE_WAKE_S: Final = 1.0
 """Seconds without a change after which readers are woken to check that their client is there."""
 
-KEPT_BYTES_MAX: Final = 4 * 1_048_576
+BUFFER_BYTES_MAX: Final = 4 * 1_048_576
 """Limit in bytes on the messages that one watch buffers for streams that are behind."""
 
 MESSAGE_BYTES_MAX: Final = 1_048_576
@@ -73,41 +73,41 @@ class SharedWatch:
         self.prefix = prefix
         self._resume = resume
         self.end = ""
-        """Why no more messages follow; empty while some may."""
+        """Why the watch has ended; empty while it is running."""
         self.readers = 0
-        self._kept: deque[Message] = deque()
-        self._kept_bytes = 0
+        self._buffer: deque[Message] = deque()
+        self._buffer_bytes = 0
         self.first = 0
-        """The number of the first message that is kept."""
+        """The number of the first message in the buffer."""
         self.start = resume or ""
         """The token before message 0; known once the watch has begun."""
         self._token = self.start
-        """The token before the first message that is kept."""
+        """The token before the first message in the buffer."""
         self._first_reset = math.inf
         """The number of the first message with a reset."""
-        self._reached = 0
+        self._fastest_position = 0
         """Number of the message that the fastest reader is at. Earlier ones may be evicted."""
-        self._moved = asyncio.Event()
-        """Set when the quickest reader moves on."""
+        self._reader_advanced = asyncio.Event()
+        """Set when the fastest reader advances."""
         loop = asyncio.get_running_loop()
         self.begun: asyncio.Future[None] = loop.create_future()
         """Resolved when the watch has started; holds the exception if it cannot start."""
-        self.begun.add_done_callback(_look_at)
-        self._news = asyncio.Event()
-        """Wakes the readers on a new message, at the end, and after `LOOK_S` without changes.
+        self.begun.add_done_callback(_retrieve_exception)
+        self._wakeup = asyncio.Event()
+        """Wakes the readers on a new message, at the end, and after `IDLE_WAKE_S` without changes.
         It is replaced by a new event each time."""
         self._task = loop.create_task(self._run())
 
-    def place_to_join(self, token: str | None) -> int | None:
+    def position_to_join(self, token: str | None) -> int | None:
         """Return the number of the message at which a new reader with this resume token starts.
 
-        Returns None if the reader cannot join: `_place_of` finds no such message, or the reader
+        Returns None if the reader cannot join: `_position_of` finds no such message, or the reader
         would start after a reset event (changes were missed, so the current keys are sent again).
         """
-        place = self._place_of(token)
-        return place if place is not None and place <= self._first_reset else None
+        position = self._position_of(token)
+        return position if position is not None and position <= self._first_reset else None
 
-    def _place_of(self, token: str | None) -> int | None:
+    def _position_of(self, token: str | None) -> int | None:
         """Map a resume token to the number of the first message that follows it.
 
         Returns None if the token is not in the message buffer. A token of None means "from now",
@@ -115,45 +115,47 @@ class SharedWatch:
         it may still be replaying old changes, so the result for "from now" is None.
         """
         if token is None:
-            is_present = self._resume is None  # a resumed watch may still be catching up
-            return self.first + len(self._kept) if is_present else None
+            is_caught_up = self._resume is None  # a resumed watch may still be catching up
+            return self.first + len(self._buffer) if is_caught_up else None
         if token == self._token:
             return self.first
-        places = (at for at, one in enumerate(self._kept, self.first + 1) if one.token == token)
-        return next(places, None)
+        positions = (
+            at for at, one in enumerate(self._buffer, self.first + 1) if one.token == token
+        )
+        return next(positions, None)
 
     def token_at(self, number: int) -> str:
         """Return the token that resumes the watch just before message `number`."""
-        return self._token if number == self.first else self._kept[number - self.first - 1].token
+        return self._token if number == self.first else self._buffer[number - self.first - 1].token
 
     async def message(self, number: int) -> Message | None:
-        """Return message `number`, waiting up to `LOOK_S` for it to arrive.
+        """Return message `number`, waiting up to `IDLE_WAKE_S` for it to arrive.
 
         Returns None if the message has not arrived, or has already left the buffer.
         """
-        if number > self._reached:
-            self._reached = number
-            self._moved.set()
-        if number == self.first + len(self._kept) and not self.end:
-            await self._news.wait()
+        if number > self._fastest_position:
+            self._fastest_position = number
+            self._reader_advanced.set()
+        if number == self.first + len(self._buffer) and not self.end:
+            await self._wakeup.wait()
         at = number - self.first
-        return self._kept[at] if 0 <= at < len(self._kept) else None
+        return self._buffer[at] if 0 <= at < len(self._buffer) else None
 
     def leave(self) -> None:
         """Unregister a reader, and stop the watch if it was the last reader."""
         self.readers -= 1
         if not self.readers:
-            self._retire()
+            self._unregister()
             self._task.cancel()
             del self._task  # the task's exception refers to this object, forming a cycle
 
-    def _retire(self) -> None:
+    def _unregister(self) -> None:
         """Remove this watch from the node's shared watches, so that no new reader joins it."""
         if self in self._context.watches:
             self._context.watches.remove(self)
 
     async def _run(self) -> None:
-        CALLER.set(EVERYTHING)  # what each reader may read was checked
+        CALLER.set(EVERYTHING)  # each reader's permissions were checked before it joined
         opened: AsyncWatch | None = None
         try:
             seconds = self._context.settings.timeout_s_default
@@ -161,7 +163,8 @@ class SharedWatch:
             await opened.begin()
             if opened.closed:
                 raise ProblemError("unavailable", "This node is stopping: ask another one.")
-            self.start = self._token = self.start or opened.token
+            self.start = self.start or opened.token
+            self._token = self.start
             self.begun.set_result(None)
             await self._publish(opened)
             self.end = STOPPING
@@ -172,44 +175,46 @@ class SharedWatch:
             elif not isinstance(error, KVError | ProblemError):
                 raise
         finally:
-            self._retire()
+            self._unregister()
             if opened is not None:
                 opened.close()
-            self._tell()
+            self._wake_readers()
 
     async def _publish(self, opened: AsyncWatch) -> None:
         """Buffer the watch's changes as messages and wake the readers, until it is closed."""
         token = opened.token
-        while (batch := await self._gather(opened, len(token))) is not None:
+        while (batch := await self._collect_changes(opened, len(token))) is not None:
             if batch:
                 token = opened.token
                 content = b"id: %b\ndata: [%b]\n\n" % (token.encode(), b",".join(batch))
-                self._kept.append(Message(content, token))
-                self._kept_bytes += len(content)
-            self._tell()
-            while self._kept_bytes > KEPT_BYTES_MAX:
-                if self.first == self._reached:  # even the fastest reader still needs this message
-                    self._moved.clear()
-                    await self._moved.wait()
-                passed = self._kept.popleft()
-                self._kept_bytes -= len(passed.content)
-                self._token, self.first = passed.token, self.first + 1
+                self._buffer.append(Message(content, token))
+                self._buffer_bytes += len(content)
+            self._wake_readers()
+            while self._buffer_bytes > BUFFER_BYTES_MAX:
+                if self.first == self._fastest_position:  # all readers still need this message
+                    self._reader_advanced.clear()
+                    await self._reader_advanced.wait()
+                evicted = self._buffer.popleft()
+                self._buffer_bytes -= len(evicted.content)
+                self._token = evicted.token
+                self.first += 1
 
-    async def _gather(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
+    async def _collect_changes(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
         """Collect the encoded changes for one message.
 
-        Returns an empty list after `LOOK_S` without a change, and None once the watch is
+        Returns an empty list after `IDLE_WAKE_S` without a change, and None once the watch is
         closed.
         """
         batch: list[bytes] = []
-        size, enough = 0, MESSAGE_BYTES_MAX
+        size = 0
+        batch_bytes = MESSAGE_BYTES_MAX
         if token_bytes <= _SMALL_TOKEN_CHARACTERS:
-            enough = 0
+            batch_bytes = 0
         elif token_bytes < MESSAGE_BYTES_MAX:
-            enough = token_bytes
+            batch_bytes = token_bytes
         now = asyncio.get_running_loop().time
-        until = now() + LOOK_S
-        while size <= enough and (left := until - now()) > 0:
+        until = now() + IDLE_WAKE_S
+        while size <= batch_bytes and (left := until - now()) > 0:
             try:
                 event = await opened.poll(left)
             except CorruptValue as error:
@@ -218,20 +223,21 @@ class SharedWatch:
             if event is None:
                 return None if opened.closed and not batch else batch
             if not batch:
-                until = now() + LATE_S
+                until = now() + BATCH_DELAY_S
             if event.type == "reset":
-                self._first_reset = min(self._first_reset, self.first + len(self._kept))
+                self._first_reset = min(self._first_reset, self.first + len(self._buffer))
             batch.append(_encoded(event, self._context.node.topology.slot_count))
             size += len(batch[-1])
         return batch
 
-    def _tell(self) -> None:
+    def _wake_readers(self) -> None:
         """Wake all readers."""
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+        wakeup = self._wakeup
+        self._wakeup = asyncio.Event()
+        wakeup.set()
 
 
-def _look_at(begun: asyncio.Future[None]) -> None:
+def _retrieve_exception(begun: asyncio.Future[None]) -> None:
     """Retrieve the future's exception, so that asyncio does not log it if all readers left."""
     if not begun.cancelled():
         begun.exception()
@@ -247,11 +253,16 @@ class Reader:
 
     def _join(self, token: str | None) -> None:
         for shared in self._context.watches:
-            if shared.prefix == self._prefix and (place := shared.place_to_join(token)) is not None:
-                self._shared, self._number = shared, place
+            if shared.prefix != self._prefix:
+                continue
+            position = shared.position_to_join(token)
+            if position is not None:
+                self._shared = shared
+                self._number = position
                 break
         else:
-            self._shared, self._number = SharedWatch(self._context, self._prefix, token), 0
+            self._shared = SharedWatch(self._context, self._prefix, token)
+            self._number = 0
             self._context.watches.append(self._shared)
         self._shared.readers += 1
         if token is None and self._shared.begun.done():
@@ -269,7 +280,7 @@ class Reader:
         return self._token
 
     async def next(self) -> bytes | None:
-        """Return the next message; None after `LOOK_S` without one, or if the watch ended.
+        """Return the next message; None after `IDLE_WAKE_S` without one, or if the watch ended.
 
         Raises:
             KVError, ProblemError: this reader fell behind the buffer, and its new watch cannot
@@ -282,7 +293,8 @@ class Reader:
         message = await self._shared.message(self._number)
         if message is None:
             return None
-        self._number, self._token = self._number + 1, message.token
+        self._number += 1
+        self._token = message.token
         return message.content
 
     @property

@@ -3,7 +3,7 @@
 A resume token holds a position in every slot of the prefix, usually in all slots, so it may be much
 longer than a change (`watch.tokens`). Therefore a message carries several changes, a JSON array,
 and one ``id``, the token after all of them. It is sent when its changes are as long as the token,
-or `LATE_S` after the first change. A browser takes over the ``id`` only with the whole
+or `BATCH_DELAY_S` after the first change. A browser takes over the ``id`` only with the whole
 message. So the changes that it has handled always agree with the place where it resumes.
 
 ========== ==============================================================================
@@ -26,10 +26,9 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp_sse import EventSourceResponse
 
-from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.errors import BadRequest, KVError
 from kvstore.http.access import is_still_admitted, watchable_prefix
-from kvstore.http.context import Call, Route, single_header
+from kvstore.http.context import Call, Route, prefix_of, single_header
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 from kvstore.http.shared_watch import Reader
@@ -42,13 +41,13 @@ PING_S: Final = 10.0
 """Seconds between keep-alive comments, which keep proxies from closing the connection and let both
 sides notice a disconnect."""
 
-SEND_S: Final = 10.0
+SEND_TIMEOUT_S: Final = 10.0
 """Seconds after which a client that reads nothing is disconnected."""
 
-LOST_S: Final = 30.0
+TCP_TIMEOUT_S: Final = 30.0
 """TCP timeout: seconds without any acknowledgement after which the kernel drops a connection.
 
-This is longer than `SEND_S`. Otherwise the kernel would often be first: it counts from the
+This is longer than `SEND_TIMEOUT_S`. Otherwise the kernel would often be first: it counts from the
 moment when its own buffers are full, and cannot tell a slow client from one that has left.
 """
 
@@ -62,10 +61,7 @@ def head_of_stream() -> Answer:
 
 async def watch(call: Call) -> Answer | web.StreamResponse:
     """Handle `GET /v1/watch`: stream the changes under a prefix as server-sent events."""
-    prefix = call.query.get("prefix") or b""
-    if len(prefix) > KEY_BYTES_MAX:
-        raise ProblemError("bad-parameter", f"'prefix' has over {KEY_BYTES_MAX:,} bytes.")
-    prefix = watchable_prefix(prefix)
+    prefix = watchable_prefix(prefix_of(call.query))
     resume = single_header(call.request, "Last-Event-ID") or None
     if call.request.method == "HEAD":
         return head_of_stream()
@@ -81,7 +77,7 @@ async def watch(call: Call) -> Answer | web.StreamResponse:
             headers=call.stream_headers,
             sep="\n",
             ping_interval=PING_S,
-            send_timeout=LOST_S,
+            send_timeout=TCP_TIMEOUT_S,
         )
         response.force_close()  # HTTP/1.0 would not notice the end otherwise
         await response.prepare(call.request)
@@ -108,7 +104,7 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
             if message is None:
                 detail = reader.end
                 continue
-            async with asyncio.timeout(SEND_S):
+            async with asyncio.timeout(SEND_TIMEOUT_S):
                 await response.write(message)
     except TimeoutError:  # the client does not read, so it cannot be told
         call.context.metrics.refused("slow_watcher")

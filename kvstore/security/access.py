@@ -126,11 +126,14 @@ def refusal(access: Access, op: Operation | Check) -> Failed | None:
     if isinstance(op, Atomic):
         if any(map(_is_part, op.writes)):  # no client does that, and `_written_once` would miss it
             return forbidden("parts of large values are written one by one")
-        return next((no for write in op.writes if (no := refusal(access, write))), None)
+        for write in op.writes:
+            if refused := refusal(access, write):
+                return refused
+        return None
     if is_hidden(op.key):
         if is_transaction_key(op.key):  # an intent may contain the values of any keys
             return forbidden(f"{access.name!r} may not access the records of transactions")
-        return _refusal_of_hidden(access, op)
+        return _refusal_of_internal_key(access, op)
     if isinstance(op, Get | Check | Incr) and not _may_read(access, op.key):
         return _outside_prefixes(access, "read", op.key)
     if not isinstance(op, Get | Check) and not _may_write(access, op.key):
@@ -186,7 +189,7 @@ def _models_of(prefixes: tuple[bytes, ...]) -> tuple[frozenset[str], bool]:
     return owners, _MODEL_PARTS.startswith(prefixes) or any(b":" not in name for name in names)
 
 
-def _refusal_of_hidden(access: Access, op: Operation | Check) -> Failed | None:
+def _refusal_of_internal_key(access: Access, op: Operation | Check) -> Failed | None:
     """Return why a caller may not run an operation on an internal key, or None if it may.
 
     These keys hold large values, which are stored in parts (`cluster.large_values`).
@@ -201,9 +204,9 @@ def _refusal_of_hidden(access: Access, op: Operation | Check) -> Failed | None:
         return None
     if isinstance(op, Put) and access.write:
         if op.key == RESERVATIONS:
-            return (
-                None if b"" in access.write else _outside_prefixes(access, "write", b"reservations")
-            )
+            if b"" in access.write:
+                return None
+            return _outside_prefixes(access, "write", b"reservations")
         if op.key.startswith(PARTS):
             with suppress(ValueError):
                 upload_of(op.key)
@@ -239,11 +242,12 @@ class Gate:
         kept: list[tuple[int, Operation]] = []
         is_limited = not access.is_unlimited
         for index, op in enumerate(request.ops):
-            refused = (refusal(access, op) if is_limited else None) or faults.get(index)
+            denied = refusal(access, op) if is_limited else None
+            refused = denied or faults.get(index)
             if refused is not None:
                 self._parts.append(refused)
                 continue
-            became = _limited(access, op) if is_limited else [op]
+            became = _restricted(access, op) if is_limited else [op]
             self._parts.append(len(became))
             kept += [(index, part) for part in became]
         self.refusals = [part for part in self._parts if isinstance(part, Failed)]
@@ -267,7 +271,7 @@ class Gate:
             if isinstance(part, Failed):
                 results.append(part)
             elif isinstance(op, Scan):
-                results.append(_one_page([next(rest) for _ in range(part)], op.keys_max))
+                results.append(_join_pages([next(rest) for _ in range(part)], op.keys_max))
             else:
                 result = next(rest)
                 if isinstance(result, Conflict) and _is_part(op):  # written by an earlier attempt
@@ -285,7 +289,7 @@ def _written_once(op: Operation) -> Operation:
     return replace(op, expect=ABSENT) if _is_part(op) else op
 
 
-def _limited(access: Access, op: Operation) -> list[Operation]:
+def _restricted(access: Access, op: Operation) -> list[Operation]:
     """Rewrite an operation for a caller that may access only some keys.
 
     A scan becomes one scan for each prefix that the caller may read. A put of a large value's part
@@ -297,7 +301,7 @@ def _limited(access: Access, op: Operation) -> list[Operation]:
     return [_written_once(op)]
 
 
-def _one_page(pages: list[Result], limit: int) -> Result:
+def _join_pages(pages: list[Result], limit: int) -> Result:
     """Join the scan results of several prefixes into one page of at most `limit` keys.
 
     Joining stops at the first result that is incomplete or has failed.
@@ -326,7 +330,6 @@ def _outside_prefixes(access: Access, what: str, key: bytes) -> Failed:
     if key.startswith(allowed):
         return forbidden(f"{access.name!r} may not {what} the lists of another model")
     under = ", ".join(repr(prefix.decode("utf-8", "replace")) for prefix in allowed[:5])
-    return forbidden(
-        f"{access.name!r} may not {what} {key[:64].decode('utf-8', 'replace')!r}: "
-        + (f"it may {what} keys under {under}" if under else f"it may {what} no keys"),
-    )
+    possible = f"keys under {under}" if under else "no keys"
+    shown_key = key[:64].decode("utf-8", "replace")
+    return forbidden(f"{access.name!r} may not {what} {shown_key!r}: it may {what} {possible}")

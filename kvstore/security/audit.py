@@ -53,7 +53,7 @@ class AuditLog:
         self._refused: set[tuple[str, str]] = set()
         """The refused names or addresses, each with the reason, since `_refused_since`."""
         self._refused_since = -REFUSALS_S
-        self._missing = 0
+        self._suppressed = 0
         """Number of refusals that were left out since the last line."""
         self._logger = logging.Logger("kvstore.audit")
         if file is not None:
@@ -65,11 +65,12 @@ class AuditLog:
     def write(self, event: str, *, by: str, **details: str | int | bool) -> None:
         """Log an event; ``by`` is the caller's token name, certificate name, or address."""
         if self._logger.handlers:
-            if event == "refused" and not self._is_news(by, str(details.get("why"))):
-                self._missing += 1
+            if event == "refused" and not self._should_log_refusal(by, str(details.get("why"))):
+                self._suppressed += 1
                 return
-            if self._missing:
-                details["refusals_missing"], self._missing = self._missing, 0
+            if self._suppressed:
+                details["refusals_missing"] = self._suppressed
+                self._suppressed = 0
             at = datetime.now(UTC).isoformat(timespec="milliseconds")
             line = {"time": at, "node": self._node, "event": event, "by": by, **details}
             try:
@@ -77,7 +78,7 @@ class AuditLog:
             except OSError as error:  # the node keeps running without its audit log, and logs that
                 log.error("the audit log cannot be written", reason=error.strerror, missing=line)
 
-    def _is_news(self, by: str, why: str) -> bool:
+    def _should_log_refusal(self, by: str, why: str) -> bool:
         """Return whether to log a refused request, and remember the refusal if so.
 
         In each period of `REFUSALS_S`, the same caller and reason are logged only once, and
@@ -96,7 +97,7 @@ class AuditLog:
 
     def close(self) -> None:
         """Close the file."""
-        if self._missing:
+        if self._suppressed:
             self.write("closed", by=self._node)
         for handler in self._logger.handlers:
             handler.close()

@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 
 AUTHORITY_DAYS: Final = 3_650
 CERTIFICATE_DAYS: Final = 824
-"""Validity of a new certificate. Browsers accept at most 825 days, including `_CLOCKS_APART`."""
+"""Validity of a new certificate. Browsers accept at most 825 days, including `_CLOCK_SKEW`."""
 
-_CLOCKS_APART: Final = timedelta(hours=1)
+_CLOCK_SKEW: Final = timedelta(hours=1)
 """New certificates are backdated by this much, for machines whose clock is behind."""
 
 
@@ -89,7 +89,8 @@ def add_authority(folder: Path) -> None:
         SetupError: this is no authority's folder, another change of the authority is not finished,
             or a file cannot be read or written.
     """
-    trusted, key_file = _load_certificates(folder / "ca.crt"), folder / "ca.key"
+    trusted = _load_certificates(folder / "ca.crt")
+    key_file = folder / "ca.key"
     if not (key_file.exists() or (folder / "admin.crt").exists() or folders_of_nodes(folder)):
         raise SetupError(
             f"{folder} belongs to a node or a client: run this where `kvstore certs init` made the "
@@ -105,7 +106,7 @@ def add_authority(folder: Path) -> None:
         with suppress(FileNotFoundError):
             key_file.replace(folder / "ca.key.old")
         _write_pair(folder, "ca", [certificate, *trusted], key)
-    _share_authorities(folder)
+    _copy_authorities_to_nodes(folder)
 
 
 def drop_old_authorities(folder: Path) -> None:
@@ -124,7 +125,7 @@ def drop_old_authorities(folder: Path) -> None:
                 )
     with _writing(folder):
         _replace(folder / "ca.crt", signer.public_bytes(Encoding.PEM), 0o644)
-    _share_authorities(folder)
+    _copy_authorities_to_nodes(folder)
 
 
 def folders_of_nodes(folder: Path) -> list[Path]:
@@ -132,7 +133,7 @@ def folders_of_nodes(folder: Path) -> list[Path]:
     return sorted(file.parent for file in folder.glob("*/node.crt"))
 
 
-def _share_authorities(folder: Path) -> None:
+def _copy_authorities_to_nodes(folder: Path) -> None:
     for each in folders_of_nodes(folder):
         with _writing(each):
             _replace(each / "ca.crt", (folder / "ca.crt").read_bytes(), 0o644)
@@ -232,11 +233,13 @@ def show_certificates(folder: Path) -> list[Shown]:
     files = sorted(folder.glob("*.crt"), key=lambda file: (file.stem != "ca", file.stem))
     if not files:
         raise SetupError(f"{folder} has no certificates (*.crt)")
-    return [
-        _shown(file, certificate)
-        for file in files
-        for certificate in _load_certificates(file)[: None if file.stem == "ca" else 1]
-    ]
+    shown = []
+    for file in files:
+        certificates = _load_certificates(file)
+        if file.stem != "ca":
+            certificates = certificates[:1]  # the rest is the chain of its authorities
+        shown += [_shown(file, certificate) for certificate in certificates]
+    return shown
 
 
 def read_certificate(file: Path) -> Shown:
@@ -257,8 +260,9 @@ def read_expiry(file: Path) -> Expiry:
     Raises:
         SetupError: the file cannot be read, or is no certificate.
     """
-    ends = [each.not_valid_after_utc for each in _chain(file, _trusted_beside(file))]
-    return Expiry(ends[0], min(ends[1:], default=None))
+    own, *authorities = _chain(file, _trusted_beside(file))
+    authority_end = min((each.not_valid_after_utc for each in authorities), default=None)
+    return Expiry(own.not_valid_after_utc, authority_end)
 
 
 def read_trust(file: Path) -> Trust:
@@ -286,7 +290,8 @@ def why_refused(file: Path) -> str:
     Raises:
         SetupError: the file cannot be read, or is no certificate.
     """
-    trusted, now = _trusted_beside(file), datetime.now(UTC)
+    trusted = _trusted_beside(file)
+    now = datetime.now(UTC)
     chain = _chain(file, trusted)
     if chain[0].not_valid_after_utc < now:
         return f"has expired, at {utc_text(chain[0].not_valid_after_utc.timestamp())}"
@@ -390,7 +395,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCKS_APART)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )
@@ -446,9 +451,9 @@ def _write_pair(
 
 def _replace(file: Path, content: bytes, mode: int) -> None:
     """Replace a file atomically; the new file has its final permissions from the start."""
-    beside = file.with_name(f".{file.name}.new")
-    beside.unlink(missing_ok=True)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    temporary = file.with_name(f".{file.name}.new")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as writer:
         writer.write(content)
-    beside.replace(file)
+    temporary.replace(file)

@@ -42,7 +42,9 @@ class Cors(NamedTuple):
     def preflight(self, request: Mapping[str, str], origins: Collection[str]) -> dict[str, str]:
         """Return the response headers for a CORS preflight request."""
         allowed = self.headers(request, origins)
-        return allowed and allowed | {
+        if not allowed:
+            return {}
+        return allowed | {
             "Access-Control-Allow-Methods": self.methods,
             "Access-Control-Allow-Headers": self.request_headers,
             "Access-Control-Max-Age": "600",
@@ -61,17 +63,19 @@ def refusal(
             names of this server.
         names: More host names of this server.
     """
-    site, origin = headers.get("Sec-Fetch-Site"), headers.get("Origin")
+    site = headers.get("Sec-Fetch-Site")
+    origin = headers.get("Origin")
     if origin is not None and origin in origins:
         return None
     host = headers.get("Host", "")
-    is_visit = headers.get("Sec-Fetch-Mode") == "navigate" and method == "GET"
+    is_navigation = headers.get("Sec-Fetch-Mode") == "navigate" and method == "GET"
     own_origins = None, f"http://{host}", f"https://{host}"
-    is_ours = site in ("same-origin", "none") if site else origin in own_origins
-    if not (is_ours or is_visit):
+    is_same_origin = site in ("same-origin", "none") if site else origin in own_origins
+    if not (is_same_origin or is_navigation):
         return "Only pages of this address may send this; --cors-origin admits those of others."
-    name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
-    if not _is_ours(name.strip("[]").lower(), origins, names):
+    without_port, _, port = host.rpartition(":")
+    name = without_port if port.isdigit() else host
+    if not _is_own_host_name(name.strip("[]").lower(), origins, names):
         return (
             f"This server does not go by the name {name!r:.80}; --cors-origin adds a name, such as "
             f"https://{name:.80}."
@@ -79,19 +83,19 @@ def refusal(
     return None
 
 
-def _is_ours(name: str, origins: Collection[str], names: Iterable[str]) -> bool:
+def _is_own_host_name(name: str, origins: Collection[str], names: Iterable[str]) -> bool:
     """Return whether a host name belongs to this server.
 
     Any IP address does, because DNS rebinding only works with names.
     """
     return (
         ip_address(name) is not None
-        or name in ("localhost", _machine(), *names)
+        or name in ("localhost", _machine_name(), *names)
         or name.endswith(".localhost")
         or name in (origin.partition("://")[2].partition(":")[0] for origin in origins)
     )
 
 
 @cache
-def _machine() -> str:
+def _machine_name() -> str:
     return socket.gethostname().lower()

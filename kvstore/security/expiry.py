@@ -103,12 +103,13 @@ def expiring_tokens(tokens: Iterable[Token], now_s: float) -> list[Token]:
 
     A token for a day or less is meant to expire, and is left out.
     """
-    return [
-        token
-        for token in tokens
-        if (life_s := token.expires - token.created) > DAY_S
-        and 0 < token.expires - now_s < min(life_s / 3, WARNING_DAYS * DAY_S)
-    ]
+    expiring = []
+    for token in tokens:
+        lifetime_s = token.expires - token.created
+        warning_s = min(lifetime_s / 3, WARNING_DAYS * DAY_S)
+        if lifetime_s > DAY_S and 0 < token.expires - now_s < warning_s:
+            expiring.append(token)
+    return expiring
 
 
 def token_warnings(expiring: Sequence[Token]) -> list[str]:
@@ -119,10 +120,12 @@ def token_warnings(expiring: Sequence[Token]) -> list[str]:
     if not expiring:
         return []
     first = utc_text(min(token.expires for token in expiring))
-    what = f"{len(expiring)} access tokens expire soon, the first"
+    what = "an access token expires"
+    if len(expiring) > 1:
+        what = f"{len(expiring)} access tokens expire soon, the first"
     return [
-        f"{what if len(expiring) > 1 else 'an access token expires'} at {first}: `kvstore tokens "
-        "list` shows which. Give its programs a new token, and revoke the old one"
+        f"{what} at {first}: `kvstore tokens list` shows which. Give its programs a new token, "
+        "and revoke the old one"
     ]
 
 

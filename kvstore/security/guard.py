@@ -3,10 +3,10 @@
 Nodes and administrators show a certificate, all other callers a token. Without authentication
 (`Guard.is_open`) every caller may do everything, as on a loopback port.
 
-After more than `FAILURES_FREE` wrong tokens from one address, the node answers further wrong tokens
-from that address with "wait" for a while, which doubles after each counted failure. Valid tokens
-are still accepted. That saves the node work and keeps the audit log short. Tokens cannot be guessed
-even without it (`security.tokens`).
+After more than `THROTTLE_AFTER_FAILURES` wrong tokens from one address, the node answers further
+wrong tokens from that address with "wait" for a while, which doubles after each counted failure.
+Valid tokens are still accepted. That saves the node work and keeps the audit log short. Tokens
+cannot be guessed even without it (`security.tokens`).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore.backoff import backoff_s
 from kvstore.security.access import EVERYTHING, access_of
 from kvstore.security.expiry import expiring_tokens, utc_text
 from kvstore.security.identity import ADMIN_NAME, NODE_NAME
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
     from kvstore.security.audit import AuditLog
     from kvstore.security.tokens import Token, TokenList
 
-FAILURES_FREE: Final = 5
+THROTTLE_AFTER_FAILURES: Final = 5
+WAIT_S_FIRST: Final = 2.0
 WAIT_S_MAX: Final = 60.0
 ADDRESSES_MAX: Final = 10_000
 """Limit on the addresses whose wrong tokens are counted; beyond it the oldest is forgotten."""
@@ -54,13 +56,15 @@ class Refusal(NamedTuple):
 
     detail: str
     retry_after_s: float = 0.0
-    is_for_now: bool = False
+    is_temporary: bool = False
     """Whether the refusal is temporary, so that the same credentials may succeed later."""
 
 
 class _Failures(NamedTuple):
-    in_a_row: int
-    until_s: float
+    """The failed attempts of one address. A valid token does not reset them."""
+
+    wrong_tokens: int
+    throttled_until_s: float
 
 
 class Guard:
@@ -120,7 +124,7 @@ class Guard:
             self.audit.write("refused", by=address, why="no token")
             return Refusal(NO_CREDENTIALS)
         if self._table is None:
-            return Refusal(NOT_READY, 1.0, is_for_now=True)
+            return Refusal(NOT_READY, retry_after_s=1.0, is_temporary=True)
         if expired := self._table.recognise(token):  # the secret is right, so this is no guess
             self.audit.write("refused", by=address, why="wrong token", token=expired.name)
             return Refusal(
@@ -128,8 +132,8 @@ class Guard:
                 f"{utc_text(expired.expires)}. {_NEW_TOKEN}"
             )
         failures = self._failures.get(address)
-        if failures is not None and now < failures.until_s:
-            seconds = failures.until_s - now
+        if failures is not None and now < failures.throttled_until_s:
+            seconds = failures.throttled_until_s - now
             return Refusal(f"too many wrong tokens from {address}: wait {seconds:.0f} s", seconds)
         self._note_failure(address, now)
         self.audit.write("refused", by=address, why="wrong token", token=self._table.name_of(token))
@@ -143,9 +147,10 @@ class Guard:
 
     def _note_failure(self, address: str, now: float) -> None:
         before = self._failures.pop(address, None)
-        count = 1 + (before.in_a_row if before is not None else 0)
-        doublings = min(count - FAILURES_FREE, 10)
-        wait = min(2.0**doublings, WAIT_S_MAX) if doublings > 0 else 0.0
+        count = 1 if before is None else before.wrong_tokens + 1
+        wait_s = 0.0
+        if count > THROTTLE_AFTER_FAILURES:
+            wait_s = backoff_s(count - THROTTLE_AFTER_FAILURES - 1, WAIT_S_FIRST, WAIT_S_MAX)
         if len(self._failures) >= ADDRESSES_MAX:
             del self._failures[next(iter(self._failures))]
-        self._failures[address] = _Failures(count, now + wait)
+        self._failures[address] = _Failures(count, now + wait_s)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 HANDSHAKE_PAUSE_S: Final = 0.001
 """Minimum interval between the starts of two TLS handshakes."""
 
-SILENT_S_MAX: Final = 5.0
+FIRST_BYTE_TIMEOUT_S: Final = 5.0
 """Timeout for the first byte of a newly accepted connection."""
 
 HANDSHAKE_S_MAX: Final = 5.0
@@ -34,7 +34,7 @@ HANDSHAKE_S_MAX: Final = 5.0
 If a client disconnects while it is queued, its handshake is skipped.
 """
 
-ARRIVING_MAX: Final = 1_024
+PENDING_MAX: Final = 1_024
 """Limit on accepted connections that await their handshake; more wait in the listen backlog."""
 
 _ACCEPT_PAUSE_S: Final = 0.1
@@ -64,23 +64,23 @@ class TlsListener:
         refusal: bytes,
     ) -> None:
         self._sockets = list(sockets)
-        self._make = make
+        self._protocol_factory = make
         self._context = context
         self._allows_plain = allows_plain
         self._refusal = refusal
-        self._next = asyncio.Lock()
-        self._arriving: set[asyncio.Task[None]] = set()
+        self._handshake_lock = asyncio.Lock()
+        self._pending: set[asyncio.Task[None]] = set()
         self._accepting: list[asyncio.Task[None]] = []
 
     def serve(self) -> None:
         """Start accepting connections."""
         for listening in self._sockets:
-            listening.listen(ARRIVING_MAX)
+            listening.listen(PENDING_MAX)
             self._accepting.append(asyncio.create_task(self._accept(listening)))
 
     async def close(self) -> None:
         """Stop listening, and drop connections that are not admitted yet."""
-        tasks = [*self._accepting, *self._arriving]
+        tasks = [*self._accepting, *self._pending]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -90,16 +90,16 @@ class TlsListener:
     async def _accept(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            if len(self._arriving) >= ARRIVING_MAX:
-                await asyncio.wait(self._arriving, return_when=asyncio.FIRST_COMPLETED)
+            if len(self._pending) >= PENDING_MAX:
+                await asyncio.wait(self._pending, return_when=asyncio.FIRST_COMPLETED)
             try:
                 accepted, _ = await loop.sock_accept(listening)
             except OSError:
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
             task = loop.create_task(self._admit(accepted))
-            self._arriving.add(task)
-            task.add_done_callback(self._arriving.discard)
+            self._pending.add(task)
+            task.add_done_callback(self._pending.discard)
 
     async def _admit(self, accepted: socket.socket) -> None:
         """Detect whether a connection uses TLS, then hand it to a protocol or refuse it."""
@@ -108,23 +108,23 @@ class TlsListener:
         is_handed_over = False
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(SILENT_S_MAX):
+            async with asyncio.timeout(FIRST_BYTE_TIMEOUT_S):
                 first = await _peek(accepted)
             if first == _TLS_HANDSHAKE:
-                async with self._next:
+                async with self._handshake_lock:
                     if has_left(accepted):
                         return
                     await asyncio.sleep(HANDSHAKE_PAUSE_S)
                 is_handed_over = True
                 await loop.connect_accepted_socket(
-                    self._make,
+                    self._protocol_factory,
                     accepted,
                     ssl=self._context,
                     ssl_handshake_timeout=HANDSHAKE_S_MAX,
                 )
             elif first and self._allows_plain:
                 is_handed_over = True
-                await loop.connect_accepted_socket(self._make, accepted)
+                await loop.connect_accepted_socket(self._protocol_factory, accepted)
             elif first:
                 await loop.sock_sendall(accepted, self._refusal)
                 accepted.recv(65_536)  # closing with unread data could destroy the answer

@@ -65,9 +65,11 @@ class Credentials:
         self.refused = RefusedCertificates()
         self.unusable = ""
         self._log = WarningLog()
+        self._folder = folder
+        self._certificate_file = folder / "node.crt"
         self._files = [folder / name for name in _NODE_FILES]
         try:
-            self._seen = _state(self._files)
+            self._loaded_stats = _file_stats(self._files)
             self.server, self.http, self.peer = self._load()
             self.expiry, self.trust = self._describe()
         except OSError as error:  # `ssl.SSLError` is one, too
@@ -82,24 +84,25 @@ class Credentials:
         """
         problem = self._reload()
         self.unusable = problem or self.unusable
-        self._log.write(self.expiry.warnings("this server's"), file=str(self._files[1]))
+        self._log.write(self.expiry.warnings("this server's"), file=str(self._certificate_file))
         return problem
 
     def _reload(self) -> str:
         try:
-            seen, self._seen = self._seen, []  # if a file is missing, load all when it is back
-            self._seen = _state(self._files)
-            if self._seen == seen:
+            previous = self._loaded_stats
+            self._loaded_stats = []  # if a file is missing, load all when it is back
+            self._loaded_stats = _file_stats(self._files)
+            if self._loaded_stats == previous:
                 return ""
             server, http, peer = self._load()
             self.expiry, self.trust = self._describe()
         except OSError as error:
-            return _explain(self._files[0].parent, error)
+            return _explain(self._folder, error)
         except SetupError as error:  # OpenSSL takes some forms that `cryptography` does not
             return str(error)
         # the listeners keep the old contexts, so switch during each handshake
-        self.server.sni_callback = partial(_go_on_with, server)
-        self.http.sni_callback = partial(_go_on_with, http)
+        self.server.sni_callback = partial(_switch_context, server)
+        self.http.sni_callback = partial(_switch_context, http)
         self.peer = peer
         self.unusable = ""
         return ""
@@ -107,7 +110,7 @@ class Credentials:
     def _describe(self) -> tuple[Expiry, Trust]:
         from kvstore.security.certificates import read_expiry, read_trust  # takes long to load
 
-        return read_expiry(self._files[1]), read_trust(self._files[1])
+        return read_expiry(self._certificate_file), read_trust(self._certificate_file)
 
     def _load(self) -> tuple[ssl.SSLContext, ssl.SSLContext, ssl.SSLContext]:
         """Read the certificate files, and create the node's three TLS contexts.
@@ -115,9 +118,10 @@ class Credentials:
         They are for incoming connections of the native protocol, incoming HTTP connections, and
         outgoing connections to other nodes, in that order.
         """
-        server, http = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for _ in range(2))
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         server.verify_mode = ssl.CERT_OPTIONAL
         server.num_tickets = 0  # our clients never resume a session, and tickets cost time
+        http = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         peer = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         authority, certificate, key = self._files
         for context in (server, http, peer):
@@ -147,11 +151,15 @@ class RefusedCertificates:
     def by_address(self) -> dict[str, str]:
         """Return the recent failures: each node's address, mapped to the reason."""
         begin = time.monotonic() - REFUSED_S
-        self._by_address = {a: entry for a, entry in self._by_address.items() if entry[1] > begin}
+        self._by_address = {
+            address: (reason, failed_at)
+            for address, (reason, failed_at) in self._by_address.items()
+            if failed_at > begin
+        }
         return {address: reason for address, (reason, _) in sorted(self._by_address.items())}
 
 
-def _go_on_with(
+def _switch_context(
     context: ssl.SSLContext, channel: ssl.SSLObject, _name: str | None, _old: ssl.SSLContext
 ) -> None:
     """Switch a new connection to the reloaded TLS context; used as the SNI callback."""
@@ -209,7 +217,7 @@ class ReloadingContext(ssl.SSLContext):
         self._load = partial(client_context, folder, as_admin=as_admin)
         state = None
         with suppress(OSError):  # loading says what is wrong
-            state = _state(self._files)
+            state = _file_stats(self._files)
         self._loaded = state, self._load()
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
@@ -223,13 +231,16 @@ class ReloadingContext(ssl.SSLContext):
         return self._current().wrap_bio(*arguments, **options)
 
     def _current(self) -> ssl.SSLContext:
+        loaded_state, context = self._loaded  # one attribute, because threads share this object
         with suppress(OSError, BadRequest):
-            if (state := _state(self._files)) != self._loaded[0]:
-                self._loaded = state, self._load()
-        return self._loaded[1]
+            state = _file_stats(self._files)
+            if state != loaded_state:
+                context = self._load()
+                self._loaded = state, context
+        return context
 
 
-def _state(files: Iterable[Path]) -> list[tuple[int, int, int]]:
+def _file_stats(files: Iterable[Path]) -> list[tuple[int, int, int]]:
     """Return the modification time, size and inode of each file, to detect changes."""
     return [(s.st_mtime_ns, s.st_size, s.st_ino) for s in (file.stat() for file in files)]
 
@@ -251,11 +262,12 @@ def _explain_owner(folder: Path) -> str:
     """
     folder = folder.absolute()
     folders = (*reversed(folder.parents), folder)
-    closed = [path for path in folders if not os.access(path, os.X_OK, effective_ids=True)]
-    if not closed:
+    unreadable = [path for path in folders if not os.access(path, os.X_OK, effective_ids=True)]
+    if not unreadable:
         files = sorted(folder.glob("*.*"))
-        closed = [path for path in files if not os.access(path, os.R_OK, effective_ids=True)]
-    path, user = closed[0] if closed else folder, user_name()
+        unreadable = [path for path in files if not os.access(path, os.R_OK, effective_ids=True)]
+    path = unreadable[0] if unreadable else folder
+    user = user_name()
     return (
         f"{user}, who runs this process, may not read {path}, which belongs to "
         f"{user_name(path.stat().st_uid)}: sudo chown -R {user} {folder}"

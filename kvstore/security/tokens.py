@@ -109,7 +109,8 @@ def create_token(
     Raises:
         BadRequest: the name is taken or invalid, or the token would allow nothing.
     """
-    scopes = _shortest([*read, b""] if backup else read), _shortest(write)
+    readable = _minimal_prefixes([*read, b""] if backup else read)
+    writable = _minimal_prefixes(write)
     if not name or not name.isprintable() or " " in name or len(name.encode()) > NAME_BYTES_MAX:
         raise BadRequest(
             f"a token's name has 1 to {NAME_BYTES_MAX} bytes, printable and without spaces"
@@ -119,14 +120,14 @@ def create_token(
             f"there is a token {name!r} already, and its secret cannot be shown again: revoke it "
             "first, or choose another name"
         )
-    if not (admin or metrics or any(scopes)):
+    if not (admin or metrics or readable or writable):
         raise BadRequest(
             "a token that allows nothing: give --read PREFIX, --write PREFIX, --metrics, --backup "
             "or --admin"
         )
     if any(
         len(scope) > PREFIXES_MAX or max(map(len, scope), default=0) > KEY_BYTES_MAX
-        for scope in scopes
+        for scope in (readable, writable)
     ):
         raise BadRequest(f"a token has at most {PREFIXES_MAX} prefixes of {KEY_BYTES_MAX} bytes")
     if expires and expires <= now_s:
@@ -134,8 +135,19 @@ def create_token(
     kept = tuple(token for token in tokens.tokens if not token.is_expired(now_s))
     if len(kept) >= TOKENS_MAX:
         raise BadRequest(f"this cluster has its {TOKENS_MAX:,} tokens: revoke some")
-    identifier, secret = secrets.token_hex(_ID_BYTES), secrets.token_urlsafe(_SECRET_BYTES)
-    created = Token(identifier, name, _hash(secret), *scopes, admin, expires, now_s, backup)
+    identifier = secrets.token_hex(_ID_BYTES)
+    secret = secrets.token_urlsafe(_SECRET_BYTES)
+    created = Token(
+        id=identifier,
+        name=name,
+        secret_hash=_hash(secret),
+        read=readable,
+        write=writable,
+        admin=admin,
+        expires=expires,
+        created=now_s,
+        backup=backup,
+    )
     return TokenList(tokens=(*kept, created)), f"{identifier}.{secret}"
 
 
@@ -196,7 +208,7 @@ class TokenTable:
         return self._by_id.get(token.id) == token and not token.is_expired(now_s)
 
 
-def _shortest(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
+def _minimal_prefixes(prefixes: Iterable[bytes]) -> tuple[bytes, ...]:
     """Return the prefixes sorted, without those that a shorter prefix already covers."""
     kept: list[bytes] = []
     for prefix in sorted(prefixes):

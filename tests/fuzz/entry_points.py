@@ -118,7 +118,7 @@ class Site:
 
     async def _give(self, stream: list[bytes], *, http: bool) -> bytes:
         self.stored = 0
-        protocol = self.runner._make() if http else self.node.port._new_connection()
+        protocol = self.runner._new_connection() if http else self.node.port._new_connection()
         transport = Transport(protocol)
         protocol.connection_made(transport)
         for piece in stream:

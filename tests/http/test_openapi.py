@@ -16,7 +16,7 @@ from kvstore.client.large_values.uploads import WINDOW_BYTES
 from kvstore.cluster.limits import HTTP_HEADER_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from kvstore.cluster.operations import Code, Failed
 from kvstore.http import HttpSettings
-from kvstore.http.app import BELOW_A_KEY, EXACT, OF_A_KEY
+from kvstore.http.app import FIXED_PATH_ROUTES, KEY_ROUTES, KEY_SUFFIX_ROUTES
 from kvstore.http.listing import LIMIT_DEFAULT, LIMIT_MAX
 from kvstore.http.openapi import document
 from kvstore.http.problems import PROBLEMS
@@ -275,9 +275,15 @@ async def test_every_status_that_clients_meet_is_documented() -> None:
 
 def test_the_document_has_every_route_with_its_parameters_and_conditions() -> None:
     components = document()["components"]["parameters"]
-    routes = {(route.method, path): route for path, by in EXACT.items() for route in by.values()}
-    routes |= {(route.method, "/v1/kv/{key}"): route for route in OF_A_KEY.values()}
-    routes |= {("POST", f"/v1/kv/{{key}}{ending}"): route for ending, route in BELOW_A_KEY.items()}
+    routes = {
+        (route.method, path): route
+        for path, by in FIXED_PATH_ROUTES.items()
+        for route in by.values()
+    }
+    routes |= {(route.method, "/v1/kv/{key}"): route for route in KEY_ROUTES.values()}
+    routes |= {
+        ("POST", f"/v1/kv/{{key}}{ending}"): route for ending, route in KEY_SUFFIX_ROUTES.items()
+    }
     documented = {
         (operation.method, operation.path): operation
         for operation in operations()

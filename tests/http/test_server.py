@@ -12,7 +12,7 @@ from kvstore.cluster.limits import HTTP_HEADER_BYTES_MAX, HTTP_LINE_BYTES_MAX
 from kvstore.errors import SetupError
 from kvstore.http import App, HttpSettings, start_http
 from kvstore.http.connection import HttpConnection
-from kvstore.http.server import LOOK_S
+from kvstore.http.server import CHECK_INTERVAL_S
 from kvstore.traffic import Metrics
 from tests.support.fake_node import FakeNode, SlowNode
 from tests.support.http_harness import Harness, serving
@@ -451,7 +451,7 @@ async def test_a_client_that_has_closed_its_sending_side_is_answered(version: st
                     connection.writer.write(head * requests)
                     connection.writer.write_eof()
                     if slow:
-                        await asyncio.sleep(2 * LOOK_S)  # until a probe
+                        await asyncio.sleep(2 * CHECK_INTERVAL_S)  # until a probe
                         node.go_on.set()
                     answer = await asyncio.wait_for(connection.reader.read(), 20)
                 assert answer.count(b"404 Not Found") == requests

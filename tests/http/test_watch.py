@@ -151,7 +151,7 @@ async def test_an_id_that_is_too_old_brings_the_present_state_first() -> None:
 @pytest.mark.usefixtures("short_logs")
 async def test_no_stream_joins_inside_a_reset(monkeypatch, prefix, kept_bytes) -> None:
     """Whichever id of the reset a stream comes with, it gets the reset and all keys."""
-    monkeypatch.setattr(shared_watch, "KEPT_BYTES_MAX", kept_bytes)
+    monkeypatch.setattr(shared_watch, "BUFFER_BYTES_MAX", kept_bytes)
     monkeypatch.setattr(shared_watch, "_SMALL_TOKEN_CHARACTERS", 1_000_000)
     keys = [f"{{t}}{number:02}" for number in range(30)]
 
@@ -216,8 +216,8 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
 
 @pytest.mark.usefixtures("short_logs")
 async def test_a_state_that_takes_long_to_fetch_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_watch, "LOOK_S", 0.01)
-    monkeypatch.setattr(shared_watch, "LATE_S", 0.01)
+    monkeypatch.setattr(shared_watch, "IDLE_WAKE_S", 0.01)
+    monkeypatch.setattr(shared_watch, "BATCH_DELAY_S", 0.01)
     async with running() as harness, harness.client() as good:
         async with stream(harness, "k") as events:
             token = (await events.message()).id
@@ -272,7 +272,7 @@ async def test_streams_that_ask_for_the_same_share_a_watch() -> None:
 async def test_a_stream_that_falls_behind_catches_up_with_a_watch_of_its_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(shared_watch, "KEPT_BYTES_MAX", 1_000)
+    monkeypatch.setattr(shared_watch, "BUFFER_BYTES_MAX", 1_000)
     monkeypatch.setattr(shared_watch, "_SMALL_TOKEN_CHARACTERS", 1_000_000)
     async with running() as harness, harness.client() as good:
         context = App(harness.node, harness.metrics, HttpSettings()).context
@@ -356,7 +356,7 @@ async def test_a_watch_that_has_not_begun_when_the_node_stops_is_refused() -> No
 async def test_a_watcher_that_does_not_read_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watching, "SEND_S", 0.05)
+    monkeypatch.setattr(watching, "SEND_TIMEOUT_S", 0.05)
     large = msgspec.Raw(msgspec.msgpack.encode("x" * 100_000))
     async with running() as harness, harness.client() as good:
         reader, writer = await asyncio.open_connection("127.0.0.1", harness.http_port, limit=1)

@@ -37,7 +37,7 @@ from kvstore.cluster.operations import (
 from kvstore.errors import BadRequest
 from kvstore.security.access import EVERYTHING, Access, Gate, refusal, visible
 from kvstore.security.audit import REFUSALS_MAX, AuditLog
-from kvstore.security.guard import FAILURES_FREE, Guard, Refusal
+from kvstore.security.guard import THROTTLE_AFTER_FAILURES, Guard, Refusal
 from kvstore.security.tokens import (
     TokenList,
     create_token,
@@ -192,7 +192,7 @@ def test_wrong_tokens_make_an_address_wait():
     guard = Guard(is_open=False, audit=AuditLog(None), unix_s=time)
     tokens, text = create_token(TokenList(), "ci", read=[b""], now_s=1)
     guard.learn(tokens)
-    for _ in range(FAILURES_FREE + 1):
+    for _ in range(THROTTLE_AFTER_FAILURES + 1):
         assert guard.admit(text + "x", "", "1.2.3.4").retry_after_s == 0
     assert guard.admit(text + "x", "", "1.2.3.4").retry_after_s > 0
     assert guard.admit(text + "x", "", "1.2.3.5").retry_after_s == 0

@@ -267,7 +267,7 @@ class Port:
         elif hello.role == "client" and len(self._connections) > self.connections_max:
             self._refuse_over_limit(connection)
         elif refusal := self._identify(connection, hello):  # authenticate before revealing anything
-            if refusal.is_for_now:  # clients of all releases retry after the reason "overloaded"
+            if refusal.is_temporary:  # clients of all releases retry after the reason "overloaded"
                 connection.refuse("overloaded", refusal.detail, kind="not_ready")
             else:
                 connection.refuse("auth", refusal.detail)
