@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.models.index import Revision
 
 _COPY: Final = re.compile(r"[0-9]+-[0-9a-f]{8}")
-_BESIDE_COPY: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")
+_STAGING_FOLDER: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")
 """The name of the staging folder in which a download collects the files of a copy."""
 
 
@@ -144,14 +144,15 @@ class Cache:
 
     def free_bytes(self) -> int:
         """Return the free space on the cache's disk."""
-        return disk_usage(self._path)[1]
+        _, free_bytes = disk_usage(self._path)
+        return free_bytes
 
     def copies(self) -> list[CachedCopy]:
         """Return all model revisions in the cache, the least recently used first."""
         found: dict[Path, CachedCopy] = {}
         for parent, folders, _ in os.walk(self._path):
             for name in sorted(folders):  # a copy sorts after its staging folder, and so wins
-                beside = _BESIDE_COPY.fullmatch(name)
+                beside = _STAGING_FOLDER.fullmatch(name)
                 if not beside and not _is_copy(Path(parent, name)):
                     continue
                 folders.remove(name)

@@ -40,7 +40,8 @@ def _parse_line(line: str, number: int) -> tuple[dict[str, Any], str]:
     except (msgspec.DecodeError, RecursionError) as error:
         raise BadRequest(f"{place}: {error}") from error
     answer = body.pop("answer", None)
-    if ("messages" in body) == ("prompt" in body) or answer is None:
+    has_one_prompt = ("messages" in body) != ("prompt" in body)
+    if not has_one_prompt or answer is None:
         raise BadRequest(f'{place}: give "answer", and either "messages" or "prompt"')
     if type(answer) not in (str, int):
         raise BadRequest(f'{place}: "answer" must be a text: put it in quotes')

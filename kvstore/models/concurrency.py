@@ -23,12 +23,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_JOB_S: Final = 0.1
-_CLEAN_UP_S: Final = 1.0
-"""Seconds to wait after Ctrl-C for a transfer (`_JOB_S`) and for a clean-up (`_CLEAN_UP_S`).
-
-Both are short, because the network may be unresponsive.
-"""
+_JOB_WAIT_S: Final = 0.1
+"""Time to wait for a transfer after Ctrl-C. It is short, because the network may be down."""
+_CLEAN_UP_WAIT_S: Final = 1.0
+"""Time to wait for a clean-up after Ctrl-C."""
 
 
 class Job(Generic[T]):
@@ -53,7 +51,7 @@ class Job(Generic[T]):
         """Wait for the function, and return its result or raise its exception."""
         return self._future.result()
 
-    def give_up(self, interrupted_s: float = _JOB_S) -> None:
+    def give_up(self, interrupted_s: float = _JOB_WAIT_S) -> None:
         """Wait for the thread to end, and discard its result.
 
         After Ctrl-C, wait at most ``interrupted_s`` seconds.
@@ -92,7 +90,7 @@ def ending_with(clean_up: Callable[[], object]) -> Iterator[None]:
         raise
     finally:
         if is_interrupted:
-            Job(clean_up).give_up(_CLEAN_UP_S)
+            Job(clean_up).give_up(_CLEAN_UP_WAIT_S)
         else:
             clean_up()
 

@@ -41,7 +41,7 @@ LIST_BYTES_MAX: Final = 1_000_000
 The list is stored as one small value, which holds up to 1 MiB.
 """
 
-_PART_BYTES_MAX: Final = 255
+_COMPONENT_BYTES_MAX: Final = 255
 """The longest name of a file or folder on Linux."""
 
 AnyPath = str | os.PathLike[str]
@@ -131,7 +131,8 @@ def _patterns(given: Iterable[str]) -> set[str]:
     """Validate glob patterns, and strip a leading ``**/``: every pattern matches at any depth."""
     found = set()
     for text in [given] if isinstance(given, str) else given:
-        path = PurePosixPath(pattern := text.removeprefix("**/"))
+        pattern = text.removeprefix("**/")
+        path = PurePosixPath(pattern)
         if not path.parts or path.is_absolute() or "**" in path.parts[:-1]:
             raise BadRequest(f"{text!r} is no pattern: write one such as '*.pt' or 'logs'")
         found.add(pattern)
@@ -172,7 +173,8 @@ def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
             raise BadRequest(f"{file} is no file")
     check_names(found)
     _warn_of_secrets(found)
-    listed = [FileInfo(name, 2**40, "0" * 64, executable=True) for name in found]
+    # Sizes and digests are not known yet, so measure the list with the longest ones.
+    listed = [FileInfo(name, size=2**40, sha256="0" * 64, executable=True) for name in found]
     if len(msgspec.msgpack.encode(listed)) > LIST_BYTES_MAX:
         raise BadRequest(f"{len(found):,} files are too many for a revision: pack them in archives")
     return found
@@ -234,7 +236,7 @@ def check_names(names: Iterable[str]) -> None:
         if not path.parts or path.is_absolute() or ".." in path.parts or path.as_posix() != name:
             raise BadRequest(f"{name!r:.200} is no path within a folder")
         try:
-            is_valid = max(len(part.encode()) for part in path.parts) <= _PART_BYTES_MAX
+            is_valid = max(len(part.encode()) for part in path.parts) <= _COMPONENT_BYTES_MAX
         except UnicodeEncodeError:
             is_valid = False
         if not is_valid or "\0" in name:

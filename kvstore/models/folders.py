@@ -17,6 +17,7 @@ import glob
 import hashlib
 import os
 import shutil
+import stat
 import sys
 import unicodedata
 import uuid
@@ -40,7 +41,7 @@ from kvstore.system import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-_OWN: Final = ".ringkv"
+_INNER_MANIFEST: Final = ".ringkv"
 """The name of the manifest inside a folder, for when it cannot be written beside the folder."""
 
 _AT_FDCWD: Final = -100
@@ -83,16 +84,18 @@ class Folder:
         if self._path.exists() and not self._path.is_dir():
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        self._is_fixed = _is_mounted(self._path) or (
+        self._is_unswappable = _is_mounted(self._path) or (
             self._path.exists() and not os.access(self._path.parent, os.W_OK)
         )
-        self._list = self._path / _OWN if self._is_fixed else list_of(self._path)
-        self._new = self._list
+        self._manifest = (
+            self._path / _INNER_MANIFEST if self._is_unswappable else list_of(self._path)
+        )
+        self._staging = self._manifest
         self.lock = self._beside("lock")
         """The lock file. A process must hold this lock to change the folder."""
 
     def _beside(self, suffix: str) -> Path:
-        return self._list.with_name(f"{self._list.name}.{suffix}")
+        return self._manifest.with_name(f"{self._manifest.name}.{suffix}")
 
     def remove_lock(self) -> None:
         """Delete the lock file while holding the lock, if the operating system allows that."""
@@ -102,7 +105,7 @@ class Folder:
 
     def read_list(self) -> Filled | None:
         """Return the manifest; None if the folder has files but no readable manifest."""
-        return read_list(self._list) or (None if _files_in(self._path) else Filled())
+        return read_list(self._manifest) or (None if _files_in(self._path) else Filled())
 
     def has_only(self, infos: Sequence[FileInfo], others: set[str]) -> bool:
         """Return whether the folder is up to date, with all wanted files intact and no stale ones.
@@ -125,9 +128,9 @@ class Folder:
 
     def note(self, filled: Filled) -> None:
         """Write the manifest of a complete folder, ignoring errors."""
-        if read_list(self._list) != filled:
+        if read_list(self._manifest) != filled:
             with suppress(OSError):
-                self._write_list(filled)
+                self._write_manifest(filled)
 
     def begin(self, files_id: str, infos: Sequence[FileInfo], kept: set[str]) -> int:
         """Create the staging folder for downloading a revision, and remove older staging folders.
@@ -143,15 +146,15 @@ class Folder:
         Raises:
             BadRequest: two file names differ only in case, and this file system ignores case.
         """
-        self._new = self._beside(files_id[:8])
-        self._remove_new(but=self._new)
-        self._new.mkdir(exist_ok=True)
+        self._staging = self._beside(files_id[:8])
+        self._remove_staging(but=self._staging)
+        self._staging.mkdir(exist_ok=True)
         clash = _differing_in_case([*kept, *(info.name for info in infos)])
-        if clash and ignores_case(self._new):
-            self._remove_new()
+        if clash and ignores_case(self._staging):
+            self._remove_staging()
             raise BadRequest(f"{clash[0]!r} and {clash[1]!r} would be one file on this disk")
         missing = [info for info in infos if not Copy(info, self._path).has_size()]
-        return sum(max(0, info.size - Copy(info, self._new).size()) for info in missing)
+        return sum(max(0, info.size - Copy(info, self._staging).size()) for info in missing)
 
     def check_room(self, size: int) -> None:
         """Abandon the download unless the disk has ``size`` free bytes.
@@ -159,8 +162,9 @@ class Folder:
         Raises:
             OSError: the disk is too full.
         """
-        if disk_usage(self._new)[1] < size:
-            self._remove_new()
+        _, free_bytes = disk_usage(self._staging)
+        if free_bytes < size:
+            self._remove_staging()
             raise OSError(errno.ENOSPC, f"there is no room for {size:,} bytes", str(self._path))
 
     def copy_of(self, info: FileInfo) -> Copy:
@@ -168,10 +172,10 @@ class Folder:
 
         If the target folder already has an identical file, that file is reused.
         """
-        copy = Copy(info, self._new)
+        copy = Copy(info, self._staging)
         present = Copy(info, self._path)
         if not copy.has_size() and present.has_size() and present.is_complete():
-            copy.take(present)
+            copy.link_or_copy(present)
         return copy
 
     def finish(
@@ -189,42 +193,42 @@ class Folder:
             BadRequest: two names refer to the same file on this file system.
         """
         names = {info.name for info in infos}
-        if sum(path.is_file() for path in self._new.rglob("*")) < len(names):
-            self._remove_new()
+        if sum(path.is_file() for path in self._staging.rglob("*")) < len(names):
+            self._remove_staging()
             raise BadRequest(f"two files of the revision would be one file in {self._path}")
         for info in infos:
-            Copy(info, self._new).set_mode()
+            Copy(info, self._staging).set_mode()
         # List both the old and the new files first, in case the replacement is interrupted.
-        self._write_list(Filled(names | others | kept, filled.cluster, filled.model))
-        if self._is_fixed or self._is_in_use() or _files_in(self._path) - names - others:
+        self._write_manifest(Filled(names | others | kept, filled.cluster, filled.model))
+        if self._is_unswappable or self._is_in_use() or self._has_other_files(names | others):
             self._replace_files(names, others)
         else:
             self._replace()
-        self._write_list(filled)
-        self._remove_new()
+        self._write_manifest(filled)
+        self._remove_staging()
 
     def remove(self) -> bool:
         """Remove the folder and its manifest, unless a `HeldCopy` locks it; return True if gone."""
-        self._remove_new()
+        self._remove_staging()
         with suppress(FileNotFoundError), folder_lock(self._path, shared=False) as is_free:
             if not is_free:
                 return False
             self._path.rename(self._beside("old"))  # so no reader sees a partly deleted copy
-        self._remove_new()
-        self._list.unlink(missing_ok=True)
+        self._remove_staging()
+        self._manifest.unlink(missing_ok=True)
         return True
 
-    def _remove_new(self, but: Path | None = None) -> None:
+    def _remove_staging(self, but: Path | None = None) -> None:
         """Remove all staging folders except ``but``."""
-        for path in self._list.parent.glob(f"{glob.escape(self._list.name)}.*"):
+        for path in self._manifest.parent.glob(f"{glob.escape(self._manifest.name)}.*"):
             if path.is_dir() and path != but:
                 shutil.rmtree(path)
 
-    def _write_list(self, what: Filled) -> None:
+    def _write_manifest(self, what: Filled) -> None:
         new = self._beside(f"{uuid.uuid4().hex}.new")  # unique, as `note` runs without the lock
         try:
             new.write_bytes(msgspec.json.encode(what))
-            new.replace(self._list)
+            new.replace(self._manifest)
         finally:
             new.unlink(missing_ok=True)
 
@@ -234,24 +238,27 @@ class Folder:
             return not is_free or Path.cwd().is_relative_to(self._path)
         return False
 
+    def _has_other_files(self, names: set[str]) -> bool:
+        return not _files_in(self._path) <= names
+
     def _replace(self) -> None:
         """Swap the target folder with the staging folder, atomically where that is supported."""
         try:
             present = self._path.stat()
         except FileNotFoundError:
-            self._new.rename(self._path)
+            self._staging.rename(self._path)
             return
         with suppress(OSError):  # not every file system has modes and owners
-            self._new.chmod(present.st_mode & 0o7777)
-            change_owner(self._new, present.st_uid, present.st_gid)
+            self._staging.chmod(present.st_mode & 0o7777)
+            change_owner(self._staging, present.st_uid, present.st_gid)
         try:
-            _exchange(self._new, self._path)
+            _exchange(self._staging, self._path)
         except OSError as error:
             if error.errno not in _NO_EXCHANGE:
                 raise
             old = self._beside("old")
             self._path.rename(old)
-            self._new.rename(self._path)
+            self._staging.rename(self._path)
             shutil.rmtree(old)
 
     def _replace_files(self, names: Iterable[str], old: Iterable[str]) -> None:
@@ -274,7 +281,7 @@ class Folder:
             if target.is_dir():
                 raise BadRequest(f"{target} is a folder with other files, but is to be a file")
             target.parent.mkdir(parents=True, exist_ok=True)
-            (self._new / name).replace(target)
+            (self._staging / name).replace(target)
 
 
 class Copy:
@@ -310,7 +317,7 @@ class Copy:
         with self._path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest() == self._info.sha256
 
-    def take(self, other: Copy) -> None:
+    def link_or_copy(self, other: Copy) -> None:
         """Fill this file by hard-linking the complete file ``other``, or else by copying it."""
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._path.unlink(missing_ok=True)
@@ -343,9 +350,13 @@ class Copy:
 
     def set_mode(self) -> None:
         """Set the executable bit if the file was published with it, ignoring errors."""
+        if not self._info.executable:
+            return
         with suppress(OSError):
-            if self._info.executable and not (mode := self._path.stat().st_mode) & 0o100:
-                self._path.chmod(mode | (mode & 0o444) >> 2)
+            mode = self._path.stat().st_mode
+            if not mode & stat.S_IXUSR:
+                execute_bits = (mode & 0o444) >> 2  # for everybody who may read the file
+                self._path.chmod(mode | execute_bits)
 
     def _is_file(self) -> bool:
         return self._path.is_file() and not self._path.is_symlink()
@@ -368,7 +379,7 @@ def read_list(path: Path) -> Filled | None:
 
 def downloaded_files(folder: Path) -> list[Path]:
     """Return the files that downloads have put into a folder."""
-    filled = read_list(list_of(folder.resolve())) or read_list(folder / _OWN) or Filled()
+    filled = read_list(list_of(folder.resolve())) or read_list(folder / _INNER_MANIFEST) or Filled()
     return [folder / name for name in sorted(filled.files)]
 
 
@@ -398,7 +409,7 @@ def _files_in(folder: Path) -> set[str]:
     for parent, folders, files in os.walk(folder):
         links = [name for name in folders if Path(parent, name).is_symlink()]
         found |= {Path(parent, name).relative_to(folder).as_posix() for name in [*files, *links]}
-    return {name for name in found if not name.startswith(_OWN)}
+    return {name for name in found if not name.startswith(_INNER_MANIFEST)}
 
 
 def _exchange(one: Path, other: Path) -> None:

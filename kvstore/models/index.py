@@ -35,7 +35,7 @@ The index is stored as one small value, which holds up to 1 MiB.
 LENDERS_MAX: Final = 8
 """Number of newest revisions whose parts an upload can reuse, besides the current revision."""
 
-_PART_BYTES_MAX: Final = 200
+_COMPONENT_BYTES_MAX: Final = 200
 """Byte limit for each ``/``-separated component of a model's name.
 
 A component becomes a folder name, which may have 255 bytes, less some room for suffixes.
@@ -303,7 +303,9 @@ def check_new_name(name: str) -> None:
     Only publishing checks this, so existing models with other names can still be read.
     """
     check_name(name)
-    if any(not part.strip(".") or len(part.encode()) > _PART_BYTES_MAX for part in name.split("/")):
+    if any(
+        not part.strip(".") or len(part.encode()) > _COMPONENT_BYTES_MAX for part in name.split("/")
+    ):
         raise BadRequest(f"{name!r:.200} is no name of a model, because it is no path of a folder")
 
 

@@ -47,7 +47,7 @@ _ACCESSORY: Final = re.compile(r"adapter|\.(joblib|np[yz]|pickle|pkl)$")
 They can be a whole model, but cannot replace the missing weights of a neural network.
 """
 
-_WHOLE_AGAIN: Final = "wait until it is saved, or fetch it again"
+_TRUNCATED_ADVICE: Final = "wait until it is saved, or fetch it again"
 
 
 class _Gap(NamedTuple):
@@ -188,12 +188,12 @@ def _check_tensors(name: str, file: BinaryIO) -> None:
         log.warning("%r is no .safetensors file, but is published", name)  # it may be encrypted
         return
     if size < first:
-        raise BadRequest(f"{name!r} ends within its header: {_WHOLE_AGAIN}")
+        raise BadRequest(f"{name!r} ends within its header: {_TRUNCATED_ADVICE}")
     file.seek(8)
     try:
         places = tensor_places(file.read(first - 8))
     except BadRequest as error:
-        raise BadRequest(f"{name!r} has a damaged header: {_WHOLE_AGAIN}") from error
+        raise BadRequest(f"{name!r} has a damaged header: {_TRUNCATED_ADVICE}") from error
     for tensor, place in places.items():
         if not place.is_within(size - first):
-            raise BadRequest(f"{name!r} lacks bytes of the tensor {tensor!r}: {_WHOLE_AGAIN}")
+            raise BadRequest(f"{name!r} lacks bytes of the tensor {tensor!r}: {_TRUNCATED_ADVICE}")

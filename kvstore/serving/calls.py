@@ -49,7 +49,7 @@ MAX_TOKENS: Final = ("max_tokens", "max_completion_tokens", "max_output_tokens")
 BYTES_PER_TOKEN: Final = 4
 """Used to estimate tokens from the length of a text."""
 
-_ANSWER_TOKENS: Final = 500
+_ANSWER_TOKENS_DEFAULT: Final = 500
 """Tokens that are reserved for an answer if its request sets no maximum."""
 
 _PROMPT_FIELDS: Final = frozenset(
@@ -59,7 +59,7 @@ _PROMPT_FIELDS: Final = frozenset(
 _MEDIA: Final = re.compile(rb'"(?:url|data|file_data|(?:image|audio|video)_url)"\s*:\s*"[^"]*+')
 """Matches the JSON fields with images, audio and files, which token estimates leave out."""
 
-_AT: Final = "-at-"
+_ID_SEPARATOR: Final = "-at-"
 """The separator in the id of a response, between the engine's id and the name of the replica."""
 
 decode_fields: Final = msgspec.json.Decoder(dict[str, Raw]).decode
@@ -98,8 +98,10 @@ class Call(NamedTuple):
         """Estimate the tokens of prompt and answer together."""
         if not self.endpoint.generates:
             return 0 if self.endpoint.is_free else self.prompt_tokens()
-        most = next(filter(None, map(self._count, MAX_TOKENS)), _ANSWER_TOKENS)
-        return self.prompt_tokens() + most * (self._count("n") or 1)
+        maxima = filter(None, map(self._count, MAX_TOKENS))
+        tokens_per_answer = next(maxima, _ANSWER_TOKENS_DEFAULT)
+        answers = self._count("n") or 1
+        return self.prompt_tokens() + tokens_per_answer * answers
 
     def _count(self, field: str) -> int:
         value = self.get(field)
@@ -126,7 +128,7 @@ def check(endpoint: Endpoint, body: bytes) -> Call:
             raise _bad("stream_options must be an object", "stream_options")
         wants_usage = bool(options.get("include_usage"))
         fields["stream_options"] = raw({**options, "include_usage": True})
-    replica = _take_replica(fields) if endpoint is RESPONSES else ""
+    replica = _extract_replica(fields) if endpoint is RESPONSES else ""
     return Call(endpoint, name, fields, is_stream, wants_usage, replica)
 
 
@@ -143,7 +145,7 @@ def response_id(engine_id: str, replica: str) -> str:
 
     From this id, any gateway can route a follow-up request to the replica that has the response.
     """
-    return f"{engine_id}{_AT}{replica.encode().hex()}"
+    return f"{engine_id}{_ID_SEPARATOR}{replica.encode().hex()}"
 
 
 def unknown_response() -> Problem:
@@ -153,7 +155,7 @@ def unknown_response() -> Problem:
     return Problem(HTTPStatus.BAD_REQUEST, message, code, param="previous_response_id")
 
 
-def _take_replica(fields: dict[str, Raw]) -> str:
+def _extract_replica(fields: dict[str, Raw]) -> str:
     """Return the name of the replica that is encoded in ``previous_response_id``, or "".
 
     The field is changed in place to the id that the replica's engine knows.
@@ -161,9 +163,10 @@ def _take_replica(fields: dict[str, Raw]) -> str:
     for field in ("background", "conversation"):
         if _value(fields, field):
             raise _bad(f"a gateway stores no responses, so {field!r} cannot be used", field)
-    if not (previous := _value(fields, "previous_response_id")):
+    previous = _value(fields, "previous_response_id")
+    if not previous:
         return ""
-    engine_id, _, replica = str(previous).rpartition(_AT)
+    engine_id, _, replica = str(previous).rpartition(_ID_SEPARATOR)
     if not engine_id or not replica:
         raise unknown_response()
     fields["previous_response_id"] = raw(engine_id)

@@ -87,7 +87,10 @@ async def listening(app: web.Application, port: Port) -> AsyncIterator[str]:
             address = join_address(port.host, port.number)
             raise SetupError(f"cannot listen on {address}: {error.strerror}") from error
         scheme = "http" if credentials is None else "https"
-        async with background(_keep_fresh(credentials)), background(_close_silent(runner, used)):
+        async with (
+            background(_reload_certificates(credentials)),
+            background(_close_silent(runner, used)),
+        ):
             name = socket.gethostname() if is_wildcard(port.host) else port.host
             yield f"{scheme}://{join_address(name, runner.addresses[0][1])}"
     finally:
@@ -133,7 +136,7 @@ async def _close_silent(runner: web.AppRunner, used: set[web.RequestHandler]) ->
         silent = connections - used
 
 
-async def _keep_fresh(credentials: Credentials | None) -> None:
+async def _reload_certificates(credentials: Credentials | None) -> None:
     """Reload the certificate when it is renewed, as nodes do."""
     while credentials is not None:
         await asyncio.sleep(_REFRESH_S)

@@ -192,7 +192,8 @@ class Transcript:
         """Return the prompt and answer token counts: the engine's own, or else an estimate."""
         if self._call.endpoint.is_free:
             return 0, 0
-        prompt, answer = self._prompt_tokens, self._answer_tokens
+        prompt = self._prompt_tokens
+        answer = self._answer_tokens
         if answer is None or not self.is_finished:
             answer = max(answer or 0, self._estimate)
         if prompt is None:
@@ -201,7 +202,8 @@ class Transcript:
 
     def read_whole(self, body: bytes) -> bytes:
         """Parse a non-streamed answer; return the body for the client, or ``b""`` if incomplete."""
-        if (part := _part_of(body)) is None and _is_cut_off(body):
+        part = _part_of(body)
+        if part is None and _is_cut_off(body):
             return b""
         part = part or _Part()
         if _is_aborted(part):
@@ -257,7 +259,8 @@ class Transcript:
     def _read_event(self, event: bytes) -> bytes:
         data = data_of(event)
         if self._edit is not None and data.lstrip().startswith(b"{"):
-            if not (data := self._edit(data)):
+            data = self._edit(data)
+            if not data:
                 return b""
             event = b"data: " + data
         if (part := _part_of(data)) is None:

@@ -85,18 +85,19 @@ class Checkpoints:
         Raises:
             Unavailable: another job has started saving to the same path, so this save was aborted.
         """
-        self._end_background()
+        self._wait_for_background_save()
         self._save(state, step, None)
 
     def save_async(self, state: dict[str, Any], step: int) -> Future[None]:
         """Copy a state to the memory of this machine, and save the copy in the background.
 
         If the last state is still being saved, this waits for it, so there is one copy at most.
+        Only the returned future reports an error: the next save neither raises nor logs it.
 
         Returns:
             A future: its ``result()`` waits for the end, and raises what `save` would raise.
         """
-        self._end_background()
+        self._wait_for_background_save()
         if self._group is None and dist.is_initialized():
             self._group = dist.new_group(backend="gloo")
         present = {k: v.state_dict() if isinstance(v, Stateful) else v for k, v in state.items()}
@@ -106,21 +107,21 @@ class Checkpoints:
         thread.shutdown(wait=False)
         return self._in_background
 
-    def _end_background(self) -> None:
+    def _wait_for_background_save(self) -> None:
         if self._in_background is not None:
             wait([self._in_background])
 
     def _save(self, state: dict[str, Any], step: int, group: dist.ProcessGroup | None) -> None:
-        folder = _agreed(lambda: self._begin(step), group)
+        folder = _on_rank_0(lambda: self._begin(step), group)
         # A file is durable when it is closed, so PyTorch need not sync this machine's disks.
         writer = FsspecWriter(f"{self._path}/{folder}", sync_files=False, timeout=TIMEOUT_S)
         dcp.save(state, storage_writer=writer, process_group=group)
-        _agreed(lambda: self._publish(step, folder), group)
+        _on_rank_0(lambda: self._publish(step, folder), group)
 
     def load_newest(self, state: dict[str, Any]) -> int | None:
         """Fill a state from the checkpoint that was saved last; returns its step, or None."""
         while True:
-            newest = _agreed(lambda: next(reversed(self._record().saved.items()), None))
+            newest = _on_rank_0(lambda: next(reversed(self._record().saved.items()), None))
             if newest is None:
                 return None
             step, folder = newest
@@ -128,7 +129,7 @@ class Checkpoints:
             try:
                 dcp.load(state, storage_reader=reader)
             except CheckpointException:
-                if _agreed(lambda: folder in self._record().saved.values()):  # noqa: B023
+                if _on_rank_0(lambda: folder in self._record().saved.values()):  # noqa: B023
                     raise
                 continue  # a running job has replaced this checkpoint meanwhile
             return step
@@ -163,7 +164,7 @@ class Checkpoints:
                     f"another job saves at {self._path}, so the checkpoint of step {step} was "
                     "given up; give each job a path of its own"
                 )
-            others = [pair for pair in record.saved.items() if pair[0] != step]
+            others = [(other, name) for other, name in record.saved.items() if other != step]
             saved = dict([*others, (step, folder)][-self._keep :])
             replaced[:] = [each for each in record.saved.values() if each not in saved.values()]
             return Record(saved, replaced)
@@ -208,21 +209,22 @@ def _decoded(content: bytes | None) -> Record:
     return Record(dict(document["saved"]), document["unused"])
 
 
-def _agreed(ask: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
+def _on_rank_0(ask: Callable[[], T], group: dist.ProcessGroup | None = None) -> T:
     """Call a function on rank 0, and broadcast its result to all processes of the job.
 
     An exception is raised in all processes too. Otherwise the other ranks would wait forever.
     """
     if not dist.is_initialized():
         return ask()
-    found: list[Any] = [None, None]
+    outcome: list[Any] = [None, None]  # result and exception; the broadcast fills the list
     if dist.get_rank() == 0:
         try:
-            found[0] = ask()
+            outcome = [ask(), None]
         except Exception as error:
-            found[1] = error
-    dist.broadcast_object_list(found, group=group)
-    if found[1] is not None:
-        raise found[1]
-    result: T = found[0]
+            outcome = [None, error]
+    dist.broadcast_object_list(outcome, group=group)
+    result: T
+    result, exception = outcome
+    if exception is not None:
+        raise exception
     return result

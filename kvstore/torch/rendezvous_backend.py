@@ -23,6 +23,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     create_handler,
 )
 
+from kvstore.backoff import backoff_s
 from kvstore.client import Client, connect
 from kvstore.errors import KVError, VersionConflict
 
@@ -30,11 +31,12 @@ if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
 
 STATE_TTL_S_MIN: Final = 60.0
-DEATHS: Final = 4
+STATE_TTL_FACTOR: Final = 4
 """TTL of the rendezvous record, as a multiple of an agent's heartbeat timeout."""
 
 STORE_TTL_S: Final = 86_400.0
-_PAUSE_S: Final = (0.01, 0.2)
+_POLL_S_FIRST: Final = 0.01
+_POLL_S_MAX: Final = 0.2
 _TIMEOUT_S: Final = 15.0
 """Timeout for each call to the store. It is longer than a failover."""
 
@@ -59,7 +61,7 @@ def state_ttl_s(parameters: RendezvousParameters) -> float:
     """Return the TTL of a job's rendezvous state, in seconds after its last heartbeat."""
     interval_s = parameters.get_as_int("keep_alive_interval", 5)  # the defaults of PyTorch
     attempts = parameters.get_as_int("keep_alive_max_attempt", 3)
-    return max(STATE_TTL_S_MIN, float(DEATHS * interval_s * attempts))
+    return max(STATE_TTL_S_MIN, float(STATE_TTL_FACTOR * interval_s * attempts))
 
 
 class Backend(RendezvousBackend):  # type: ignore[misc] # torch is not there when types are checked
@@ -172,12 +174,12 @@ class JobStore(Store):  # type: ignore[misc] # torch is not there when types are
         """
         limit = self._default_timeout if timeout is None else timeout
         until = time.monotonic() + limit.total_seconds()
-        pause = _PAUSE_S[0]
+        retries = 0
         while not self.check(keys):
             if time.monotonic() >= until:
                 raise LookupError(f"not within {limit}: {', '.join(keys):.200}")
-            time.sleep(pause)
-            pause = min(2 * pause, _PAUSE_S[1])
+            time.sleep(backoff_s(retries, _POLL_S_FIRST, _POLL_S_MAX))
+            retries += 1
 
 
 def _bytes(value: Any) -> bytes:

@@ -241,7 +241,7 @@ class RequestWalk:
         with suppress(TimeoutError, ClientLeft):
             async with asyncio.timeout(leaves_after_s):
                 await self._ask(number)
-        resting = [replica.name for replica in self.healthy if replica.rests]
+        resting = [replica.name for replica in self.healthy if replica.is_ejected]
         assert not resting, "a healthy replica left the rotation"
 
     async def _ask(self, number):
@@ -282,7 +282,7 @@ async def walk_requests(seed):
     for error in filter(None, await asyncio.gather(*requests, return_exceptions=True)):
         raise error
     assert [replica.calls for replica in walk.replicas] == [0] * len(walk.replicas)
-    assert (walk.gateway._open, walk.usage.limiter._under_way.total()) == (0, 0)
+    assert (walk.gateway._open, walk.usage.limiter._reserved.total()) == (0, 0)
 
 
 class LimitedGateway:
@@ -340,7 +340,7 @@ async def walk_limits(seed):
         assert {gateway.limiter.state for gateway in gateways} == {StoreState.AVAILABLE}
     asyncio.get_running_loop().advance(120)
     assert await gateways[0].request() is None, "the limit did not recover"
-    assert [gateway.limiter._under_way.total() for gateway in gateways] == [0, 0]
+    assert [gateway.limiter._reserved.total() for gateway in gateways] == [0, 0]
 
 
 async def _limit_step(chance, store, gateway):

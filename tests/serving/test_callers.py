@@ -52,7 +52,7 @@ async def store_with_keys(certs, tmp_path):
         url = f"kv://{site.address}/?certs={certs / 'client'}&connect_timeout={WAIT_S}"
         callers = Callers(url)
         yield SimpleNamespace(site=site, url=url, callers=callers, revoke=revoke, **keys)
-        tasks = [valid.rechecking for valid in callers._valid.values()]
+        tasks = [valid.recheck_task for valid in callers._valid.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -94,7 +94,7 @@ async def test_an_idle_key_that_was_revoked_stays_refused_in_an_outage(
         await store.revoke("bob")
         await until(lambda: store.bob not in store.callers._valid, "the gateway notices")
         monkeypatch.setattr(module, "_TIMEOUT_S", 0.1)
-        monkeypatch.setattr(module, "_FRESH_S", 0)
+        monkeypatch.setattr(module, "_CACHE_TTL_S", 0)
         store.callers._valid[store.ada].db._driver.timeout = 0.1
         await store.callers._valid[store.ada].check()  # none with the long timeout is under way
         await store.site.stop()
@@ -105,7 +105,7 @@ async def test_an_idle_key_that_was_revoked_stays_refused_in_an_outage(
 
 async def test_requests_wait_for_a_check_that_is_overdue(certs, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "_RECHECK_S", WAIT_S)  # as in a gateway that was frozen
-    monkeypatch.setattr(module, "_FRESH_S", 0.5)
+    monkeypatch.setattr(module, "_CACHE_TTL_S", 0.5)
     async with store_with_keys(certs, tmp_path) as store:
         assert await status(store, store.bob) == 200
         await store.revoke("bob")
@@ -167,7 +167,7 @@ async def test_a_key_for_the_metrics_alone_works_in_an_outage(certs, tmp_path, m
         await store.revoke("bob")
         await until(lambda: store.bob not in store.callers._valid, "keys were checked again")
         monkeypatch.setattr(module, "_TIMEOUT_S", 0.1)
-        monkeypatch.setattr(module, "_FRESH_S", 0)
+        monkeypatch.setattr(module, "_CACHE_TTL_S", 0)
         store.callers._valid[store.prometheus].db._driver.timeout = 0.1
         await store.site.stop()
         assert await status(store, store.prometheus, "") == 200
@@ -177,7 +177,7 @@ async def test_a_valid_key_does_not_wait_behind_unknown_ones(certs, tmp_path, mo
     monkeypatch.setattr(module, "_RECHECK_S", WAIT_S)
     async with store_with_keys(certs, tmp_path) as store:
         assert await status(store, store.ada, "") == 200
-        store.callers._asking = asyncio.Semaphore(0)  # unknown keys have taken every turn
+        store.callers._new_key_checks = asyncio.Semaphore(0)  # unknown keys have taken every turn
         assert await status(store, store.ada) == 200
         assert await status(store, store.ada, "other") == 404
 

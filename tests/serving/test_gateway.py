@@ -173,7 +173,7 @@ async def test_a_bad_request_gets_the_engines_error_and_costs_nothing(service):
             400,
             "this schema is not supported",
         )
-    assert not replica.rests
+    assert not replica.is_ejected
     assert service.counted("tokens", "kind") == service.counted("replica_failures", "replica") == {}
 
 
@@ -182,7 +182,7 @@ async def test_a_request_that_the_engine_forbids_is_not_sent_again(service):
     replica = await service.engine()
     status, text = await service.ask("forbidden")
     assert (status, json.loads(text)["error"]["message"]) == (403, "the filter refuses this")
-    assert not replica.rests
+    assert not replica.is_ejected
 
 
 async def test_a_response_cannot_go_on_with_an_adapter_that_its_replica_lacks(service):
@@ -219,7 +219,7 @@ async def test_another_replica_answers_for_an_engine_that_only_fails(service):
     failing = await service.engine()
     status, text = await service.ask("fail")
     assert (status, "EngineCore" in text) == (500, True)
-    assert not failing.rests  # the request may be the cause
+    assert not failing.is_ejected  # the request may be the cause
     await service.engine("two")
     answers = [await service.ask(f"Tokyo {number}") for number in range(30)]
     assert {status for status, _ in answers} == {200}
@@ -416,7 +416,7 @@ async def test_a_stream_that_nobody_reads_ends(service):
     replica = await service.streaming_engine(0, large=[*[event("x" * 100_000)] * 300, END])
     async with service.post("large", stream=True):
         await until(lambda: service.counted("requests", "status") == {"499": 1}, "it ends")
-    assert (replica.calls, replica.rests) == (0, False)
+    assert (replica.calls, replica.is_ejected) == (0, False)
 
 
 async def test_a_limit_of_tokens_counts_the_answers_under_way(service):

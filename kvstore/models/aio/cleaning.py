@@ -55,7 +55,7 @@ class AsyncCleaner:
         ]
         if limit is not None:
             copies = [copy for copy in copies if copy.folder not in removed]
-            removed += await asyncio.to_thread(_free, copies, await self._size(copies) - limit)
+            removed += await asyncio.to_thread(_evict, copies, await self._size(copies) - limit)
         return removed
 
     async def remove_stale(self, name: str) -> None:
@@ -88,7 +88,7 @@ class AsyncCleaner:
         known.sort(key=lambda pair: not _is_removed(*pair))
         spare = [copy for copy, index in known if not any(map(copy.is_of, index.served()))]
         if size <= free + await self._size(spare):  # otherwise the download fails anyway
-            await asyncio.to_thread(_free, spare, excess)
+            await asyncio.to_thread(_evict, spare, excess)
 
     async def _size(self, copies: list[CachedCopy]) -> int:
         return sum([await asyncio.to_thread(copy.size) for copy in copies])
@@ -110,7 +110,7 @@ def _is_removed(copy: CachedCopy, index: Index) -> bool:
     return not any(map(copy.is_of, index.revisions))
 
 
-def _free(copies: list[CachedCopy], size: int) -> list[Path]:
+def _evict(copies: list[CachedCopy], size: int) -> list[Path]:
     """Remove copies in order until ``size`` bytes are freed; return their folders."""
     removed = []
     for copy in copies:

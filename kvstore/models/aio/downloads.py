@@ -104,7 +104,9 @@ class AsyncDownloads:
                     infos = [info for info in infos if info.name == file]
                     if not infos:
                         raise no_such_file(file, name, revision.number)
-                wanted = _Wanted(name, index, revision, infos, file is None, to is None)
+                wanted = _Wanted(
+                    name, index, revision, infos, is_whole=file is None, is_cached=to is None
+                )
                 await self._update(target, wanted, progress)
             except (CorruptValue, ValueReplaced):
                 await self._index_with(name, revision)
@@ -118,7 +120,7 @@ class AsyncDownloads:
     async def hold(self, name: str, number: int | str | None) -> HeldCopy:
         """Download a revision into the cache, and lock the copy against eviction."""
         while True:
-            folder = await self.download(name, number, None, None, None)
+            folder = await self.download(name, number, to=None, file=None, progress=None)
             with suppress(FileNotFoundError):  # another process has removed it just now
                 return HeldCopy(folder)
 
@@ -158,7 +160,7 @@ class AsyncDownloads:
         try:
             if not await self._is_complete(folder, wanted):  # another process may have done it
                 nearby = Nearby(self._nearby_files(wanted.model, wanted.revision, target))
-                await self._fill(folder, wanted, nearby, progress)
+                await self._download_into(folder, wanted, nearby, progress)
             await asyncio.to_thread(folder.remove_lock)
         finally:
             await lock.release()
@@ -168,22 +170,22 @@ class AsyncDownloads:
 
         If so, restore their executable bits and update the manifest of a cached copy.
         """
-        others = await self._others(folder, wanted.index, wanted.infos)
+        others = await self._other_files(folder, wanted.index, wanted.infos)
         unwanted = others if wanted.is_whole else set[str]()
         if not await asyncio.to_thread(folder.has_only, wanted.infos, unwanted):
             return False
         await asyncio.to_thread(folder.restore_modes, wanted.infos)
         if wanted.is_whole and wanted.is_cached:  # older releases stored no digests
-            await asyncio.to_thread(folder.note, self._filled(wanted, set()))
+            await asyncio.to_thread(folder.note, self._manifest(wanted, set()))
         return True
 
-    async def _fill(
+    async def _download_into(
         self, folder: Folder, wanted: _Wanted, nearby: Nearby, progress: Progress | None
     ) -> None:
         """Download the wanted files into a folder. The caller holds the folder's lock."""
         revision = wanted.revision
         infos = wanted.infos
-        others = await self._others(folder, wanted.index, infos)
+        others = await self._other_files(folder, wanted.index, infos)
         kept = set[str]() if wanted.is_whole else others
         done = Progressing(progress, sum(info.size for info in infos))
         size = await asyncio.to_thread(folder.begin, revision.files_id, infos, kept)
@@ -193,14 +195,14 @@ class AsyncDownloads:
         layout = await self._records.layout(revision, infos)
         for info in infos:
             await self._copy(info, layout[info.name], nearby, folder, done)
-        filled = self._filled(wanted, kept)
+        filled = self._manifest(wanted, kept)
         await asyncio.to_thread(folder.finish, infos, others - kept, kept, filled)
 
-    def _filled(self, wanted: _Wanted, kept: set[str]) -> Filled:
+    def _manifest(self, wanted: _Wanted, kept: set[str]) -> Filled:
         names = {info.name for info in wanted.infos} | kept
         return Filled(names, self._cluster, wanted.model, wanted.infos if wanted.is_whole else [])
 
-    async def _others(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
+    async def _other_files(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
         """Return the names of previously downloaded files in a folder that are not in ``infos``."""
         filled = await asyncio.to_thread(folder.read_list)
         if filled is not None:
@@ -242,7 +244,7 @@ class AsyncDownloads:
                 for part in parts:
                     if skip < part.size:
                         found = await asyncio.to_thread(nearby.read, part)
-                        read = partial(self._rest_of, part, found, skip, check=not resume)
+                        read = partial(self._read_part, part, found, skip, check=not resume)
                         await window.start(read, part.size)
                     skip = max(0, skip - part.size)
             if await asyncio.to_thread(copy.end):
@@ -250,7 +252,7 @@ class AsyncDownloads:
             done.advance(-copy.size())
         raise CorruptValue(f"the file {info.name!r} is not as it was published: publish it again")
 
-    async def _rest_of(self, part: Part, found: bytes | None, skip: int, *, check: bool) -> bytes:
+    async def _read_part(self, part: Part, found: bytes | None, skip: int, *, check: bool) -> bytes:
         """Return the bytes of a file part (chunk), without its first ``skip`` bytes.
 
         ``found`` is the part's content if a local file had it. Otherwise the part is fetched from

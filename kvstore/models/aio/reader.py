@@ -70,18 +70,22 @@ class AsyncReader(AsyncRawFile):
         return self._at
 
     async def _bytes_of(self, part: Part) -> memoryview:
-        if self._last is None or self._last[0] != part:
-            try:
-                async with await self._client.open(part.key) as value:
-                    await value.seek(part.offset)
-                    data = await value.read(part.size)
-            except FileNotFoundError:
-                raise ValueReplaced(
-                    f"the key {part.key!r} is gone: was its revision removed while it was read?"
-                ) from None
-            await asyncio.to_thread(check_part, part, data)
-            self._last = part, memoryview(data)
-        return self._last[1]
+        if self._last is not None:
+            last_part, content = self._last
+            if last_part == part:
+                return content
+        try:
+            async with await self._client.open(part.key) as value:
+                await value.seek(part.offset)
+                data = await value.read(part.size)
+        except FileNotFoundError:
+            raise ValueReplaced(
+                f"the key {part.key!r} is gone: was its revision removed while it was read?"
+            ) from None
+        await asyncio.to_thread(check_part, part, data)
+        content = memoryview(data)
+        self._last = part, content
+        return content
 
 
 def check_part(part: Part, data: bytes) -> None:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_USER_TTL_S: Final = 30.0
+_LEASE_TTL_S: Final = 30.0
 _PAGE_KEYS: Final = 1_000
 
 
@@ -143,7 +143,9 @@ class AsyncRecords:
 
     def user_of(self, files_id: str) -> AsyncLease:
         """Return a lease that protects a revision's files from garbage collection while held."""
-        return recipes.lease(self._client, f"{_users(files_id)}{uuid.uuid4().hex}", ttl=_USER_TTL_S)
+        return recipes.lease(
+            self._client, f"{_leases_prefix(files_id)}{uuid.uuid4().hex}", ttl=_LEASE_TTL_S
+        )
 
     async def remove_garbage(self, name: str, *, always: bool = False) -> None:
         """Remove files that belong to no revision and that no process reads or writes.
@@ -170,14 +172,14 @@ class AsyncRecords:
         abandoned = [each for each in index.uploads if not await self._is_used(each)]
         garbage = await self.change(name, claim) if abandoned or index.garbage else []
         unused = [each for each in garbage if not await self._is_used(each)]
-        for files_id in await self._own(name, unused):
+        for files_id in await self._without_foreign(name, unused):
             await self._client.delete_many(await self._keys(files_key(files_id)))
         if unused or always:
             has_uploads = bool((await self._sweep(name)).uploads)
         if unused:
             await self.change(name, forget)
 
-    async def _own(self, name: str, ids: list[str]) -> set[str]:
+    async def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
         """Return ``ids`` (`Revision.files_id` values) without those of other models."""
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}
@@ -202,8 +204,8 @@ class AsyncRecords:
             for files_id in [*live, *index.garbage]:
                 parts = await self._parts(files_id)
                 needed |= {part.key for part in parts}
-                if not parts and files_id in listed:
-                    has_all_layouts &= await self._has_no_parts(files_id)
+                if not parts and files_id in listed and not await self._has_no_parts(files_id):
+                    has_all_layouts = False
             now = await self.index(name)
             if live <= now.live():  # otherwise a layout may have gone before it was read
                 running = tuple(f"{_parts_prefix(name)}{upload}/" for upload in index.uploads)
@@ -226,7 +228,7 @@ class AsyncRecords:
         return not is_in_parts(stored) or not any(info.size for info in decode_list(stored))
 
     async def _is_used(self, files_id: str) -> bool:
-        return bool(await self._keys(_users(files_id)))
+        return bool(await self._keys(_leases_prefix(files_id)))
 
     async def _keys(self, prefix: str) -> list[str]:
         """Return the keys that begin with a prefix."""
@@ -269,5 +271,5 @@ def _layout_key(files_id: str) -> str:
     return f"{files_key(files_id)}:parts"
 
 
-def _users(files_id: str) -> str:
+def _leases_prefix(files_id: str) -> str:
     return f"{LEASES}{{{files_id}}}/"

@@ -44,7 +44,7 @@ class AsyncUpload:
         """Upload the content of all files, then their metadata; return the total file size."""
         self._done = Progressing(progress, sum(snapshot.sizes.values()))
         self._borrowed = await self._records.borrow(self._name, self._files_id)
-        async with AsyncWindow(self._note) as window:
+        async with AsyncWindow(self._on_part_stored) as window:
             sent = [await self._send(path, snapshot, window) for path in snapshot.sizes]
         await asyncio.to_thread(snapshot.check_all)
         layout = {info.name: [self._parts[each] for each in digests] for info, digests in sent}
@@ -98,7 +98,7 @@ class AsyncUpload:
             return False
         return page.keys == [key]
 
-    async def _note(self, part: Part) -> None:
+    async def _on_part_stored(self, part: Part) -> None:
         self._parts[part.sha256] = part
         self._done.advance(part.size)
         self._user.check()

@@ -58,6 +58,7 @@ class AsyncWindow(Generic[T]):
         self._jobs.append((AsyncJob(work), size))
 
     async def _finish_oldest(self) -> None:
-        result = await self._jobs[0][0].result()
+        job, _size = self._jobs[0]
+        result = await job.result()
         self._jobs.popleft()
         await self._on_result(result)

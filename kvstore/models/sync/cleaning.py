@@ -55,7 +55,7 @@ class Cleaner:
         ]
         if limit is not None:
             copies = [copy for copy in copies if copy.folder not in removed]
-            removed += _free(copies, self._size(copies) - limit)
+            removed += _evict(copies, self._size(copies) - limit)
         return removed
 
     def remove_stale(self, name: str) -> None:
@@ -88,7 +88,7 @@ class Cleaner:
         known.sort(key=lambda pair: not _is_removed(*pair))
         spare = [copy for copy, index in known if not any(map(copy.is_of, index.served()))]
         if size <= free + self._size(spare):  # otherwise the download fails anyway
-            _free(spare, excess)
+            _evict(spare, excess)
 
     def _size(self, copies: list[CachedCopy]) -> int:
         return sum([copy.size() for copy in copies])
@@ -110,7 +110,7 @@ def _is_removed(copy: CachedCopy, index: Index) -> bool:
     return not any(map(copy.is_of, index.revisions))
 
 
-def _free(copies: list[CachedCopy], size: int) -> list[Path]:
+def _evict(copies: list[CachedCopy], size: int) -> list[Path]:
     """Remove copies in order until ``size`` bytes are freed; return their folders."""
     removed = []
     for copy in copies:

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_USER_TTL_S: Final = 30.0
+_LEASE_TTL_S: Final = 30.0
 _PAGE_KEYS: Final = 1_000
 
 
@@ -144,7 +144,9 @@ class Records:
 
     def user_of(self, files_id: str) -> Lease:
         """Return a lease that protects a revision's files from garbage collection while held."""
-        return recipes.lease(self._client, f"{_users(files_id)}{uuid.uuid4().hex}", ttl=_USER_TTL_S)
+        return recipes.lease(
+            self._client, f"{_leases_prefix(files_id)}{uuid.uuid4().hex}", ttl=_LEASE_TTL_S
+        )
 
     def remove_garbage(self, name: str, *, always: bool = False) -> None:
         """Remove files that belong to no revision and that no process reads or writes.
@@ -171,14 +173,14 @@ class Records:
         abandoned = [each for each in index.uploads if not self._is_used(each)]
         garbage = self.change(name, claim) if abandoned or index.garbage else []
         unused = [each for each in garbage if not self._is_used(each)]
-        for files_id in self._own(name, unused):
+        for files_id in self._without_foreign(name, unused):
             self._client.delete_many(self._keys(files_key(files_id)))
         if unused or always:
             has_uploads = bool((self._sweep(name)).uploads)
         if unused:
             self.change(name, forget)
 
-    def _own(self, name: str, ids: list[str]) -> set[str]:
+    def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
         """Return ``ids`` (`Revision.files_id` values) without those of other models."""
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}
@@ -203,8 +205,8 @@ class Records:
             for files_id in [*live, *index.garbage]:
                 parts = self._parts(files_id)
                 needed |= {part.key for part in parts}
-                if not parts and files_id in listed:
-                    has_all_layouts &= self._has_no_parts(files_id)
+                if not parts and files_id in listed and not self._has_no_parts(files_id):
+                    has_all_layouts = False
             now = self.index(name)
             if live <= now.live():  # otherwise a layout may have gone before it was read
                 running = tuple(f"{_parts_prefix(name)}{upload}/" for upload in index.uploads)
@@ -227,7 +229,7 @@ class Records:
         return not is_in_parts(stored) or not any(info.size for info in decode_list(stored))
 
     def _is_used(self, files_id: str) -> bool:
-        return bool(self._keys(_users(files_id)))
+        return bool(self._keys(_leases_prefix(files_id)))
 
     def _keys(self, prefix: str) -> list[str]:
         """Return the keys that begin with a prefix."""
@@ -268,5 +270,5 @@ def _layout_key(files_id: str) -> str:
     return f"{files_key(files_id)}:parts"
 
 
-def _users(files_id: str) -> str:
+def _leases_prefix(files_id: str) -> str:
     return f"{LEASES}{{{files_id}}}/"

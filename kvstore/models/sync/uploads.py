@@ -44,7 +44,7 @@ class Upload:
         """Upload the content of all files, then their metadata; return the total file size."""
         self._done = Progressing(progress, sum(snapshot.sizes.values()))
         self._borrowed = self._records.borrow(self._name, self._files_id)
-        with Window(self._note) as window:
+        with Window(self._on_part_stored) as window:
             sent = [self._send(path, snapshot, window) for path in snapshot.sizes]
         snapshot.check_all()
         layout = {info.name: [self._parts[each] for each in digests] for info, digests in sent}
@@ -98,7 +98,7 @@ class Upload:
             return False
         return page.keys == [key]
 
-    def _note(self, part: Part) -> None:
+    def _on_part_stored(self, part: Part) -> None:
         self._parts[part.sha256] = part
         self._done.advance(part.size)
         self._user.check()

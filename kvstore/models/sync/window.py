@@ -59,6 +59,7 @@ class Window(Generic[T]):
         self._jobs.append((Job(work), size))
 
     def _finish_oldest(self) -> None:
-        result = self._jobs[0][0].result()
+        job, _size = self._jobs[0]
+        result = job.result()
         self._jobs.popleft()
         self._on_result(result)

@@ -39,7 +39,7 @@ T = TypeVar("T")
 ANYBODY: Final = "anybody"
 """The caller name under which usage is counted if the gateway requires no API keys."""
 
-_FRESH_S: Final = 5.0
+_CACHE_TTL_S: Final = 5.0
 """Seconds for which the result of checking an API key is cached."""
 
 _RECHECK_S: Final = 2.0
@@ -53,16 +53,16 @@ _TIMEOUT_S: Final = 2.0
 _KEY_CHARACTERS_MAX: Final = 256
 """Length limit of an API key. A real access token has 56 characters."""
 
-_REMEMBERED_MAX: Final = 1_000
+_CACHE_ENTRIES_MAX: Final = 1_000
 """Size limit of each cache: valid keys, refused keys, and the models of one key.
 
 A cluster has no more tokens than this.
 """
 
-_ASKING_MAX: Final = 8
+_NEW_KEY_CHECKS_MAX: Final = 8
 """Limit on concurrent checks of new keys. Each check opens a connection."""
 
-_RECHECKING_MAX: Final = 32
+_RECHECKS_MAX: Final = 32
 """Limit on concurrent rechecks, so that an outage causes few connection attempts."""
 
 _ANY_RECORD: Final = index_key("any")
@@ -81,26 +81,28 @@ class _ValidKey:
 
     Attributes:
         may_read: Whether the key may read a record, by the record's key in the store.
-        asking: This key's lock for checking access to a new model, so other keys need not wait.
-        rechecking: The task that rechecks the key until it is revoked.
+        model_check_lock: Held while access to a new model is checked. Other keys need not wait.
+        recheck_task: The task that rechecks the key until it is revoked.
     """
 
     def __init__(self, db: AsyncClient) -> None:
         self.db = db
         self.may_read: dict[str, bool] = {}
-        self.asking = asyncio.Lock()
-        self.rechecking: asyncio.Task[None]
+        self.model_check_lock = asyncio.Lock()
+        self.recheck_task: asyncio.Task[None]
         self._lock = asyncio.Lock()
         self._confirmed_at = time.monotonic()
-        self._is_store_away = False
+        self._is_store_unavailable = False
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the API key was last validated at least `_FRESH_S` seconds ago.
+        """Whether the API key was last validated at least `_CACHE_TTL_S` seconds ago.
 
         Always False while the store is unavailable.
         """
-        return not self._is_store_away and time.monotonic() - self._confirmed_at >= _FRESH_S
+        return (
+            not self._is_store_unavailable and time.monotonic() - self._confirmed_at >= _CACHE_TTL_S
+        )
 
     @property
     def needs_rechecks(self) -> bool:
@@ -109,7 +111,7 @@ class _ValidKey:
         True if the API key is known to have access to something in the store. Also true while the
         store is unavailable, so that no request has to wait for a check.
         """
-        return self._is_store_away or any(self.may_read.values())
+        return self._is_store_unavailable or any(self.may_read.values())
 
     @property
     def is_unused(self) -> bool:
@@ -131,11 +133,11 @@ class _ValidKey:
             try:
                 await _may_read(self.db, _probe_of(record))
             except KVError as error:
-                if not self._is_store_away:
+                if not self._is_store_unavailable:
                     log.warning("a key stays valid without the store", why=str(error))
-                self._is_store_away = True
+                self._is_store_unavailable = True
             else:
-                self._is_store_away = False
+                self._is_store_unavailable = False
                 self._confirmed_at = asked_at
 
 
@@ -160,8 +162,8 @@ class Callers:
         """Shared by the clients of all valid keys, because its routing table is large."""
         self._valid: dict[str, _ValidKey] = {}
         self._refused_at: dict[str, float] = {}
-        self._asking = asyncio.Semaphore(_ASKING_MAX)
-        self._rechecking = asyncio.Semaphore(_RECHECKING_MAX)
+        self._new_key_checks = asyncio.Semaphore(_NEW_KEY_CHECKS_MAX)
+        self._rechecks = asyncio.Semaphore(_RECHECKS_MAX)
         if credentials.certs is not None and (credentials.certs / "admin.key").exists():
             raise SetupError(
                 f"{credentials.certs} has an administrator's certificate, with which every key "
@@ -183,7 +185,8 @@ class Callers:
         """
         if self.is_open:
             return ANYBODY
-        if not await self._key_may_read(key, _record_of(model)) and model:
+        may_use = await self._key_may_read(key, _record_of(model))  # this also validates the key
+        if model and not may_use:
             raise unknown_model(name or model)
         return key.partition(".")[0]
 
@@ -225,21 +228,22 @@ class Callers:
         valid = self._valid.get(key)
         if valid is not None and valid.is_overdue:
             await valid.check(if_overdue=True)
-        if self._knows(key, record):
+        if self._is_cached(key, record):
             return
-        async with self._asking if valid is None else valid.asking:
-            if self._knows(key, record):
+        concurrency_limit = self._new_key_checks if valid is None else valid.model_check_lock
+        async with concurrency_limit:
+            if self._is_cached(key, record):
                 return
             record = record or _ANY_RECORD
             async with self._client(key, ClientCore(self._target.seeds)) as db:
                 may_read = await _may_read(db, record)
             valid = self._valid.get(key) or self._accept(key)
-            _remember(valid.may_read, record, may_read)
+            _cache_put(valid.may_read, record, may_read)
 
-    def _knows(self, key: str, record: str | None) -> bool:
+    def _is_cached(self, key: str, record: str | None) -> bool:
         if (valid := self._valid.get(key)) is not None:
             return record is None or record in valid.may_read
-        return key in self._refused_at and time.monotonic() - self._refused_at[key] < _FRESH_S
+        return key in self._refused_at and time.monotonic() - self._refused_at[key] < _CACHE_TTL_S
 
     def _client(self, key: str, core: ClientCore) -> AsyncClient:
         transport = StreamTransport(
@@ -250,16 +254,16 @@ class Callers:
 
     def _accept(self, key: str) -> _ValidKey:
         valid = _ValidKey(self._client(key, self._core))
-        valid.rechecking = asyncio.create_task(self._recheck(key, valid))
+        valid.recheck_task = asyncio.create_task(self._recheck(key, valid))
         self._refused_at.pop(key, None)
-        if (oldest := _remember(self._valid, key, valid)) is not None:
-            oldest.rechecking.cancel()
+        if (oldest := _cache_put(self._valid, key, valid)) is not None:
+            oldest.recheck_task.cancel()
         return valid
 
     def _refuse(self, key: str) -> None:
-        _remember(self._refused_at, key, time.monotonic())
+        _cache_put(self._refused_at, key, time.monotonic())
         if (valid := self._valid.pop(key, None)) is not None:
-            valid.rechecking.cancel()
+            valid.recheck_task.cancel()
 
     async def _recheck(self, key: str, valid: _ValidKey) -> None:
         async with valid.db:
@@ -267,7 +271,7 @@ class Callers:
                 while True:
                     await asyncio.sleep(_RECHECK_S)
                     if valid.needs_rechecks:
-                        async with self._rechecking:
+                        async with self._rechecks:
                             await valid.check()
                     elif valid.is_unused:
                         del self._valid[key]
@@ -315,10 +319,13 @@ def _probe_of(record: str) -> str:
     return f"{record}?"
 
 
-def _remember(known: dict[str, T], name: str, value: T) -> T | None:
+def _cache_put(known: dict[str, T], name: str, value: T) -> T | None:
     """Add an entry to a cache. If that evicts the oldest entry, return its value."""
     known[name] = value
-    return known.pop(next(iter(known))) if len(known) > _REMEMBERED_MAX else None
+    if len(known) <= _CACHE_ENTRIES_MAX:
+        return None
+    oldest = next(iter(known))
+    return known.pop(oldest)
 
 
 def _invalid_key() -> Problem:

@@ -34,7 +34,7 @@ _HARMLESS: Final = frozenset(
     | {"user", "metadata", "store", "prompt_cache_key", "safety_identifier", *MAX_TOKENS}
 )
 
-_NEUTRAL: Final[dict[str, object]] = {
+_DEFAULTS: Final[dict[str, object]] = {
     "n": 1,
     "frequency_penalty": 0,
     "presence_penalty": 0,
@@ -84,7 +84,9 @@ class TemplateCheck(NamedTuple):
         """
         if not (plain.has_usage and prefilled.has_usage) or prefilled.texts is None:
             return False
-        added_tokens = prefilled.tokens()[0] - plain.tokens()[0]
+        plain_prompt_tokens, _ = plain.tokens()
+        prefilled_prompt_tokens, _ = prefilled.tokens()
+        added_tokens = prefilled_prompt_tokens - plain_prompt_tokens
         is_echoed = "".join(prefilled.texts).startswith("".join(self.pieces))
         return added_tokens == len(self.pieces) and not is_echoed
 
@@ -94,7 +96,7 @@ class Continuation:
     """The request that asks another replica for the rest of an interrupted answer.
 
     Attributes:
-        said: Number of answer tokens prefilled in this request, assuming one token per event.
+        prefilled_tokens: Number of answer tokens in this request, assuming one token per event.
         overlap: Text that the client received after those tokens. The engine must regenerate it.
         identity: The fields that all events of the answer share.
         revision: The revision that began the answer.
@@ -102,7 +104,7 @@ class Continuation:
     """
 
     call: Call
-    said: int
+    prefilled_tokens: int
     overlap: str
     identity: dict[str, Any]
     revision: str
@@ -125,15 +127,16 @@ class Continuation:
                 is_edited = delta.pop("role", None) or self.overlap
                 if overlap := self.overlap:
                     text = delta.get("content") or ""
-                    if not (text.startswith(overlap) or (overlap.startswith(text) and not is_last)):
+                    is_within_overlap = overlap.startswith(text) and not is_last
+                    if not (text.startswith(overlap) or is_within_overlap):
                         return _DIFFERS
                     delta["content"] = text[len(overlap) :]
                     self.overlap = overlap[len(text) :]
                 if is_edited and not (any(delta.values()) or is_last):
                     return b""
             if usage := event.get("usage"):  # the engine counts the text so far as prompt
-                usage["prompt_tokens"] -= self.said
-                usage["completion_tokens"] += self.said
+                usage["prompt_tokens"] -= self.prefilled_tokens
+                usage["completion_tokens"] += self.prefilled_tokens
         except (ValueError, LookupError, TypeError, AttributeError):  # an unknown format
             return data
         return json.dumps(event, separators=(",", ":")).encode()
@@ -148,29 +151,32 @@ def continuation_of(call: Call, transcript: Transcript, revision: str) -> Contin
     others = {*call.fields} - _HARMLESS
     if disables_thinking:
         others.remove(_TEMPLATE_OPTIONS)
-    if any(call.get(name) not in (None, _NEUTRAL.get(name)) for name in others):
+    if any(call.get(name) not in (None, _DEFAULTS.get(name)) for name in others):
         return None
-    said = len(pieces)
-    while said and _ENDS_IN_WHITESPACE.fullmatch(pieces[said - 1]):
-        said -= 1
-    text = "".join(pieces[:said])
+    prefilled_tokens = len(pieces)
+    while prefilled_tokens and _ENDS_IN_WHITESPACE.fullmatch(pieces[prefilled_tokens - 1]):
+        prefilled_tokens -= 1
+    text = "".join(pieces[:prefilled_tokens])
     has_split_character = "\ufffd" in text
     if not text or has_split_character or not _ends_with_question(call):
         return None
     rest = _with_answer(call, text)
     for name in MAX_TOKENS:
-        if isinstance(most := call.get(name), int | float) and most > 0:
-            if most <= len(pieces):
+        tokens_max = call.get(name)
+        if isinstance(tokens_max, int | float) and tokens_max > 0:
+            if tokens_max <= len(pieces):
                 return None
-            rest = rest._replace(fields={**rest.fields, name: raw(int(most) - said)})
+            rest = rest._replace(
+                fields={**rest.fields, name: raw(int(tokens_max) - prefilled_tokens)}
+            )
     check = None
     if "think>" in text:
-        check = _template_check(call, pieces[:said])
+        check = _template_check(call, pieces[:prefilled_tokens])
     elif disables_thinking:
         # Only the start of the message can differ. A later event may hold several tokens.
         check = _template_check(call, pieces[:1])
-    overlap = "".join(pieces[said:])
-    return Continuation(rest, said, overlap, transcript.identity, revision, check)
+    overlap = "".join(pieces[prefilled_tokens:])
+    return Continuation(rest, prefilled_tokens, overlap, transcript.identity, revision, check)
 
 
 def _ends_with_question(call: Call) -> bool:

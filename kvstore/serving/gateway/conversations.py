@@ -36,16 +36,16 @@ DOCUMENT_BYTES: Final = 2_048
 This is also the size of the prefix that identifies the document.
 """
 
-SEVERAL: Final = 4
+SHARED_PREFIX_MIN: Final = 4
 """Once this number of conversations have the same prefix, it no longer identifies any of them."""
 
-CALLS_FREE: Final = 16
+BATCHED_CALLS_MAX: Final = 16
 """Number of concurrent requests up to which a replica is never overloaded: engines batch them."""
 
 _STEPS_MAX: Final = 256
 """Number of leading messages that are used to tell conversations apart."""
 
-_REMEMBERED_MAX: Final = 50_000
+_CACHE_ENTRIES_MAX: Final = 50_000
 
 
 class Conversation(NamedTuple):
@@ -84,12 +84,14 @@ _decode_message: Final = msgspec.json.Decoder(_Message).decode
 def conversation_of(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]) -> Conversation:
     """Extract the features that identify a request's conversation, for any API endpoint."""
     try:
-        return _named(body, headers) or _unnamed(body)
+        return _from_session_id(body, headers) or _from_content(body)
     except (ValueError, RecursionError):  # the engine will report the malformed request
         return Conversation("")
 
 
-def _named(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]) -> Conversation | None:
+def _from_session_id(
+    body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]
+) -> Conversation | None:
     metadata = _decoded(body.get("metadata"))
     names = (
         _decoded(body.get("prompt_cache_key")),
@@ -100,9 +102,9 @@ def _named(body: Mapping[str, msgspec.Raw], headers: Mapping[str, str]) -> Conve
     return next((Conversation(str(name)) for name in names if name), None)
 
 
-def _unnamed(body: Mapping[str, msgspec.Raw]) -> Conversation:
-    said = body.get("messages") or body.get("input")
-    if said is None:
+def _from_content(body: Mapping[str, msgspec.Raw]) -> Conversation:
+    message_field = body.get("messages") or body.get("input")
+    if message_field is None:
         prompt = str(_decoded(body.get("prompt") or body.get("query")))
         opening = prompt[:PROMPT_CHARACTERS]
         rest = prompt[PROMPT_CHARACTERS:]
@@ -110,11 +112,11 @@ def _unnamed(body: Mapping[str, msgspec.Raw]) -> Conversation:
         steps = _digests(lines)
         return Conversation(opening, steps, steps[0]) if rest else Conversation(opening)
     try:
-        messages = _decode_list(said)
+        messages = _decode_list(message_field)
         roles = (_decode_message(each).role for each in messages)
         first = next((at for at, role in enumerate(roles) if role == "user"), 0)
     except msgspec.ValidationError:  # a text, or texts to embed
-        messages = [said]
+        messages = [message_field]
         first = 0
     system = [body[name] for name in ("system", "instructions") if name in body]
     parts = [_decoded(each) for each in (*system, *messages[: first + 1])]
@@ -151,15 +153,15 @@ class Conversations:
     """
 
     def __init__(self) -> None:
-        self._sequels: OrderedDict[str, tuple[str, ...]] = OrderedDict()
+        self._extensions: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         """For the digest of each prefix, the digests of its extensions by one more message."""
-        self._users: OrderedDict[str, tuple[str, ...]] = OrderedDict()
+        self._document_conversations: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         """For each document, the multi-turn conversations that began with it."""
-        self._stays: OrderedDict[str, bool] = OrderedDict()
+        self._routed_by_document: OrderedDict[str, bool] = OrderedDict()
         """For each conversation, whether it is routed by its document instead of its own key."""
-        self._document = ""
-        self._in_a_row = 0
-        """Number of consecutive requests that began with `_document`."""
+        self._last_document = ""
+        self._document_streak = 0
+        """Number of consecutive requests that began with `_last_document`."""
 
     def keys(self, conversation: Conversation, calls: Callable[[str], int]) -> Keys:
         """Return the session affinity keys from which a replica is chosen for an LLM request.
@@ -173,37 +175,40 @@ class Conversations:
                 the key selects.
         """
         opening, steps, document = conversation
-        own = 0
+        own = 0  # the step that identifies the conversation: the first after all shared prefixes
         for at in range(1, len(steps)):
-            if _count(self._sequels, steps[at - 1], steps[at]) >= SEVERAL:
+            if _add_and_count(self._extensions, steps[at - 1], steps[at]) >= SHARED_PREFIX_MIN:
                 own = at
         identity = steps[own] if own else opening
-        self._in_a_row = self._in_a_row + 1 if document == self._document else 1
-        self._document = document
+        self._document_streak = self._document_streak + 1 if document == self._last_document else 1
+        self._last_document = document
         if not document:
             return Keys(identity, identity)
         if own + 1 < len(steps):
-            _count(self._users, document, steps[own])
+            _add_and_count(self._document_conversations, document, steps[own])
         load = calls(document)
-        stays = self._stays.get(steps[own])
-        if stays is None:
-            is_shared = len(self._users.get(document, ())) >= SEVERAL
-            stays = not is_shared and min(self._in_a_row - 1, load) < SEVERAL
-        stays = _remember(self._stays, steps[own], stays and load < CALLS_FREE)
-        return Keys(identity, document if stays else identity)
+        by_document = self._routed_by_document.get(steps[own])
+        if by_document is None:
+            is_shared = len(self._document_conversations.get(document, ())) >= SHARED_PREFIX_MIN
+            is_burst = min(self._document_streak - 1, load) >= SHARED_PREFIX_MIN
+            by_document = not is_shared and not is_burst
+        by_document = _cache_put(
+            self._routed_by_document, steps[own], by_document and load < BATCHED_CALLS_MAX
+        )
+        return Keys(identity, document if by_document else identity)
 
 
-def _count(seen: OrderedDict[str, tuple[str, ...]], key: str, value: str) -> int:
-    """Add ``value`` to the set ``seen[key]``, and return the set's size, capped at `SEVERAL`."""
+def _add_and_count(seen: OrderedDict[str, tuple[str, ...]], key: str, value: str) -> int:
+    """Add ``value`` to the set ``seen[key]``; return its size, capped at `SHARED_PREFIX_MIN`."""
     values = seen.get(key, ())
-    if len(values) < SEVERAL and value not in values:
+    if len(values) < SHARED_PREFIX_MIN and value not in values:
         values = (*values, value)
-    return len(_remember(seen, key, values))
+    return len(_cache_put(seen, key, values))
 
 
-def _remember(recent: OrderedDict[str, T], key: str, value: T) -> T:
+def _cache_put(recent: OrderedDict[str, T], key: str, value: T) -> T:
     recent[key] = value
     recent.move_to_end(key)
-    if len(recent) > _REMEMBERED_MAX:
+    if len(recent) > _CACHE_ENTRIES_MAX:
         recent.popitem(last=False)
     return value

@@ -11,6 +11,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvstore.backoff import backoff_s
 from kvstore.log import get_logger
 from kvstore.serving.calls import unknown_response
 from kvstore.serving.gateway.continuation import Continuation, continuation_of
@@ -37,8 +38,8 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-_PAUSE_S: Final = 0.1
-_PAUSE_S_MAX: Final = 2.0
+_BACKOFF_S_FIRST: Final = 0.1
+_BACKOFF_S_MAX: Final = 2.0
 """Initial and maximum backoff in seconds before unavailable replicas are asked again."""
 
 
@@ -85,12 +86,13 @@ class Exchange:
         self._headers = {name: text for name, text in passed if text and text.isprintable()}
         self._admit = admit
         self._begun_at = time.monotonic()
-        self._pause_s = _PAUSE_S
+        self._waits = 0
+        """Number of times that the request has waited for an available replica."""
         self._asked: set[KnownReplica] = set()
         self._failover = Failover()
         self._attempt: Attempt | None = None
         """The attempt whose answer the client gets."""
-        self._rest: Attempt | None = None
+        self._continuing: Attempt | None = None
         """The attempt on another replica that continues the answer after `_attempt` broke off."""
 
     @property
@@ -101,7 +103,7 @@ class Exchange:
     @property
     def is_finished(self) -> bool:
         """Whether the last token has arrived."""
-        last = self._rest or self._attempt
+        last = self._continuing or self._attempt
         return last is not None and last.transcript.is_finished
 
     def use(self) -> Use | None:
@@ -109,14 +111,16 @@ class Exchange:
         if (attempt := self._attempt) is None:
             return None
         prompt, answer = attempt.transcript.tokens()
-        if self._rest is not None:
-            if self._rest.transcript.has_usage:  # which covers the whole answer
-                prompt, answer = self._rest.transcript.tokens()
+        if self._continuing is not None:
+            if self._continuing.transcript.has_usage:  # which covers the whole answer
+                prompt, answer = self._continuing.transcript.tokens()
             else:
-                answer += self._rest.transcript.tokens()[1]
+                _, continued_tokens = self._continuing.transcript.tokens()
+                answer += continued_tokens
         if not (self._call.is_stream and attempt.transcript.has_text):
             return Use(prompt, answer)
-        return Use(prompt, answer, (attempt.first_sent_at or time.monotonic()) - self._begun_at)
+        first_text_at = attempt.first_sent_at or time.monotonic()
+        return Use(prompt, answer, first_text_s=first_text_at - self._begun_at)
 
     async def run(self, send: Send) -> Reply:
         """Send the request to one replica after another, until one answers.
@@ -134,7 +138,8 @@ class Exchange:
         failover = self._failover
         last: ReplicaFailed | None = None
         while failover.may_retry and (replica := await self._next_replica(last)):
-            attempt = self._attempt = self._new_attempt(replica)
+            attempt = self._new_attempt(replica)
+            self._attempt = attempt
             try:
                 reply = await self._run_attempt(attempt, send)
             except ReplicaFailed as failure:
@@ -149,7 +154,7 @@ class Exchange:
         assert last is not None
         if last.reply is not None:
             return last.reply
-        message = f"{failover.victims} replicas failed with this request: {last}"
+        message = f"{failover.engine_failures} replicas failed with this request: {last}"
         raise Problem(HTTPStatus.BAD_GATEWAY, message, "engine_failed")
 
     async def _run_attempt(self, attempt: Attempt, send: Send) -> Reply:
@@ -205,8 +210,10 @@ class Exchange:
                 message = f"{self._call.name!r} cannot answer now: {why}"
                 raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
             self._asked.clear()
-            await asyncio.sleep(self._pause_s)
-            self._pause_s = min(1.5 * self._pause_s, _PAUSE_S_MAX)
+            await asyncio.sleep(
+                backoff_s(self._waits, _BACKOFF_S_FIRST, _BACKOFF_S_MAX, factor=1.5)
+            )
+            self._waits += 1
             await self._admit()
         return replica
 
@@ -224,7 +231,7 @@ class Exchange:
             name=call.name,
             where=where,
             # The next canary would probably fail too, and then the request would be given up.
-            avoid_canary=self._failover.victims > 0,
+            avoid_canary=self._failover.engine_failures > 0,
         )
 
     def _new_attempt(self, replica: KnownReplica, rest: Continuation | None = None) -> Attempt:
@@ -238,7 +245,7 @@ class Exchange:
         That is the case if the client's API key was revoked, a timeout has expired, or the replica
         fails a health check.
         """
-        attempt = self._rest or self._attempt
+        attempt = self._continuing or self._attempt
         assert attempt is not None
         await self._admit()
         attempt.check_time()
@@ -256,7 +263,10 @@ class Exchange:
         if self._failover.state is not State.ASKING:
             return False
         successor = self._successor(attempt)
-        return successor is not None and successor[1].check is None
+        if successor is None:
+            return False
+        _, continuation = successor
+        return continuation.check is None
 
     def _successor(self, attempt: Attempt) -> tuple[KnownReplica, Continuation] | None:
         """Return a replica that can resume an interrupted answer, and the request to send to it.
@@ -288,11 +298,15 @@ class Exchange:
         successor = self._successor(broken)
         if successor is not None and await self._passes_template_check(*successor):
             replica, continuation = successor
-            self._rest = self._new_attempt(replica, continuation)
+            self._continuing = self._new_attempt(replica, continuation)
             with suppress(ReplicaFailed):
-                reply = await self._run_attempt(self._rest, send)
+                reply = await self._run_attempt(self._continuing, send)
                 if reply.status == HTTPStatus.OK and reply.is_stream:
-                    log.info("answer continued", replica=replica.name, after=continuation.said)
+                    log.info(
+                        "answer continued",
+                        replica=replica.name,
+                        after=continuation.prefilled_tokens,
+                    )
                     return reply
         message = f"the replica failed in the middle of its answer ({failure}): ask again"
         raise Problem(HTTPStatus.BAD_GATEWAY, message, "interrupted")
@@ -301,13 +315,13 @@ class Exchange:
         if (check := rest.check) is None:
             return True
         try:
-            plain = await self._ask_privately(replica, check.plain)
-            prefilled = await self._ask_privately(replica, check.prefilled)
+            plain = await self._ask_internally(replica, check.plain)
+            prefilled = await self._ask_internally(replica, check.prefilled)
         except ReplicaFailed:
             return False
         return check.passes(plain, prefilled)
 
-    async def _ask_privately(self, replica: KnownReplica, call: Call) -> Transcript:
+    async def _ask_internally(self, replica: KnownReplica, call: Call) -> Transcript:
         """Send a request of the gateway's own to a replica, and return the parsed answer.
 
         The client does not receive this answer, and its tokens do not count as the client's usage.

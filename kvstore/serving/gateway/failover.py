@@ -34,7 +34,7 @@ from kvstore.serving.gateway.replies import Failure
 if TYPE_CHECKING:
     from kvstore.serving.gateway.replicas import KnownReplica
 
-VICTIMS_MAX: Final = 2
+ENGINE_FAILURES_MAX: Final = 2
 """Number of engine failures after which a request is not retried: it might crash every engine."""
 
 
@@ -69,18 +69,18 @@ class Failover:
 
     Attributes:
         state: The state of the request.
-        victims: Number of attempts whose failure the request may have caused.
+        engine_failures: Number of attempts whose failure the request may have caused.
     """
 
     def __init__(self) -> None:
         self.state = State.ROUTING
-        self.victims = 0
+        self.engine_failures = 0
         self._suspects: dict[KnownReplica, Failure] = {}
 
     @property
     def may_retry(self) -> bool:
         """Whether the whole request may be sent to a replica, as a first try or a retry."""
-        return self.state is State.ROUTING and self.victims < VICTIMS_MAX
+        return self.state is State.ROUTING and self.engine_failures < ENGINE_FAILURES_MAX
 
     def on_attempt(self) -> None:
         """Record that the request is being sent to a replica."""
@@ -109,7 +109,7 @@ class Failover:
             replica.note_failure()
         else:
             self._suspects[replica] = kind
-            self.victims += 1
+            self.engine_failures += 1
 
     def assign_blame(self) -> None:
         """Take the replicas that failed out of rotation, unless the request may be at fault.

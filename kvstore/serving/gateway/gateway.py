@@ -115,7 +115,7 @@ class Gateway:
         status: int = HTTPStatus.INTERNAL_SERVER_ERROR
         reserved = 0
         try:
-            with self._place(caller, model):
+            with self._count_as_open(caller, model):
                 reserved = await self._usage.limiter.reserve(caller, call, self._metrics)
                 await self._check_model(model)
                 reply = await exchange.run(send)
@@ -161,7 +161,7 @@ class Gateway:
         self._metrics.note_request(model, caller, status, use)
 
     @contextmanager
-    def _place(self, caller: str, model: str) -> Iterator[None]:
+    def _count_as_open(self, caller: str, model: str) -> Iterator[None]:
         """Count a request against the limit on concurrent requests while the ``with`` block runs.
 
         Raises:
@@ -169,7 +169,8 @@ class Gateway:
         """
         owner = (caller, model)
         left = 2 * OPEN_MAX - self._open
-        if self._open >= OPEN_MAX and _RESERVE_SHARES * self._open_by_caller[owner] >= left:
+        has_used_its_share = _RESERVE_SHARES * self._open_by_caller[owner] >= left
+        if self._open >= OPEN_MAX and has_used_its_share:
             message = f"this gateway has {self._open:,} open requests: use more gateways"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, message, retry_after_s=5)
         self._open += 1

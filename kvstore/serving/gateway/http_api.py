@@ -60,15 +60,14 @@ class HttpApi:
 
     def app(self) -> web.Application:
         """Return the aiohttp application with all routes of the gateway."""
-        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._answer])
-        ask = partial(partial, self._ask)
-        app.router.add_post("/v1/chat/completions", ask(calls.CHAT))
-        app.router.add_post("/v1/completions", ask(calls.COMPLETIONS))
-        app.router.add_post("/v1/responses", ask(calls.RESPONSES))
-        app.router.add_post("/v1/messages", ask(calls.MESSAGES))
-        app.router.add_post("/v1/messages/count_tokens", ask(calls.COUNT_TOKENS))
-        app.router.add_post("/v1/embeddings", ask(calls.EMBEDDINGS))
-        app.router.add_post("/v1/rerank", ask(calls.RERANK))
+        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._middleware])
+        app.router.add_post("/v1/chat/completions", partial(self._forward, calls.CHAT))
+        app.router.add_post("/v1/completions", partial(self._forward, calls.COMPLETIONS))
+        app.router.add_post("/v1/responses", partial(self._forward, calls.RESPONSES))
+        app.router.add_post("/v1/messages", partial(self._forward, calls.MESSAGES))
+        app.router.add_post("/v1/messages/count_tokens", partial(self._forward, calls.COUNT_TOKENS))
+        app.router.add_post("/v1/embeddings", partial(self._forward, calls.EMBEDDINGS))
+        app.router.add_post("/v1/rerank", partial(self._forward, calls.RERANK))
         app.router.add_get("/v1/models", self._models)
         app.router.add_get("/v1/models/{name:.+}", self._model)
         app.router.add_get("/metrics", self._metrics)
@@ -78,7 +77,7 @@ class HttpApi:
         return app
 
     @web.middleware
-    async def _answer(self, request: web.Request, handler: Any) -> web.StreamResponse:
+    async def _middleware(self, request: web.Request, handler: Any) -> web.StreamResponse:
         """Run a request's handler as middleware, adding CORS and turning errors into responses.
 
         Errors get the format that API clients expect. The connection is closed after a request
@@ -118,10 +117,11 @@ class HttpApi:
             raise Problem(HTTPStatus.FORBIDDEN, why, "cross_site")
 
     async def _identify(self, request: web.Request) -> str:
-        key = request[_KEY] = await self._gateway.identify(request.headers)
+        key = await self._gateway.identify(request.headers)
+        request[_KEY] = key
         return key
 
-    async def _ask(self, endpoint: calls.Endpoint, request: web.Request) -> web.StreamResponse:
+    async def _forward(self, endpoint: calls.Endpoint, request: web.Request) -> web.StreamResponse:
         key = await self._identify(request)
         limits = self._gateway.limits
         body = await _read(request, limits.silence)
@@ -160,13 +160,13 @@ class HttpApi:
 
     async def _models(self, request: web.Request) -> web.Response:
         names = await self._gateway.models(await self._identify(request))
-        return _json({"object": "list", "data": [_about(name) for name in names]})
+        return _json({"object": "list", "data": [_model_object(name) for name in names]})
 
     async def _model(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         if name not in await self._gateway.models(await self._identify(request)):
             raise unknown_model(name)
-        return _json(_about(name))
+        return _json(_model_object(name))
 
     async def _metrics(self, request: web.Request) -> web.Response:
         text = await self._gateway.exposition(await self._identify(request))
@@ -235,7 +235,7 @@ def _paths(app: web.Application) -> list[str]:
     return [path for path in paths if path.startswith("/v1/")]
 
 
-def _about(model: str) -> dict[str, Any]:
+def _model_object(model: str) -> dict[str, Any]:
     return {"id": model, "object": "model", "created": 0, "owned_by": "ringkv"}
 
 

@@ -85,7 +85,7 @@ class Limiter:
         """The rate limit that failed last. Probes use it, because other slots may be healthy."""
         self._unwritten: Counter[str] = Counter()
         """Tokens of finished requests that are not in the store yet, by caller."""
-        self._under_way: Counter[str] = Counter()
+        self._reserved: Counter[str] = Counter()
         """Tokens that open requests are expected to use, by caller."""
 
     async def reserve(self, caller: str, call: Call, metrics: GatewayMetrics) -> int:
@@ -104,9 +104,9 @@ class Limiter:
             if limits.tokens is not None:
                 await self._check_tokens(caller, limits.tokens)
                 expected = call.expected_tokens()
-                self._under_way[caller] += expected
+                self._reserved[caller] += expected
             if limits.requests is not None:
-                allowance = await self._ask(f"model-requests:{caller}", limits.requests, 1)
+                allowance = await self._ask(f"model-requests:{caller}", limits.requests, amount=1)
                 if not allowance.allowed:
                     raise _over_limit(f"{limits.requests:,} requests a minute", allowance.wait)
         except BaseException:
@@ -119,7 +119,7 @@ class Limiter:
 
     def release(self, caller: str, expected: int) -> None:
         """Release the tokens that `reserve` has reserved for a request."""
-        self._under_way[caller] -= expected
+        self._reserved[caller] -= expected
 
     def note_tokens(self, caller: str, tokens: int) -> None:
         """Count the tokens of a finished request."""
@@ -145,7 +145,7 @@ class Limiter:
     async def _check_tokens(self, caller: str, limit: int) -> None:
         name = _tokens_name(caller)
         unwritten = self._unwritten[caller]  # they may be written while the store is asked
-        allowance = await self._ask(name, limit, 0)
+        allowance = await self._ask(name, limit, amount=0)
         what = f"{limit:,} tokens a minute"
         if not allowance.allowed:
             raise _over_limit(what, allowance.wait)
@@ -157,7 +157,7 @@ class Limiter:
         if self.state is StoreState.AVAILABLE:  # otherwise the allowance includes unwritten tokens
             left -= max(unwritten, self._unwritten[caller])
         own_left = self._quotas[name].own_allowance(limit, time.time()).left
-        if self._under_way[caller] >= min(left, own_left):
+        if self._reserved[caller] >= min(left, own_left):
             raise _over_limit(f"{what}, and its latest requests need the rest", _FLUSH_S)
 
     async def _ask(self, name: str, limit: int, amount: int) -> Allowance:
@@ -168,7 +168,8 @@ class Limiter:
         """
         quota = self._quotas[name]
         now = time.time()
-        if not (own := quota.own_allowance(limit, now)).allowed:
+        own = quota.own_allowance(limit, now)
+        if not own.allowed:
             return own
         answer = await self._ask_store(name, limit, amount)
         if answer is None:
@@ -243,7 +244,8 @@ class Limiter:
         self._failed_name = name
 
     def _limits(self, caller: str) -> Limits:
-        if not isinstance(own := self._records.get(limits_key(caller)), dict):
+        own = self._records.get(limits_key(caller))
+        if not isinstance(own, dict):
             return self._default
         return read(Limits, asdict(self._default) | own) or self._default
 

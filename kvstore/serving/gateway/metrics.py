@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, generate_la
 if TYPE_CHECKING:
     from kvstore.serving.gateway.usage import Use
 
-_SECONDS: Final = (0.05, 0.1, 0.25, 0.5, 1, 2, 5, 10, 20, 60, 120)
+_BUCKETS_S: Final = (0.05, 0.1, 0.25, 0.5, 1, 2, 5, 10, 20, 60, 120)
 
 REVISIONS_MAX: Final = 8
 """Limit on the revisions per model that have time series. The least recently used is dropped."""
@@ -38,7 +38,8 @@ class GatewayMetrics:
     """
 
     def __init__(self) -> None:
-        self._registry = registry = CollectorRegistry()
+        registry = CollectorRegistry()
+        self._registry = registry
         requests = Counter(
             "kvstore_models_requests",
             "Requests, by their HTTP status: 502 if a stream broke, 499 if the client left.",
@@ -56,7 +57,7 @@ class GatewayMetrics:
             "Time to the first token of a streamed answer.",
             ["model"],
             registry=registry,
-            buckets=_SECONDS,
+            buckets=_BUCKETS_S,
         )
         self._failures = Counter(
             "kvstore_models_replica_failures",
@@ -77,7 +78,7 @@ class GatewayMetrics:
             "Time from the start of an attempt to the first token of its streamed answer.",
             ["model", "revision"],
             registry=registry,
-            buckets=_SECONDS,
+            buckets=_BUCKETS_S,
         )
         self._without_store = Counter(
             "kvstore_models_limits_without_store",

@@ -5,7 +5,7 @@ is consistent hashing with bounded loads (`kvstore.hash_ring`). All gateways mak
 without communicating (`conversations`). Each gateway counts only its own requests as load. That is
 enough: if no single gateway overloads a replica, all gateways together do not either.
 
-A replica that has failed *rests*: it is out of rotation for a while, unless no other one is left.
+A replica that has failed is *ejected*: out of rotation for a while, unless no other one is left.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import time
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.backoff import backoff_s
 from kvstore.hash_ring import HashRing
 from kvstore.log import get_logger
 from kvstore.models.aio.trials import CANARY
-from kvstore.serving.gateway.conversations import CALLS_FREE, Conversation, Conversations
+from kvstore.serving.gateway.conversations import BATCHED_CALLS_MAX, Conversation, Conversations
 from kvstore.serving.records import EXTERNAL, PREFIX, ReplicaRecord, read
 
 if TYPE_CHECKING:
@@ -25,11 +26,11 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-_RETURN_S: Final = 600.0
+_STAYS_LISTED_S: Final = 600.0
 """Seconds that a model with external engines stays listed after its last replica has ended."""
 
-_REST_S: Final = 0.5
-_REST_S_MAX: Final = 300.0
+_EJECTION_S_FIRST: Final = 0.5
+_EJECTION_S_MAX: Final = 300.0
 """Initial and maximum seconds that a failed replica is out of rotation.
 
 The time doubles with each consecutive failure.
@@ -52,22 +53,23 @@ class KnownReplica:
         self.name = name
         self.record = record
         self.calls = 0
-        self.seen_at = self.answered_at = 0.0
+        self.seen_at = 0.0
+        self.answered_at = 0.0
         self._failures = 0
         self._interruptions = 0
-        self._rests_until = 0.0
+        self._ejected_until = 0.0
 
     @property
-    def rests(self) -> bool:
+    def is_ejected(self) -> bool:
         """Whether the replica is out of rotation after a failure."""
-        return time.monotonic() < self._rests_until
+        return time.monotonic() < self._ejected_until
 
     def note_failure(self) -> None:
         """Take the replica out of rotation. Requests that fail together count as one failure."""
-        if self.rests:
+        if self.is_ejected:
             return
-        pause_s = min(_REST_S * 2.0 ** min(self._failures, 10), _REST_S_MAX)
-        self._rests_until = time.monotonic() + pause_s
+        pause_s = backoff_s(self._failures, _EJECTION_S_FIRST, _EJECTION_S_MAX)
+        self._ejected_until = time.monotonic() + pause_s
         self._failures += 1
 
     def note_interruption(self) -> None:
@@ -80,7 +82,7 @@ class KnownReplica:
         """Put the replica back into rotation, and forget its failures."""
         self._failures = 0
         self._interruptions = 0
-        self._rests_until = 0.0
+        self._ejected_until = 0.0
 
 
 class Replicas:
@@ -95,8 +97,8 @@ class Replicas:
         self.require_tls: Final = require_tls
         self._has_tls = has_tls
         self._by_model: dict[str, dict[str, KnownReplica]] = {}
-        self._shares: dict[str, Any] = {}
-        self._expected: dict[str, float] = {}
+        self._canary_shares: dict[str, Any] = {}
+        self._listed_until: dict[str, float] = {}
         """Until when each model stays listed after a replica with an external engine has ended."""
         self._names: dict[str, set[str]] = {}
         """The additional names of each model. They are kept while its replicas are down."""
@@ -109,7 +111,7 @@ class Replicas:
         kind, _, rest = key.removeprefix(PREFIX).partition(":")
         model, _, name = rest.partition(":")
         if kind == "canary":
-            self._shares[model] = value
+            self._canary_shares[model] = value
         if kind != "replica":
             return
         record = read(ReplicaRecord, value)
@@ -117,7 +119,7 @@ class Replicas:
         if record is None or (record.wanted == 0 and not record.revision):
             gone = known.pop(name, None)
             if gone is not None and gone.record.wanted == EXTERNAL:
-                self._expected[model] = time.monotonic() + _RETURN_S
+                self._listed_until[model] = time.monotonic() + _STAYS_LISTED_S
         elif name in known and known[name].record.secret == record.secret:
             if not known[name].record.revision:  # it has a new engine
                 known[name].note_success()
@@ -148,7 +150,9 @@ class Replicas:
 
     def exists(self, model: str) -> bool:
         """Return whether some replica serves a model, or is about to."""
-        return bool(self._by_model.get(model)) or time.monotonic() < self._expected.get(model, 0)
+        return bool(self._by_model.get(model)) or time.monotonic() < self._listed_until.get(
+            model, 0
+        )
 
     def names(self, model: str) -> list[str]:
         """List the additional names that requests may use for a model, such as LoRA adapters."""
@@ -198,32 +202,33 @@ class Replicas:
             where: A filter for the replicas.
             avoid_canary: Choose a canary only if no replica serves the current revision.
         """
-        able = [
+        eligible = [
             replica
             for replica in self._by_model.get(model, {}).values()
             if self._takes_requests(replica.record, name)
             and (where is None or where(replica.record))
         ]
-        current = [replica for replica in able if not replica.record.alias]
-        canaries = [replica for replica in able if replica.record.alias == CANARY]
+        current = [replica for replica in eligible if not replica.record.alias]
+        canaries = [replica for replica in eligible if replica.record.alias == CANARY]
         keys = self._conversations.keys(conversation, lambda key: _calls(current, key))
-        share = self._shares.get(model) or 0.0
+        share = self._canary_shares.get(model) or 0.0
         group = current
         if canaries and share > 0 and _fraction(keys.revision) < share:
-            has_canary = any(not (replica.rests or replica in but) for replica in canaries)
+            has_canary = any(not (replica.is_ejected or replica in but) for replica in canaries)
             if (has_canary and not avoid_canary) or not current:
                 group = canaries
         left = {replica.name: replica for replica in group if replica not in but}
         if len(left) <= 1:
             return next(iter(left.values()), None)
-        loads = {replica.name: replica.calls for replica in left.values() if not replica.rests}
-        return left[HashRing(loads or left).node(keys.replica, loads, free=CALLS_FREE)]
+        loads = {replica.name: replica.calls for replica in left.values() if not replica.is_ejected}
+        return left[HashRing(loads or left).node(keys.replica, loads, free=BATCHED_CALLS_MAX)]
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
     """Return the number of open requests at the replica that a key hashes to."""
     calls = {replica.name: replica.calls for replica in replicas}
-    if len(loads := set(calls.values())) <= 1:  # no need to hash
+    loads = set(calls.values())
+    if len(loads) <= 1:  # no need to hash
         return max(loads, default=0)
     return calls[HashRing(calls).node(key)]
 

@@ -40,13 +40,13 @@ if TYPE_CHECKING:
     Send = Callable[[Mapping[str, str], bytes], Awaitable[object]]
     """Sends events to the client, and the headers before the first ones."""
 
-_NOT_ASKED: Final = (401, 429, 503, 504)
+_UNAVAILABLE_STATUSES: Final = (401, 429, 503, 504)
 """HTTP statuses which mean that a replica is unavailable, through no fault of the request.
 
 The replica has no engine, is overloaded, or has a wrong API key for its engine.
 """
 
-_END_S: Final = 0.2
+_DRAIN_TIMEOUT_S: Final = 0.2
 """Time to wait for the end of a response after its last event, so that the connection is reused."""
 
 _FORWARDED: Final = (Phase.STREAMING, Phase.FINISHED)
@@ -155,7 +155,7 @@ class Attempt:
         self._http = http
         self._call = call
         self._limits = limits
-        self._moved_at = self.begun_at
+        self._active_at = self.begun_at
         """When bytes last arrived from the replica, or were accepted by the client."""
         self._text_at = self.begun_at
         """When text last arrived."""
@@ -198,8 +198,8 @@ class Attempt:
                     raise ReplicaFailed("it no longer serves this revision", Failure.UNAVAILABLE)
                 kind = response.headers.get("Content-Type", "")
                 if response.status == HTTPStatus.OK and kind.startswith("text/event-stream"):
-                    return await self._pass_stream(response.content, send)
-                return self._whole(response.status, await response.read())
+                    return await self._forward_stream(response.content, send)
+                return self._unstreamed_reply(response.status, await response.read())
         except aiohttp.ClientError as error:
             if response is None:
                 raise ReplicaFailed(str(error), Failure.UNAVAILABLE) from error
@@ -219,15 +219,16 @@ class Attempt:
         now = time.monotonic()
         limits = self._limits
         if self._is_sending:
-            if now - self._moved_at > limits.silence:
+            if now - self._active_at > limits.silence:
                 raise ClientLeft
             return
-        usual = limits.silence if self.transcript.has_text else limits.first_text
-        longest = max(usual, limits.whole) if self._call.is_stream else limits.whole
-        if self._call.is_stream and now - max(self._moved_at, self.replica.answered_at) > usual:
-            raise ReplicaFailed(f"the model was silent for {usual:g} s", Failure.TIMEOUT)
-        if now - self._text_at > longest:
-            raise ReplicaFailed(f"no text within {longest:g} s", Failure.TIMEOUT)
+        silence_s = limits.silence if self.transcript.has_text else limits.first_text
+        no_text_s = max(silence_s, limits.whole) if self._call.is_stream else limits.whole
+        heard_at = max(self._active_at, self.replica.answered_at)
+        if self._call.is_stream and now - heard_at > silence_s:
+            raise ReplicaFailed(f"the model was silent for {silence_s:g} s", Failure.TIMEOUT)
+        if now - self._text_at > no_text_s:
+            raise ReplicaFailed(f"no text within {no_text_s:g} s", Failure.TIMEOUT)
 
     def is_quiet(self) -> bool:
         """Return whether the replica has been silent for long enough to need a health check."""
@@ -238,7 +239,7 @@ class Attempt:
         return self._is_silent_since(self._engine_checked_at)
 
     def _is_silent_since(self, checked_at: float) -> bool:
-        heard_at = max(self._moved_at, self.replica.answered_at, checked_at)
+        heard_at = max(self._active_at, self.replica.answered_at, checked_at)
         return not self._is_sending and time.monotonic() - heard_at >= self._limits.health_check
 
     async def check_health(self) -> None:
@@ -252,12 +253,12 @@ class Attempt:
         limit = aiohttp.ClientTimeout(total=self._limits.health_check)
         try:
             async with self._http.head(self.replica.record.url, timeout=limit):
-                is_there = True
+                is_alive = True
         except aiohttp.ClientConnectorError as error:
-            is_there = isinstance(error.os_error, ConnectionError)
+            is_alive = isinstance(error.os_error, ConnectionError)
         except (TimeoutError, aiohttp.ClientError) as error:
-            is_there = not isinstance(error, TimeoutError)
-        if is_there:
+            is_alive = not isinstance(error, TimeoutError)
+        if is_alive:
             self.replica.seen_at = time.monotonic()
         elif self.is_quiet():
             raise ReplicaFailed("it gives no sign of life", Failure.UNAVAILABLE)
@@ -288,7 +289,7 @@ class Attempt:
             raise ReplicaFailed("its engine has stopped", Failure.UNAVAILABLE)
         self._engine_checked_at = time.monotonic()
 
-    async def _pass_stream(self, content: aiohttp.StreamReader, send: Send) -> Reply:
+    async def _forward_stream(self, content: aiohttp.StreamReader, send: Send) -> Reply:
         """Forward the inference engine's server-sent events to the client as they arrive.
 
         The events that end the stream are returned instead of sent, so that the caller can record
@@ -300,27 +301,27 @@ class Attempt:
         unsent = b""
         is_over = False
         while not is_over and (piece := await content.readany()):
-            self._moved_at = time.monotonic()
+            self._active_at = time.monotonic()
             before = transcript.progress
             unsent += transcript.read(piece)
             is_open = transcript.phase in _FORWARDED
             if is_open and unsent:
-                replica.answered_at = self._moved_at
-                self.first_sent_at = self.first_sent_at or self._moved_at
+                replica.answered_at = self._active_at
+                self.first_sent_at = self.first_sent_at or self._active_at
                 self._is_sending = True
                 try:
                     await send(headers, unsent)
                 except ConnectionError as error:
                     raise ClientLeft from error
                 self._is_sending = False
-                self._moved_at = time.monotonic()
+                self._active_at = time.monotonic()
                 unsent = b""
             is_over = transcript.error is not None or (not is_open and transcript.is_done)
             if transcript.progress != before:
-                self._text_at = self._moved_at
+                self._text_at = self._active_at
         if transcript.is_done and not content.at_eof():
             with suppress(TimeoutError, aiohttp.ClientError):
-                async with asyncio.timeout(_END_S):
+                async with asyncio.timeout(_DRAIN_TIMEOUT_S):
                     unsent += transcript.read(await content.read())
         last = transcript.read_end()
         if (failure := transcript.error) is not None:
@@ -333,7 +334,7 @@ class Attempt:
             raise ReplicaFailed("its answer has no end", Failure.BROKEN)
         return Reply(HTTPStatus.OK, headers, unsent + last)
 
-    def _whole(self, status: int, body: bytes) -> Reply:
+    def _unstreamed_reply(self, status: int, body: bytes) -> Reply:
         if status >= HTTPStatus.MULTIPLE_CHOICES:
             return self._refusal(status, body)
         passed = self.transcript.read_whole(body)
@@ -353,7 +354,7 @@ class Attempt:
         text = body[:2_000].decode(errors="replace")
         # A 403 without a revision comes from the replica itself, whose secret has changed.
         has_other_secret = status == HTTPStatus.FORBIDDEN and not self.revision
-        if has_other_secret or status in _NOT_ASKED:
+        if has_other_secret or status in _UNAVAILABLE_STATUSES:
             raise ReplicaFailed(text, Failure.UNAVAILABLE)
         if status == HTTPStatus.BAD_GATEWAY:
             raise ReplicaFailed(text, Failure.BROKEN)

@@ -65,7 +65,7 @@ async def run_gateway(
         upstream = Upstream(http, replicas, times, wait_s)
         gateway = Gateway(db, upstream, callers, usage, private_metrics=private_metrics)
         app = HttpApi(gateway, origins, has_keys=not callers.is_open).app()
-        await _reach(db)
+        await _wait_for_store(db)
         async with (
             known,
             background(usage.run()),
@@ -82,7 +82,7 @@ async def run_gateway(
                 log.info("gateway ends", url=url)
 
 
-async def _reach(db: kvstore.AsyncClient) -> None:
+async def _wait_for_store(db: kvstore.AsyncClient) -> None:
     """Wait until the store is reachable.
 
     After a power failure, the gateway and the store's nodes start at the same time.

@@ -27,8 +27,6 @@ log = get_logger(__name__)
 
 _DAY_S: Final = 86_400
 
-KEPT_S: Final = USAGE_KEPT_S
-"""Time to live of the counters of a day."""
 
 _FLUSH_S: Final = 1.0
 
@@ -77,9 +75,9 @@ class Usage:
     async def run(self) -> None:
         """Flush the usage counters to the store every second, and once more when cancelled."""
         async with background(self.limiter.run()):
-            await self._keep_flushing()
+            await self._flush_periodically()
 
-    async def _keep_flushing(self) -> None:
+    async def _flush_periodically(self) -> None:
         problem = ""
         try:
             while True:
@@ -95,7 +93,7 @@ class Usage:
             with suppress(KVError):
                 await self._flush()
 
-    def _sum_up(self) -> None:
+    def _aggregate(self) -> None:
         """Aggregate the finished requests into pending counter increments.
 
         Doing this in batches is cheaper than doing it for each request.
@@ -116,13 +114,13 @@ class Usage:
 
     async def _flush(self) -> None:
         """Write the pending counter increments to the store, keeping failed ones for a retry."""
-        self._sum_up()
+        self._aggregate()
         for key, count in list(self._counts.items()):
             del self._counts[key]
             if not count:
                 continue
             try:
-                await self._db.incr(key, count, ttl=KEPT_S)
+                await self._db.incr(key, count, ttl=USAGE_KEPT_S)
             except OutcomeUnknown as error:
                 self._unsettled[error.operation_id] = key, count
             except BaseException:
@@ -130,5 +128,5 @@ class Usage:
                 raise
         for operation_id, (key, count) in list(self._unsettled.items()):
             with suppress(BadRequest, OutcomeUnknown):  # give up, rather than count twice
-                await self._db.incr(key, count, ttl=KEPT_S, operation_id=operation_id)
+                await self._db.incr(key, count, ttl=USAGE_KEPT_S, operation_id=operation_id)
             del self._unsettled[operation_id]

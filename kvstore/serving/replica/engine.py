@@ -22,7 +22,14 @@ from kvstore.errors import BadRequest
 from kvstore.log import get_logger
 from kvstore.models import HeldCopy
 from kvstore.models.checks import CHECKS_FILE, parse_checks
-from kvstore.serving.replica.engine_api import BUSY, PROBES, UNREACHABLE, WRITING, Answer, EngineApi
+from kvstore.serving.replica.engine_api import (
+    BUSY,
+    GENERATING,
+    PROBES,
+    UNREACHABLE,
+    Answer,
+    EngineApi,
+)
 from kvstore.serving.replica.engine_process import EngineProcess
 
 if TYPE_CHECKING:
@@ -38,13 +45,13 @@ FAILED_PROBES_MAX: Final = 3
 
 NAMES_MAX: Final = 1_000
 
-_LOADING_S: Final = 0.1
+_LOADING_POLL_S: Final = 0.1
 """The polling interval while an engine loads its model."""
 
 _PROBE_S: Final = 1.0
 """The interval between probes."""
 
-_NAMES_S: Final = 10.0
+_NAMES_POLL_S: Final = 10.0
 """The polling interval for an engine's model names: adapters can be loaded while it runs."""
 
 
@@ -112,12 +119,14 @@ class Engine:
         self._model = model
         self._folder = folder
         self._copy: HeldCopy | None = None
-        self._process = folder and EngineProcess(
-            settings.command, folder, passes_token=settings.passes_token
-        )
-        self.api = EngineApi(
-            http, self._process.url if self._process else settings.url, settings.key
-        )
+        self._process: EngineProcess | None = None
+        url = settings.url
+        if folder is not None:
+            self._process = EngineProcess(
+                settings.command, folder, passes_token=settings.passes_token
+            )
+            url = self._process.url
+        self.api = EngineApi(http, url, settings.key)
         self._probe = ""
         self._open_requests: list[Callable[[], object]] = []
         """For each open request, a function that aborts it."""
@@ -129,7 +138,7 @@ class Engine:
     @property
     def writes(self) -> bool:
         """Whether the model generates text, as opposed to embeddings or rankings."""
-        return self._probe in WRITING
+        return self._probe in GENERATING
 
     @contextmanager
     def answering(self, abort: Callable[[], object] = lambda: None) -> Iterator[None]:
@@ -150,18 +159,20 @@ class Engine:
         """Probe the engine soon, because a request has failed."""
         self._is_suspect.set()
 
-    async def start(self, *, must_write: bool = False) -> None:
+    async def start(self, *, must_generate: bool = False) -> None:
         """Start the engine, and return when it has passed a probe and the revision's checks.
 
         Args:
-            must_write: Reject a model that only embeds or ranks.
+            must_generate: Reject a model that only embeds or ranks.
 
         Raises:
             EngineFailed: the engine exited, timed out or gave a wrong answer. It has been stopped.
         """
         if self._process:
             await self._process.start()
-        trial = asyncio.create_task(self._try_out(WRITING if must_write else tuple(PROBES)))
+        trial = asyncio.create_task(
+            self._test_at_start(GENERATING if must_generate else tuple(PROBES))
+        )
         ended = asyncio.create_task(self._ended())
         try:
             self._copy = HeldCopy(self._folder) if self._folder else None
@@ -174,10 +185,12 @@ class Engine:
                 # These calls have their own timeouts, and the engine can serve if they fail.
                 if self._probe == "chat/completions":
                     self.continues = await self.api.continues(self.name)
-                await self._learn_names()
+                await self._refresh_names()
             if self._process and ended.done():
-                said = await self._process.last_line()
-                raise EngineFailed(f"{ended.result()} ({said})" if said else ended.result())
+                last_line = await self._process.last_line()
+                raise EngineFailed(
+                    f"{ended.result()} ({last_line})" if last_line else ended.result()
+                )
             self.seen_at = time.monotonic()
         except BaseException:
             stopping = asyncio.create_task(self.stop(0))
@@ -200,9 +213,9 @@ class Engine:
 
         async def follow_names() -> None:
             while True:
-                await asyncio.sleep(_NAMES_S)
+                await asyncio.sleep(_NAMES_POLL_S)
                 before = self.names
-                await self._learn_names()
+                await self._refresh_names()
                 if self.names != before:
                     on_change()
 
@@ -225,7 +238,9 @@ class Engine:
 
     async def _ended(self) -> str:
         """Wait until the engine's process exits. For an external engine, wait for ever."""
-        return await (self._process.ended() if self._process else asyncio.Future[str]())
+        if self._process is None:
+            return await asyncio.Future[str]()
+        return await self._process.ended()
 
     async def _stopped_answering(self) -> str:
         """Run health checks until the engine fails them, and return a description of the fault."""
@@ -239,7 +254,7 @@ class Engine:
             answer = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(silence_s):
-                    answer = await self._probe_until_free()
+                    answer = await self._probe_until_not_busy()
             if answer is not None and answer.status == 200:
                 self.seen_at = time.monotonic()
             await asyncio.sleep(min(_PROBE_S, silence_s))
@@ -271,16 +286,16 @@ class Engine:
                 async with asyncio.timeout(left_s):
                     await self._is_suspect.wait()
 
-    async def _probe_until_free(self) -> Answer:
+    async def _probe_until_not_busy(self) -> Answer:
         while True:
             answer = await self.api.ask(self._probe, PROBES[self._probe], self.name)
             if answer.status not in BUSY:
                 return answer
             await asyncio.sleep(_PROBE_S)
 
-    async def _try_out(self, probes: Sequence[str]) -> None:
+    async def _test_at_start(self, probes: Sequence[str]) -> None:
         while not await self._find_probe(probes):  # noqa: ASYNC110 - an engine can only be polled
-            await asyncio.sleep(_LOADING_S)
+            await asyncio.sleep(_LOADING_POLL_S)
         if self._folder is not None:
             await self._check(self._folder)
 
@@ -331,10 +346,10 @@ class Engine:
                 raise EngineFailed(f"the engine refused a prompt of the revision: {answer}")
             if expected not in answer.text:
                 asked = body.get("messages", body.get("prompt"))
-                said = f"the answer to {asked!r:.300} is {answer.text!r:.300}"
-                raise EngineFailed(f"{said}, without {expected!r:.300}")
+                mismatch = f"the answer to {asked!r:.300} is {answer.text!r:.300}"
+                raise EngineFailed(f"{mismatch}, without {expected!r:.300}")
 
-    async def _learn_names(self) -> None:
+    async def _refresh_names(self) -> None:
         listed = await self.api.names()
         if listed is None:
             return

@@ -30,7 +30,7 @@ PROBES: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 """The cheapest request for each kind of model. An engine that answers one of them is healthy."""
 
-WRITING: Final = ("chat/completions", "completions")
+GENERATING: Final = ("chat/completions", "completions")
 """The endpoints in `PROBES` that generate text."""
 
 _LIST_TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
@@ -165,4 +165,6 @@ class EngineApi:
         with suppress(aiohttp.ClientError, TimeoutError):
             async with self.post(CHAT.path, body, timeout=_CONTINUE_TIMEOUT) as response:
                 transcript.read(await response.read())
-        return [] if transcript.error else transcript.texts or []
+        if transcript.error:
+            return []
+        return transcript.texts or []

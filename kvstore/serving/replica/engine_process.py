@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 HOST: Final = "127.0.0.1"
 
-_END_S: Final = 10.0
+_EXIT_TIMEOUT_S: Final = 10.0
 """Seconds that an engine gets to exit after SIGTERM, before it is killed."""
 
 _TAIL_BYTES: Final = 1_000
@@ -48,18 +48,21 @@ class EngineProcess:
             part.replace("{model}", str(folder)).replace("{port}", str(port)) for part in command
         ]
         self._environment = dict(os.environ) if passes_token else without_credentials(os.environ)
-        if (program := Path(command[0])).is_absolute():  # vLLM needs ninja from the same folder
+        program = Path(command[0])
+        if program.is_absolute():  # vLLM needs ninja from the same folder
             self._environment["PATH"] = os.pathsep.join([*os.get_exec_path(), str(program.parent)])
         self._tail = b""
         self._process: asyncio.subprocess.Process
-        self._copying: threading.Thread
+        self._stderr_thread: threading.Thread
 
     async def start(self) -> None:
         """Start the engine as a child of `kvstore.serving.engine_guard`."""
         guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
         errors, engine_stderr = os.pipe()
-        self._copying = threading.Thread(target=self._copy_errors, args=(errors,), daemon=True)
-        self._copying.start()
+        self._stderr_thread = threading.Thread(
+            target=self._copy_stderr, args=(errors,), daemon=True
+        )
+        self._stderr_thread.start()
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *guard,
@@ -72,7 +75,7 @@ class EngineProcess:
         finally:
             os.close(engine_stderr)
 
-    def _copy_errors(self, errors: int) -> None:
+    def _copy_stderr(self, errors: int) -> None:
         """Copy the engine's stderr to ours, and keep the last bytes for error messages."""
         with open(errors, "rb", buffering=0) as file:
             while piece := file.read(65_536):
@@ -88,7 +91,7 @@ class EngineProcess:
 
     async def last_line(self) -> str:
         """Return the last line of the engine's stderr. Call this after it has exited."""
-        await asyncio.to_thread(self._copying.join, 1.0)
+        await asyncio.to_thread(self._stderr_thread.join, 1.0)
         line = self._tail.decode(errors="replace").strip().rpartition("\n")[2]
         return "".join(filter(str.isprintable, line))[-300:]
 
@@ -109,7 +112,7 @@ class EngineProcess:
 
     async def _wait(self) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(_END_S):
+            async with asyncio.timeout(_EXIT_TIMEOUT_S):
                 await self._process.wait()
 
 

@@ -54,7 +54,7 @@ def replica_app(replica: Replica) -> web.Application:
         elif name not in engine.names:
             raise web.HTTPServiceUnavailable(text=f"this engine has no model {name!r:.200}")
         with engine.answering(abort=partial(_disconnect, request)):
-            return await _pass_on(request, msgspec.json.encode({**fields, "model": name}), engine)
+            return await _forward(request, msgspec.json.encode({**fields, "model": name}), engine)
 
     app = web.Application(client_max_size=BODY_BYTES_MAX + _ADDED_BYTES_MAX)
     app.router.add_post("/v1/{path:[a-z_/]+}", answer)  # it becomes part of the engine's URL
@@ -67,7 +67,7 @@ def _disconnect(request: web.Request) -> None:
         request.transport.close()
 
 
-async def _pass_on(request: web.Request, body: bytes, engine: Engine) -> web.StreamResponse:
+async def _forward(request: web.Request, body: bytes, engine: Engine) -> web.StreamResponse:
     """Forward a request to the engine, and stream the response back."""
     asked = {name: request.headers[name] for name in REQUEST_HEADERS if name in request.headers}
     try:

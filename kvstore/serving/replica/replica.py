@@ -361,9 +361,9 @@ class Replica:
         if self._machine.needs_lock:
             self._stop_engine()
         await self._until_old_engines_ended()
-        must_write = self._last_engine is not None and self._last_engine.writes
+        must_generate = self._last_engine is not None and self._last_engine.writes
         engine = Engine(self._settings, self._http, self.model, number, folder)
-        await engine.start(must_write=must_write and folder is not None)
+        await engine.start(must_generate=must_generate and folder is not None)
 
         self._retire_engine()
         self.engine = engine

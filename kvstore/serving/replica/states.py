@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
+from kvstore.backoff import backoff_s
 from kvstore.models.aio.trials import CANARY
 from kvstore.serving.records import EXTERNAL
 
@@ -352,7 +353,7 @@ class StateMachine:
         count = before.count + 1 if before else 1
         retry_s = self.pause_s
         if self.room == 1:
-            retry_s = _backoff_s(count, DISRUPTIVE_RETRY_S, DISRUPTIVE_RETRY_S_MAX)
+            retry_s = backoff_s(count - 1, DISRUPTIVE_RETRY_S, DISRUPTIVE_RETRY_S_MAX)
         had_cost_an_engine = before is not None and before.has_cost_an_engine
         self.start_failure = StartFailure(
             error=error,
@@ -450,8 +451,4 @@ class StateMachine:
         if is_reported:
             self.failures += 1
         if not self.is_external:  # asking an external engine again costs nothing
-            self.pause_s = _backoff_s(self._failures_in_a_row, PAUSE_S, PAUSE_S_MAX)
-
-
-def _backoff_s(failures: int, first_s: float, max_s: float) -> float:
-    return min(first_s * 2.0 ** min(failures - 1, 32), max_s)
+            self.pause_s = backoff_s(self._failures_in_a_row - 1, PAUSE_S, PAUSE_S_MAX)

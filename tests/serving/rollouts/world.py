@@ -239,7 +239,7 @@ class Engine:
         self.folder = folder
         self.failure = ""
 
-    async def start(self, must_write):
+    async def start(self, must_generate):
         machine = self.machine
         self.copy = HeldCopy(self.folder)
         machine.engines.append(self)
