@@ -8,8 +8,7 @@
 ``Scan`` and watches              see the keys under the prefixes for reading
 ================================  ==========================================
 
-A permission for the prefix of one model's parts also covers the lists and leases of that model's
-revisions, whose keys have a digest in place of the name (`kvstore.model_keys`).
+Some keys of the model registry cannot be told apart by prefix. `model_access` has their rules.
 
 A caller who may write a key can learn whether it exists, through a conditional write. A key outside
 the prefixes is refused with the same message whether it exists or not, before anything is read.
@@ -18,14 +17,12 @@ the prefixes is refused with the same message whether it exists or not, before a
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec import DecodeError
 from msgspec.structs import replace
 
-from kvstore import model_keys
 from kvstore.cluster.large_values import (
     PARTS,
     RESERVATIONS,
@@ -49,6 +46,7 @@ from kvstore.cluster.operations import (
     forbidden,
 )
 from kvstore.cluster.replication.transaction_records import is_transaction_key
+from kvstore.security import model_access
 from kvstore.security.tokens import Token
 from kvstore.wire.protocol import Request, Response
 
@@ -58,8 +56,6 @@ if TYPE_CHECKING:
     from kvstore.cluster.operations import Operation, Result
 
 _NO_FAULTS: Final[Mapping[int, Failed]] = {}
-_MODEL_PARTS: Final = model_keys.PARTS.encode()
-_MODEL_LEASES: Final = model_keys.LEASES.encode()
 
 
 class Access(msgspec.Struct, frozen=True):
@@ -83,7 +79,7 @@ class Access(msgspec.Struct, frozen=True):
     def may_read(self, keys: Sequence[bytes]) -> bool:
         """Return whether the caller may get all these keys, which must not be internal keys."""
         return b"" in self.read or all(
-            key.startswith(self.read) or _is_of_model(self.read, key) for key in keys
+            key.startswith(self.read) or model_access.covers(self.read, key) for key in keys
         )
 
 
@@ -142,51 +138,13 @@ def refusal(access: Access, op: Operation | Check) -> Failed | None:
 
 
 def _may_read(access: Access, key: bytes) -> bool:
-    return key.startswith(access.read) or _is_of_model(access.read, key)
+    return key.startswith(access.read) or model_access.covers(access.read, key)
 
 
 def _may_write(access: Access, key: bytes) -> bool:
-    """Whether a caller may write a key.
-
-    Normally the key must be under one of the caller's write prefixes. Two kinds of keys in the
-    model registry are exceptions, if the caller's token is limited to specific models:
-
-    - File lists (the manifests of revisions). The token may have write access to all file lists,
-      which it needs for revisions made by earlier releases. Even so, it may not change a file list
-      that is known to belong to another model.
-    - Leases. Write access to all leases applies only to the models that the token may download.
-    """
-    if (owner := model_keys.owner_of_key(key)) is not None:
-        owners, has_more = _models_of(access.write)
-        if owner in owners:
-            return True
-        readable, reads_more = _models_of(access.read)
-        is_download = key.startswith(_MODEL_LEASES) and (reads_more or owner in readable)
-        if owners and not has_more and not is_download:
-            return False
+    if key.startswith(model_access.KEY_PREFIXES):
+        return model_access.may_write(access.read, access.write, key)
     return key.startswith(access.write)
-
-
-def _is_of_model(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Whether `key` is a file list or lease of a model that one of the prefixes grants access to.
-
-    A prefix grants access to a model if it is the key prefix of that model's file parts.
-    """
-    owner = model_keys.owner_of_key(key)
-    return owner is not None and owner in _models_of(prefixes)[0]
-
-
-@lru_cache(maxsize=1_024)
-def _models_of(prefixes: tuple[bytes, ...]) -> tuple[frozenset[str], bool]:
-    """Find the models that a caller's key prefixes grant access to.
-
-    Each model's files are stored in parts, under a key prefix of that model. Return the hashed
-    names of the models whose prefix is in `prefixes`, and whether `prefixes` also has a broader
-    prefix that can match other models.
-    """
-    names = [each.removeprefix(_MODEL_PARTS) for each in prefixes if each.startswith(_MODEL_PARTS)]
-    owners = frozenset(model_keys.owner_of_name(name[:-1]) for name in names if name.endswith(b":"))
-    return owners, _MODEL_PARTS.startswith(prefixes) or any(b":" not in name for name in names)
 
 
 def _refusal_of_internal_key(access: Access, op: Operation | Check) -> Failed | None:
@@ -327,7 +285,7 @@ def _join_pages(pages: list[Result], limit: int) -> Result:
 
 def _outside_prefixes(access: Access, what: str, key: bytes) -> Failed:
     allowed = access.read if what == "read" else access.write
-    if key.startswith(allowed):
+    if key.startswith(allowed):  # so `model_access` has refused it
         return forbidden(f"{access.name!r} may not {what} the lists of another model")
     under = ", ".join(repr(prefix.decode("utf-8", "replace")) for prefix in allowed[:5])
     possible = f"keys under {under}" if under else "no keys"
