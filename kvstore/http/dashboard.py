@@ -49,7 +49,7 @@ HISTORY_OVERLAP_S: Final = 15
 
 @cache
 def _pages() -> dict[str, bytes]:
-    """Read the dashboard's static files (about 200 KB), and return their contents by path."""
+    """Read the dashboard's static files (about 120 KB), and return their contents by path."""
     found = (file for file in _FOLDER.rglob("*") if file.suffix in _TYPES)
     return {file.relative_to(_FOLDER.parent).as_posix(): file.read_bytes() for file in found}
 

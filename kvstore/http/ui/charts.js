@@ -1,6 +1,6 @@
 // Rates, latencies and errors of the last hour. Times in which nodes were down are shaded.
 
-import uPlot from "./vendor/uplot/uPlot.esm.js";
+// `uPlot` is a global, which index.html loads: its minified build is not a module.
 import { $, count, element, milliseconds, show } from "./text.js";
 
 const CHARTS = [
