@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import MagicMock
 
-from kvstore.http.exposition import _cluster, _node, _ports, _transactions
+from kvstore.http.exposition import (
+    _cluster_metrics,
+    _node_metrics,
+    _port_metrics,
+    _transaction_metrics,
+)
 from kvstore.serving.gateway.metrics import GatewayMetrics
 from kvstore.traffic import Metrics, Traffic
 from scripts.reference.markdown import escape, table
@@ -29,8 +34,13 @@ def page() -> Iterator[str]:
         "`door` is the entry point: `client`, `http` or `peer` (another node)."
     )
     figures = MagicMock(id=0)  # only names and texts matter, and no optional figure is None
-    transactions = _transactions(MagicMock(blocked=[figures]))
-    families = [*_ports(Metrics(), Traffic()), *_node(figures), *transactions, *_cluster(figures)]
+    transactions = _transaction_metrics(MagicMock(blocked=[figures]))
+    families = [
+        *_port_metrics(Metrics(), Traffic()),
+        *_node_metrics(figures),
+        *transactions,
+        *_cluster_metrics(figures),
+    ]
     yield table(_HEADER, (_row(each, each) for each in families))
     yield "## Model gateways"
     yield "At `/metrics` of [`kvstore models gateway`](../use/serving.md)."
