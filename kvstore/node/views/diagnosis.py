@@ -265,7 +265,7 @@ def _mostly_damaged(report: ClusterReport) -> list[Diagnosis]:
     """Report slots that elect no primary if their good copies are behind the damaged ones (R18)."""
     if not report.mostly_damaged:
         return []
-    slots = _slots({one.slot for one in report.mostly_damaged})
+    slots = _slots(sorted({one.slot for one in report.mostly_damaged}))
     names = sorted({name for one in report.mostly_damaged for name in one.nodes}, key=name_order)
     return [
         Diagnosis(
