@@ -250,38 +250,31 @@ fuzz-http: $(VENV)/installed-schemathesis $(VENV)/installed-test ## schemathesis
 	@PYTHONPATH="$(CURDIR)/$(VENV)/schemathesis" $(BIN)/python -m tests.fuzz.http_api $(ARGS)
 
 # The benchmarks, each with the arguments of `python -m`. docs/benchmarks.md says what they measure.
-bench.backup := scripts.backup
+bench.backup := scripts.backup --page docs/benchmarks/backup.md
 bench.compare := scripts.compare
-bench.embedded := scripts.compare.embedded
-bench.failover := scripts.faults.failover
-bench.fairness := scripts.faults.fairness
-bench.faults := scripts.compare.faults
-bench.gateway := scripts.speed.gateway
-bench.gossip := scripts.models.gossip
-bench.large := scripts.compare.large
-bench.membership := scripts.faults.membership $(if $(KEYS),--keys $(KEYS)) $(if $(PAGE),--page $(PAGE))
-bench.overload := scripts.faults.overload
+bench.embedded := scripts.compare.embedded --page docs/use/embedded.md
+bench.failover := scripts.faults.failover --page docs/benchmarks/failover.md
+bench.faults := scripts.compare --part faults
+bench.gateway := scripts.speed.gateway --page docs/use/serving.md
+bench.large := scripts.compare.uploads --page docs/use/large-values.md
 bench.own := scripts.speed
-bench.page := scripts.speed --page docs/benchmarks.md && $(BIN)/python -m scripts.speed.stages --page docs/benchmarks.md
-bench.placement := scripts.models.placement
-bench.queues := scripts.compare.queues
+bench.page := scripts.speed --page docs/benchmarks.md
 bench.quick := scripts.compare --part main --part bulk --rounds 3 --seconds 0.3 --keys 10000 --bulk-keys 50000 --out var/bench-quick
-bench.redis := scripts.redis_tasks
-bench.release := scripts.speed.release $(RELEASE)
-bench.sizes := scripts.speed.cluster_sizes --page docs/benchmarks/cluster-sizes.md
-bench.slots := scripts.speed.slots
-bench.stages := scripts.speed.stages
-bench.tls := scripts.compare.tls
-bench.ycsb := scripts.compare.ycsb
+bench.redis := scripts.redis_tasks --page docs/benchmarks/celery.md
+bench.release := scripts.speed.release $(or $(RELEASE),--page docs/benchmarks.md)
 BENCHMARKS := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
+REMOVED_BENCHMARKS := fairness gossip membership overload placement queues sizes slots stages tls ycsb
 
 # Only the command line names one: some systems have NAME in the environment.
 BENCHMARK := $(or $(if $(findstring command,$(origin NAME)),$(NAME)),compare)
-.PHONY: bench $(BENCHMARKS:%=bench-%)
-bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS))) ## beside other stores, 20 minutes (NAME=list: others)
+.PHONY: bench $(BENCHMARKS:%=bench-%) $(REMOVED_BENCHMARKS:%=bench-%)
+bench: $(addprefix bench-,$(filter $(BENCHMARK),$(BENCHMARKS) $(REMOVED_BENCHMARKS))) ## beside other stores, 25 minutes (NAME=list: others)
 	@$(if $^,,echo 'make bench NAME=... takes one of: $(BENCHMARKS)'; test '$(BENCHMARK)' = list)
 $(BENCHMARKS:%=bench-%): bench-%: $(VENV)/installed-bench $(VENV)/installed-test
 	@$(BIN)/python -m $(bench.$*) $(ARGS)
+$(REMOVED_BENCHMARKS:%=bench-%): bench-%:
+	@echo 'The benchmark $* was removed. Its result is in docs/internals/decisions.md, under "Measured once":'
+	@grep '^| `$*` |' docs/internals/decisions.md
 
 .PHONY: screenshots
 screenshots: $(VENV)/installed-test ## renew the picture of the dashboard in the README (needs chromium)

@@ -55,7 +55,7 @@ buffers flushed from it, and a compaction of both."""
 PROCESSES_MAX: Final = 64
 AUTO_PROCESSES_MAX: Final = 8
 """Maximum number of nodes that ``--processes auto`` starts, because a batch costs more with each
-node that it reaches (docs/benchmarks/cluster-sizes.md)."""
+node that it reaches (docs/internals/decisions.md)."""
 
 _SIZE: Final = re.compile(r"([0-9]{1,15}) ?(B|KiB|MiB|GiB|)", re.IGNORECASE | re.ASCII)
 _SIZE_BYTES: Final = {"": 1, "b": 1, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30}

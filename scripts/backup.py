@@ -13,9 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
-import textwrap
 import time
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -24,11 +22,11 @@ import click
 import kvstore
 from scripts.common.cluster import new_cluster, running
 from scripts.common.figures import MIB
+from scripts.common.page import page_option, publish, table
 from scripts.common.runner import dir_option, measuring
 from scripts.faults.load import Load
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
     from pathlib import Path
 
     from kvstore.client import Client
@@ -39,12 +37,15 @@ LARGE_MIB: Final = 64
 SLOT_VALUE_BYTES: Final = 20_000
 CHANGED_KEYS: Final = 1_000
 
+Column = dict[str, str]
+"""The cells of a column, by the titles of their rows."""
+
 LAUNCHER: Final = """
 import resource, subprocess, sys
 status = subprocess.call(sys.argv[1:])
 used = resource.getrusage(resource.RUSAGE_CHILDREN)
 mib = used.ru_maxrss >> (20 if sys.platform == "darwin" else 10)
-print(f"{used.ru_utime + used.ru_stime:.1f} s of CPU time, {mib} MiB of memory")
+print(f"{used.ru_utime + used.ru_stime:.1f} s, {mib} MiB")
 sys.exit(status)
 """
 """Runs a command and prints what it used. A direct child would inherit our own peak memory."""
@@ -71,27 +72,14 @@ def fill(db: Client, keys: int, large_mib: int) -> None:
         db.put(f"large:{number}", (os.urandom(MIB) for _ in range(LARGE_MIB)))
 
 
-def beside_callers(url: str, name: str, work: Callable[[], object]) -> None:
-    """Call a function while small calls go on; print what their callers noticed."""
-    with Load(url, small=True) as load:
-        click.echo(f"  small calls {name}: {load.during(work)}")
-
-
-@contextmanager
-def timed(name: str) -> Iterator[None]:
-    """Print how long the block takes."""
-    begun = time.monotonic()
-    yield
-    click.echo(f"{name}: {time.monotonic() - begun:.1f} s")
-
-
-def run_python(*arguments: str) -> None:
-    """Run Python and print what it used, or end with its message."""
+def run_python(*arguments: str) -> str:
+    """Run Python, and return its duration, CPU time and peak memory as the cell of a table."""
     command = [sys.executable, "-c", LAUNCHER, sys.executable, *arguments]
+    begun = time.monotonic()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(done.stderr)
-    click.echo(textwrap.indent((done.stderr + done.stdout).strip(), "  "))
+    return f"{time.monotonic() - begun:.1f} s ({done.stdout.splitlines()[-1]})"
 
 
 run = partial(run_python, "-m", "kvstore")
@@ -102,31 +90,37 @@ def size_of(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
 
 
-def measure(directory: Path, keys: int, large_mib: int, quiet_seconds: float) -> None:
-    """Print the figures for one kind of data."""
+def measure(directory: Path, keys: int, large_mib: int, quiet_seconds: float) -> Column:
+    """Measure one kind of data."""
     folder, copy = directory / "backup", directory / "copy"
+    cells: Column = {}
     with running(new_cluster(directory / "first")) as cluster:
-        with kvstore.connect(cluster.url, timeout=60) as db, timed("store"):
+        with kvstore.connect(cluster.url, timeout=60) as db:
             fill(db, keys, large_mib)
-        beside_callers(cluster.url, "alone", partial(time.sleep, quiet_seconds))
         back_up = partial(run, "backup", "--url", cluster.url, str(folder))
-        with timed("backup"):
-            beside_callers(cluster.url, "beside the backup", back_up)
-        for name in ("after changes in most slots", "without changes"):
-            with timed(f"another backup {name}"):
-                back_up()
+        with Load(cluster.url, small=True) as load:
+            alone = load.during(partial(time.sleep, quiet_seconds))
+            beside = load.during(lambda: cells.update(backup=back_up()))
+        cells["small calls of others meanwhile, p99"] = (
+            f"{beside.p99_ms:.0f} ms; alone {alone.p99_ms:.0f} ms"
+        )
+        cells["the longest of these calls"] = (
+            f"{beside.longest_ms:.0f} ms; alone {alone.longest_ms:.0f} ms"
+        )
+        cells["the next backup, after a change in most slots"] = back_up()
+        cells["the next backup without changes"] = back_up()
     shutil.rmtree(directory / "first")
-    with timed("check"):
-        run("backup", "--check", str(folder))
-    size = size_of(folder)
-    with timed(f"cp and sync of the same {size / MIB:,.0f} MiB"):
-        shutil.copytree(folder, copy)
-        os.sync()
+    cells["`--check`"] = run("backup", "--check", str(folder))
+    cells["size of the folder"] = f"{size_of(folder) / MIB:,.0f} MiB"
+    begun = time.monotonic()
+    shutil.copytree(folder, copy)
+    os.sync()
+    cells["`cp` and `sync` of the folder"] = f"{time.monotonic() - begun:.1f} s"
     shutil.rmtree(copy)
     with running(new_cluster(directory / "second")) as cluster:
-        for name in ("restore", "restore where all keys exist"):
-            with timed(name):
-                run("restore", "--url", cluster.url, str(folder))
+        for name in ("`restore` into a new cluster", "`restore` where all keys exist"):
+            cells[name] = run("restore", "--url", cluster.url, str(folder))
+    return cells
 
 
 def fill_slot(db: Client, numbers: range, value_bytes: int) -> None:
@@ -137,43 +131,48 @@ def fill_slot(db: Client, numbers: range, value_bytes: int) -> None:
         db.put_many({f"{{one}}:{number:09}": os.urandom(value_bytes) for number in some})
 
 
-def measure_slot(directory: Path, keys: int, value_bytes: int) -> None:
-    """Print the figures for one large slot, in both formats."""
-    folders = {number: directory / f"format-{number}" for number in ("2", "1")}
+def measure_slot(directory: Path, keys: int, value_bytes: int) -> Column:
+    """Measure one large slot."""
+    folder = directory / "backup"
+    cells: Column = {}
     with (
         running(new_cluster(directory / "first", nodes=1)) as cluster,
         kvstore.connect(cluster.url, timeout=60) as db,
     ):
-        with timed("store"):
-            fill_slot(db, range(keys), value_bytes)
-        for number, folder in folders.items():
-            with timed(f"backup in format {number}"):
-                run("backup", "--url", cluster.url, "--format", number, str(folder))
-        before = size_of(folders["2"])
+        fill_slot(db, range(keys), value_bytes)
+        back_up = partial(run, "backup", "--url", cluster.url, str(folder))
+        cells["backup"] = back_up()
+        before = size_of(folder)
         fill_slot(db, range(keys // 2, keys // 2 + CHANGED_KEYS), value_bytes)
-        with timed(f"another backup after {CHANGED_KEYS:,} neighbouring keys have changed"):
-            run("backup", "--url", cluster.url, str(folders["2"]))
-            click.echo(f"  it adds {size_of(folders['2']) / before - 1:.1%} to {before:,} bytes")
+        cells[f"the next backup, after {CHANGED_KEYS:,} neighbouring keys have changed"] = back_up()
+        cells["what it adds to the folder"] = f"{100 * (size_of(folder) / before - 1):.1f} %"
     shutil.rmtree(directory / "first")
-    for number, folder in folders.items():
-        with timed(f"scan of the opened backup in format {number}"):
-            run_python("-c", READER, str(folder))
-        with running(new_cluster(directory / "second", nodes=1)) as cluster:
-            with timed(f"restore of format {number}"):
-                run("restore", "--url", cluster.url, str(folder))
-            if number == "2":
-                with timed("restore --exact where all keys exist"):
-                    run("restore", "--url", cluster.url, "--exact", "--yes", str(folder))
-        shutil.rmtree(directory / "second")
+    cells["scan of the opened backup"] = run_python("-c", READER, str(folder))
+    with running(new_cluster(directory / "second", nodes=1)) as cluster:
+        restore = partial(run, "restore", "--url", cluster.url, str(folder))
+        cells["`restore`"] = restore()
+        cells["`restore --exact` where all keys exist"] = restore("--exact", "--yes")
+    return cells
+
+
+def publish_columns(page: Path | None, mark: str, columns: dict[str, Column]) -> None:
+    """Publish a table with these columns, if there are any."""
+    if not columns:
+        return
+    titles = next(iter(columns.values()))
+    rows = [[title, *(column[title] for column in columns.values())] for title in titles]
+    legend = "In brackets: the CPU time and the peak memory of the command."
+    publish(page, mark, table(["", *columns], rows), legend)
 
 
 @click.command()
-@click.option("--keys", default=10_000_000, show_default=True, help="Small keys.")
-@click.option("--large-mib", default=10_240, show_default=True, help="MiB of large values.")
-@click.option("--quiet-seconds", default=20.0, show_default=True, help="Time of the callers alone.")
+@click.option("--keys", default=1_000_000, show_default=True, help="Small keys.")
+@click.option("--large-mib", default=1_024, show_default=True, help="MiB of large values.")
+@click.option("--quiet-seconds", default=5.0, show_default=True, help="Time of the callers alone.")
 @click.option("--slot-mb", default=1_000, show_default=True, help="One slot of values of 20 KB.")
-@click.option("--slot-keys", default=3_000_000, show_default=True, help="One slot of small keys.")
+@click.option("--slot-keys", default=1_000_000, show_default=True, help="One slot of small keys.")
 @dir_option
+@page_option
 def main(
     keys: int,
     large_mib: int,
@@ -181,19 +180,26 @@ def main(
     slot_mb: int,
     slot_keys: int,
     parent: Path | None,
+    page: Path | None,
 ) -> None:
-    """Measure the small keys, then the large values, then the large slots."""
-    for about, few, much in (("small keys", keys, 0), ("large values", 0, large_mib)):
-        if few or much:
-            click.echo(f"--- {about}: {few or much:,}{'' if few else ' MiB'}")
+    """Measure the small keys, then the large values, then the large slots. 0 skips a part."""
+    columns = {}
+    for title, count, mib in (
+        (f"{keys:,} keys of {VALUE_BYTES} bytes", keys, 0),
+        (f"{large_mib:,} MiB in values of {LARGE_MIB} MiB", 0, large_mib),
+    ):
+        if count or mib:
             with measuring(parent) as directory:
-                measure(directory, few, much, quiet_seconds)
+                columns[title] = measure(directory, count, mib, quiet_seconds)
+    publish_columns(page, "cluster", columns)
+    columns = {}
     slots = (slot_mb * 1_000_000 // SLOT_VALUE_BYTES, SLOT_VALUE_BYTES), (slot_keys, VALUE_BYTES)
     for count, value_bytes in slots:
         if count:
-            click.echo(f"--- one slot: {count:,} values of {value_bytes:,} bytes")
             with measuring(parent) as directory:
-                measure_slot(directory, count, value_bytes)
+                title = f"{count:,} keys of {value_bytes:,} bytes"
+                columns[title] = measure_slot(directory, count, value_bytes)
+    publish_columns(page, "slot", columns)
 
 
 if __name__ == "__main__":

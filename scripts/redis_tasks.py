@@ -12,8 +12,7 @@ release  three nodes and a gateway of the last release
 kvstore  three nodes and a gateway of this checkout
 =======  =========================================================================
 
-The CPU time is that of the servers. This needs Linux and `redis-server`. ``ARGS="600 5"`` gives the
-number of jobs in a round, and of rounds.
+The CPU time is that of the servers. This needs Linux and `redis-server`.
 """
 
 from __future__ import annotations
@@ -27,14 +26,16 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
+import click
 import psutil
 from redis import Redis
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import LAST_RELEASE, running_from, source_of
-from scripts.common.figures import columns, cpu_s
+from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
+from scripts.common.figures import cpu_s
+from scripts.common.page import page_option, publish, table
 from scripts.redis_loads import EVENTS, fill_events, jobs, pushes, sets
 from scripts.redis_suites import PYTHON, ROOT, is_alone, pip, run_alone, running, wait_until_ready
 
@@ -42,18 +43,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
-    Case = Callable[[str], AbstractContextManager[Callable[[], float]]]
-    """Prepares a load on a server. The function runs a round, and returns its jobs a second."""
+    Case = Callable[[str, int], AbstractContextManager[Callable[[], float]]]
+    """Prepares a number of jobs for a server. The function runs them, and returns their rate."""
 
-JOBS: Final = int(sys.argv[1]) if len(sys.argv) > 1 else 600
-ROUNDS: Final = int(sys.argv[2]) if len(sys.argv) > 2 else 5
 LOADS: Final[dict[str, Callable[[Redis, int], None]]] = {
-    "SET": sets,
-    "LPUSH and BRPOP": pushes,
+    "`SET`": sets,
+    "`LPUSH` and `BRPOP`": pushes,
     "a job of three scripts": jobs,
-    f"the same with {EVENTS:,} events": partial(jobs, events=EVENTS),
+    f"the same with {EVENTS:,} events in its stream": partial(jobs, events=EVENTS),
 }
-CELERY_LOADS: Final = (1, 1), (4, 2)
+CELERY_LOADS: Final = {"1 worker, 1 client": (1, 1), "4 workers, 2 clients": (4, 2)}
 """How many workers and clients run at the same time."""
 PORTS: Final = {"always": 16390, "replica": 16391, "release": 16392, "kvstore": 16393}
 REPLICA_PORT: Final = 16394
@@ -100,24 +99,75 @@ if __name__ == "__main__":
 """
 
 
-def main() -> None:
-    """Measure in turns, and print the medians."""
+class Figures(NamedTuple):
+    """A server's rate of jobs, and what one job costs."""
+
+    per_second: float
+    cpu_ms: float
+    nodes_ms: float
+    reads: float
+    batches: float
+
+
+@click.command()
+@click.option("--jobs", "count", type=click.IntRange(2), default=300, show_default=True)
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@page_option
+def main(count: int, rounds: int, page: Path | None) -> None:
+    """Measure the servers in turns, with this number of jobs in each round."""
+    if not is_alone():
+        ROOT.mkdir(parents=True, exist_ok=True)
+        pip("install", "celery", "packaging", "redis")  # kombu does not name packaging
+        run_alone("scripts.redis_tasks")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(dir=ROOT)))
         (folder / "tasks.py").write_text(PROGRAM)
-        servers = _start_servers(stack, folder)
+        source = source_of(LAST_RELEASE, folder / "source")
+        release = number_of(source)
+        servers = _start_servers(stack, folder, source)
         without_replica = {name: pids for name, pids in servers.items() if name != "replica"}
         for name in without_replica:
             with Redis(port=PORTS[name], socket_timeout=None) as client:
                 fill_events(client)
-        for title, load in LOADS.items():
-            _compare(title, without_replica, partial(_one_client, load))
-        for workers, clients in CELERY_LOADS:
-            title = f"a task of Celery, workers: {workers}, clients: {clients}"
-            _compare(title, servers, partial(_celery, folder, workers, clients))
+        commands = {
+            title: _compare(without_replica, partial(_one_client, load), count, rounds)
+            for title, load in LOADS.items()
+        }
+        celery = {
+            title: _compare(servers, partial(_celery, folder, workers, clients), count, rounds)
+            for title, (workers, clients) in CELERY_LOADS.items()
+        }
+    settings = f"Medians of {rounds} rounds of {count}."
+    publish(page, "commands", _commands_table(commands, release), settings)
+    publish(page, "celery", _celery_table(celery, release), settings)
 
 
-def _start_servers(stack: ExitStack, folder: Path) -> dict[str, list[int]]:
+def _commands_table(results: dict[str, dict[str, Figures]], release: str) -> str:
+    rows = []
+    for title, servers in results.items():
+        ours = servers["kvstore"]
+        times = [f"{one.cpu_ms:.1f} ({one.nodes_ms:.1f})" for one in (servers["release"], ours)]
+        requests = [f"{ours.reads:.1f}", f"{ours.batches:.1f}"]
+        rows.append([title, f"{servers['always'].cpu_ms:.1f}", *times, *requests])
+    what = "CPU time for each, in ms (of that, the nodes)"
+    return table([what, "Redis", release, "this release", "reads", "batches"], rows)
+
+
+def _celery_table(results: dict[str, dict[str, Figures]], release: str) -> str:
+    titles = {
+        "always": "Redis, `appendfsync always`",
+        "replica": "the same, and the client waits for a replica (`WAIT`)",
+        "release": f"three nodes and a gateway of {release}",
+        "kvstore": "three nodes and a gateway of this release",
+    }
+    rows = []
+    for name, title in titles.items():
+        figures = [servers[name] for servers in results.values()]
+        rows.append([title, *(f"{one.per_second:.0f} ({one.cpu_ms:.1f} ms)" for one in figures)])
+    return table(["tasks a second (CPU time of the servers for each)", *results], rows)
+
+
+def _start_servers(stack: ExitStack, folder: Path, source: Path) -> dict[str, list[int]]:
     """Start all servers; returns their processes, first the one that the clients speak to."""
 
     def start(*command: str) -> int:
@@ -137,7 +187,6 @@ def _start_servers(stack: ExitStack, folder: Path) -> dict[str, list[int]]:
             start(*kvstore, "up", *place, "--no-load"),
         ]
 
-    source = source_of(LAST_RELEASE, folder / "source")
     compile_gets(source)
     copy = "--replicaof", "127.0.0.1", str(PORTS["replica"])
     servers = {
@@ -151,20 +200,19 @@ def _start_servers(stack: ExitStack, folder: Path) -> dict[str, list[int]]:
     return servers
 
 
-def _compare(title: str, servers: dict[str, list[int]], case: Case) -> None:
-    """Measure the servers in turns, and print the medians."""
-    rounds: dict[str, list[list[float]]] = {name: [] for name in servers}
+def _compare(
+    servers: dict[str, list[int]], case: Case, count: int, rounds: int
+) -> dict[str, Figures]:
+    """Measure the servers in turns, and return the medians of each."""
+    results: dict[str, list[list[float]]] = {name: [] for name in servers}
     with ExitStack() as stack:
-        runs = {name: stack.enter_context(case(name)) for name in servers}
-        for name, pids in [*servers.items()] * ROUNDS:
+        runs = {name: stack.enter_context(case(name, count)) for name in servers}
+        for name, pids in [*servers.items()] * rounds:
             before = _counters(name, pids)
             rate = runs[name]()
             pairs = zip(before, _counters(name, pids), strict=True)
-            rounds[name].append([rate, *[(after - begin) / JOBS for begin, after in pairs]])
-    lines = [["SERVER", "A SECOND", "CPU MS", "OF THE NODES", "READS", "BATCHES"]]
-    for name, figures in rounds.items():
-        lines.append([name, *[f"{median(one):,.1f}" for one in zip(*figures, strict=True)]])
-    print(f"{title}\n{columns(lines)}\n", flush=True)
+            results[name].append([rate, *[(after - begin) / count for begin, after in pairs]])
+    return {name: Figures(*map(median, zip(*rows, strict=True))) for name, rows in results.items()}
 
 
 def _counters(name: str, pids: list[int]) -> list[float]:
@@ -177,11 +225,13 @@ def _counters(name: str, pids: list[int]) -> list[float]:
 
 
 @contextmanager
-def _one_client(load: Callable[[Redis, int], None], name: str) -> Iterator[Callable[[], float]]:
+def _one_client(
+    load: Callable[[Redis, int], None], name: str, count: int
+) -> Iterator[Callable[[], float]]:
     def run() -> float:
         begin = time.perf_counter()
-        load(client, JOBS)
-        return JOBS / (time.perf_counter() - begin)
+        load(client, count)
+        return count / (time.perf_counter() - begin)
 
     with Redis(port=PORTS[name], socket_timeout=None) as client:
         load(client, 5)  # starts the process for scripts
@@ -189,14 +239,16 @@ def _one_client(load: Callable[[Redis, int], None], name: str) -> Iterator[Calla
 
 
 @contextmanager
-def _celery(folder: Path, workers: int, clients: int, name: str) -> Iterator[Callable[[], float]]:
+def _celery(
+    folder: Path, workers: int, clients: int, name: str, count: int
+) -> Iterator[Callable[[], float]]:
     environment = {**os.environ, "URL": f"redis://127.0.0.1:{PORTS[name]}/0"}
     environment |= {"PYTHONWARNINGS": "ignore", "WAITS": "1" if name == "replica" else ""}
     celery = str(PYTHON), "-m", "celery", "-A", "tasks"
     options = "-c", "4", "-P", "threads", "--loglevel", "ERROR"
 
     def run() -> float:
-        program = [str(PYTHON), "tasks.py", str(JOBS // clients)]
+        program = [str(PYTHON), "tasks.py", str(count // clients)]
         sending = [
             subprocess.Popen(
                 program, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
@@ -225,9 +277,4 @@ def _cpu_ms(pid: int) -> float:
 
 
 if __name__ == "__main__":
-    if is_alone():
-        main()
-    else:
-        ROOT.mkdir(parents=True, exist_ok=True)
-        pip("install", "celery", "packaging", "redis")  # kombu does not name packaging
-        run_alone("scripts.redis_tasks")
+    main()

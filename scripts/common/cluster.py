@@ -53,19 +53,6 @@ def running(cluster: LocalCluster) -> Iterator[LocalCluster]:
         stop(cluster)
 
 
-def leaders(cluster: LocalCluster) -> dict[int, str]:
-    """Return the name of the node that leads each slot."""
-    found: dict[int, str] = {}
-    begin: int | None = 0
-    while begin is not None:
-        page = cluster.nodes[0].fetch(f"/v1/cluster/slots?from={begin}&limit=1000")
-        if page is None:
-            raise click.ClickException("node n1 does not answer")
-        found |= {row["slot"]: row["primary"] for row in page["slots"]}
-        begin = page["next"]
-    return found
-
-
 def stop(cluster: Stoppable) -> None:
     """Stop a cluster, and ignore signals until that is done."""
     before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]

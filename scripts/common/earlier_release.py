@@ -63,6 +63,12 @@ def source_of(release: str, directory: Path) -> Path:
     return directory
 
 
+def number_of(source: Path) -> str:
+    """Return the release number, such as ``0.5.0``, of a source that `source_of` has unpacked."""
+    metadata = (source / "ringkv.dist-info" / "METADATA").read_text()
+    return metadata.partition("Version: ")[2].partition("+")[0]
+
+
 def running_from(source: Path) -> list[str]:
     """Return a prefix for a Python command, so that it imports ringkv from this source."""
     return ["env", f"PYTHONPATH={source}", "PYTHONSAFEPATH=1"]

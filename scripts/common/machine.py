@@ -14,6 +14,7 @@ import platform
 import tempfile
 import time
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
@@ -21,6 +22,7 @@ import psutil
 import uvloop
 
 from kvstore.system import python_build
+from scripts.build_version import build_version
 from scripts.common.figures import MIB, Timing, timing_of
 
 if TYPE_CHECKING:
@@ -60,7 +62,7 @@ class Machine:
         return [
             f"CPU          {self.cpu}, {self.cpu_count} logical; load average "
             f"{self.load_average:.2f} before",
-            f"software     Python {self.python}, {self.kernel}",
+            f"software     {release()}, Python {self.python}, {self.kernel}",
             f"data on      {self.file_system}",
             f"raw append   {append.p50_ms:.3f} ms p50, {append.p99_ms:.3f} ms p99 "
             f"({len(APPEND)} bytes with fsync, {APPENDS} times)",
@@ -85,6 +87,19 @@ def examine(directory: Path) -> Machine:
         round_trip=measure_round_trip(),
         disk_mib_per_s=measure_disk(directory),
     )
+
+
+@cache
+def release() -> str:
+    """Return the release and the commit of this checkout, such as ``ringkv 0.6.0+g1a2b3c4d5``."""
+    # Without the hash of uncommitted changes, which changes with each page that a benchmark writes.
+    return f"ringkv {build_version().partition('.d')[0]}"
+
+
+def measured_with() -> str:
+    """Name the release, the Python and the machine in one sentence."""
+    machine = f"{cpu_model()}, {os.cpu_count()} logical CPUs"
+    return f"Measured with {release()} and Python {python_build()} on {machine}."
 
 
 def cpu_model() -> str:

@@ -22,6 +22,7 @@ from scripts.compare import plots
 from scripts.compare.bulk import run_bulk
 from scripts.compare.cases import CASES, MAIN, SIZES
 from scripts.compare.etcd import Etcd
+from scripts.compare.faults import measure_faults
 from scripts.compare.large import measure
 from scripts.compare.memcached import Memcached
 from scripts.compare.redis_cluster import RedisCluster
@@ -29,6 +30,7 @@ from scripts.compare.report import Comparison, page
 from scripts.compare.ringkv import RingKV
 from scripts.compare.rounds import run_rounds
 from scripts.compare.store import Missing
+from scripts.compare.summary import COMPARISON, FAULTS, PAGES, write_summaries
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,9 +49,8 @@ BULK_STORES: Final[dict[str, Callable[[Path], BulkStore]]] = {
     "ringkv": RingKV,
     "redis": RedisCluster,
 }
-PARTS: Final = ("main", "sizes", "bulk", "large")
+PARTS: Final = ("main", "sizes", "bulk", "large", "faults")
 LARGE_MIB: Final = 1_024
-PAGE: Final = "comparison.md"
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -57,7 +58,7 @@ PAGE: Final = "comparison.md"
 @click.option(
     "--seconds",
     type=click.FloatRange(min=0, min_open=True),
-    default=2.0,
+    default=0.5,
     show_default=True,
     help="Length of a phase. wrk rounds it up to whole seconds.",
 )
@@ -67,7 +68,8 @@ PAGE: Final = "comparison.md"
     type=click.Choice(PARTS),
     multiple=True,
     help="Run only this part; repeatable. main: 100-byte values; sizes: other sizes, and keys of "
-    "different popularity; bulk: very many keys; large: a value of 1 GiB.",
+    "different popularity; bulk: very many keys; large: a value of 1 GiB; "
+    "faults: a server that dies or freezes.",
 )
 @click.option(
     "--case",
@@ -87,7 +89,7 @@ PAGE: Final = "comparison.md"
 @click.option(
     "--keys",
     type=click.IntRange(1_000, 1_000_000),
-    default=100_000,
+    default=30_000,
     show_default=True,
     help="Number of keys that are stored first; the phases choose from them.",
 )
@@ -101,9 +103,16 @@ PAGE: Final = "comparison.md"
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    default=Path("docs/benchmarks"),
+    default=PAGES,
     show_default=True,
-    help="Directory for the page and its plots.",
+    help="Directory for the pages and plots. With the default, the summaries are renewed too.",
+)
+@click.option(
+    "--fault-runs",
+    type=click.IntRange(1),
+    default=3,
+    show_default=True,
+    help="How often each fault hits each store.",
 )
 @dir_option
 def compare(
@@ -115,6 +124,7 @@ def compare(
     keys: int,
     bulk_keys: int,
     out: Path,
+    fault_runs: int,
     parent: Path | None,
 ) -> None:
     """Compare ringkv with Redis Cluster, etcd and memcached on this machine."""
@@ -145,8 +155,17 @@ def compare(
                 status.update("one large value")
                 (place := directory / "large").mkdir()
                 found.large += measure(place, LARGE_MIB)
-    found.settings += f"; {(time.monotonic() - begun) / 60:.0f} minutes in all"
-    write(found, out)
+        out.mkdir(parents=True, exist_ok=True)
+        if cases or chosen != ["faults"]:
+            found.settings += f"; {(time.monotonic() - begun) / 60:.0f} minutes in all"
+            write(found, out)
+        if "faults" in chosen and not store_names:
+            with console.status("faults") as status:
+                text = measure_faults(directory, found.machine, fault_runs, status.update)
+            (out / FAULTS).write_text(text)
+            click.echo(text)
+    if out.resolve() == PAGES.resolve():
+        write_summaries()
 
 
 def choose_cases(parts: list[str], names: tuple[str, ...]) -> list[Case]:
@@ -196,7 +215,6 @@ def many_keys(
 
 def write(found: Comparison, out: Path) -> None:
     """Print the page, and write it with its plots."""
-    out.mkdir(parents=True, exist_ok=True)
     files = []
     try:
         for stem, cases in (("main", MAIN), ("sizes", SIZES)):
@@ -206,9 +224,9 @@ def write(found: Comparison, out: Path) -> None:
     except ImportError:
         found.notes.append(plots.MISSING)
     text = page(found, files)
-    (out / PAGE).write_text(text)
+    (out / COMPARISON).write_text(text)
     click.echo(text)
-    click.echo(f"written to {out / PAGE}", err=True)
+    click.echo(f"written to {out / COMPARISON}", err=True)
 
 
 if __name__ == "__main__":

@@ -16,9 +16,9 @@ import psutil
 from scripts.common.cluster import NODES
 from scripts.common.figures import MIB, Timing
 from scripts.compare.cases import CASES, SEED, make_load
+from scripts.compare.imports import values
 from scripts.compare.processes import stopping
 from scripts.compare.store import BULK_PREFIX, Load
-from scripts.speed.events import values
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -36,6 +36,8 @@ class Case:
     operation: str
     value_bytes: int = 100
     zipf: bool = False
+    during_compaction: bool = False
+    """Whether large values are written first, so that the store compacts its files meanwhile."""
 
     @property
     def by_p99(self) -> bool:
@@ -70,12 +72,15 @@ MAIN: Final = [
         f"get-{GETS_A_SECOND}-a-second",
     )
 ]
-VARIED: Final = ("put", "get", f"put-{TASKS}-tasks", f"get-{TASKS}-tasks")
+VARIED: Final = ("get", f"get-{TASKS}-tasks", "put", f"put-{TASKS}-tasks")
+"""Gets come first, so that they do not run during the compaction that the puts cause."""
 SIZES: Final = [
+    *(Case(f"{name}-zipf", name, zipf=True) for name in VARIED),
     *(Case(f"{name}-1KiB", name, value_bytes=1_024) for name in VARIED),
     *(Case(f"{name}-64KiB", name, value_bytes=65_536) for name in VARIED),
-    *(Case(f"{name}-zipf", name, zipf=True) for name in VARIED),
+    Case("put-during-compaction", "put", during_compaction=True),
 ]
+"""In the order of the run. Large values come last, because their compaction takes longest."""
 CASES: Final = {case.name: case for case in (*MAIN, *SIZES)}
 
 

@@ -7,7 +7,6 @@ process, so it includes the store's threads. The output is the table of ``docs/u
 
 from __future__ import annotations
 
-import argparse
 import os
 import subprocess
 import sys
@@ -18,11 +17,15 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
+import click
+
+from scripts.common.page import page_option, publish, table
 from scripts.compare import embedded_stores
 from scripts.compare.embedded_stores import STORES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     Measure = Callable[[], float]
 
@@ -86,25 +89,24 @@ def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dic
     }
 
 
-def main() -> None:
-    """Measure, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--seconds", type=float, default=0.15, help="of a store in each round")
-    parser.add_argument("--dir", default=".", help="a folder on the disk to measure")
-    options = parser.parse_args()
-    with TemporaryDirectory(dir=options.dir) as relative, ExitStack() as stack:
+@click.command()
+@click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
+@click.option("--seconds", default=0.15, show_default=True, help="Time of a store in each round.")
+@click.option("--dir", "parent", default=".", help="A folder on the disk to measure.")
+@page_option
+def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:
+    """Compare the CPU time of embedded stores."""
+    rows = []
+    with TemporaryDirectory(dir=parent) as relative, ExitStack() as stack:
         folder = os.path.abspath(relative)
-        measures = {name: measures_of(name, folder, options.seconds, stack) for name in STORES}
-        print(f"| CPU time in µs | {' | '.join(STORES)} | ringkv ÷ diskcache |")
-        print("| ---" + " | ---:" * (len(STORES) + 1) + " |")
+        measures = {name: measures_of(name, folder, seconds, stack) for name in STORES}
         for row in measures["ringkv"]:
-            rounds = [
-                {name: measures[name][row]() for name in STORES} for _ in range(options.rounds)
-            ]
-            cells = [f"{1e6 * median(each[name] for each in rounds):,.0f}" for name in STORES]
-            ratio = median(each["ringkv"] / each["diskcache"] for each in rounds)
-            print(f"| {row} | {' | '.join(cells)} | {ratio:.1f} |", flush=True)
+            results = [{name: measures[name][row]() for name in STORES} for _ in range(rounds)]
+            cells = [f"{1e6 * median(each[name] for each in results):,.0f}" for name in STORES]
+            ratio = median(each["ringkv"] / each["diskcache"] for each in results)
+            rows.append([row, *cells, f"{ratio:.1f}"])
+    headings = ["CPU time in µs", *STORES, "ringkv ÷ diskcache"]
+    publish(page, "embedded", table(headings, rows), f"Medians of {rounds} rounds.")
 
 
 if __name__ == "__main__":

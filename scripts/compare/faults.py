@@ -14,26 +14,21 @@ import threading
 import time
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import click
-from rich.console import Console
-
 from scripts.common.loops import PhaseFailed
-from scripts.common.machine import examine
-from scripts.common.runner import measuring
+from scripts.common.page import table
 from scripts.compare.etcd import Etcd
 from scripts.compare.processes import stopping
 from scripts.compare.ratios import spread
 from scripts.compare.redis_cluster import RedisCluster
-from scripts.compare.report import table
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
 from scripts.faults.pauses import Call, observe
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
+    from pathlib import Path
 
     from scripts.common.machine import Machine
     from scripts.compare.store import Caller, FaultStore
@@ -45,7 +40,6 @@ STORES: Final[dict[str, Callable[[Path], FaultStore]]] = {
     "redis, node timeout 1 s": partial(RedisCluster, node_timeout_ms=1_000),
 }
 FAULTS: Final = {"kill -9": signal.SIGKILL, "freeze": signal.SIGSTOP}
-RUNS: Final = 3
 CALLERS: Final = 8
 PACE_S: Final = 0.01
 """Pause between two writes of a caller. The load is small, so that only the fault is measured."""
@@ -57,18 +51,18 @@ CALM_S: Final = 3.0
 LATE_S: Final = 0.2
 LIMIT_S: Final = 90.0
 
-PAGE: Final = Path("docs/benchmarks/faults.md")
 INTRODUCTION: Final = f"""\
 # When a server dies or freezes, beside Redis Cluster and etcd
 
-Written by `make bench NAME=faults`. {CALLERS} callers write new keys with the store's own client,
+Written by `make bench`, or alone by `make bench NAME=faults`.
+{CALLERS} callers write new keys with the store's own client,
 and repeat each write until it is acknowledged. Then one server that they need is killed, or frozen
 (`SIGSTOP`). *Longest wait* is the longest time that one caller needed for one write, with all
 repetitions: the outage that a user would have. *Errors* were raised by the client, and the program
 has to catch them. *Lost* counts acknowledged writes that were missing in the end.
 """
-LEGEND: Final = f"""\
-Medians of {RUNS} runs; written and lost are sums. Every store has its default settings. That
+LEGEND: Final = """\
+Medians of {runs} runs; written and lost are sums. Every store has its default settings. That
 includes Redis' node timeout of 15 s; with 1 s, Redis notices a dead master sooner, but may also
 take a busy one for dead. Clients that would wait for a frozen server for ever (redis-py, and
 gRPC for etcd) end an attempt after one second.
@@ -144,17 +138,19 @@ class Writer(threading.Thread):
         return False
 
 
-def run_faults(stores: Mapping[str, FaultStore], say: Callable[[str], None]) -> list[FaultRow]:
+def run_faults(
+    stores: Mapping[str, FaultStore], runs: int, say: Callable[[str], None]
+) -> list[FaultRow]:
     """Make a row for each fault in each store.
 
     Raises:
         PhaseFailed: A store does not recover.
     """
     rows: dict[tuple[str, str], list[FaultRow]] = {}
-    for run in range(RUNS):
+    for run in range(runs):
         for name, store in stores.items():
             for fault in FAULTS:
-                say(f"run {run + 1} of {RUNS}: {name}, {fault}")
+                say(f"run {run + 1} of {runs}: {name}, {fault}")
                 rows.setdefault((fault, name), []).append(run_fault(name, store, fault))
     return [summary(rows[fault, name]) for fault in FAULTS for name in stores]
 
@@ -220,9 +216,11 @@ def wait_until_calm(name: str, writers: list[Writer]) -> None:
         time.sleep(PAUSE_S)
 
 
-def page(machine: Machine, versions: Iterable[str], notes: list[str], rows: list[FaultRow]) -> str:
+def page(
+    machine: Machine, versions: Iterable[str], notes: list[str], rows: list[FaultRow], runs: int
+) -> str:
     """Format the page in Markdown."""
-    block = [*machine.lines(), f"{'software':12} {'; '.join(dict.fromkeys(versions))}"]
+    block = [*machine.lines(), f"{'stores':12} {'; '.join(dict.fromkeys(versions))}"]
     lines = [
         [row.fault, row.store, f"{row.longest_s:.2f}"]
         + [f"{number:,}" for number in (row.errors, row.written, row.lost)]
@@ -230,40 +228,20 @@ def page(machine: Machine, versions: Iterable[str], notes: list[str], rows: list
     ]
     headings = ["fault", "store", "longest wait s", "errors", "written", "lost"]
     parts = [INTRODUCTION, *(f"- {note}\n" for note in notes)]
-    return "\n".join(
-        [*parts, "```text\n" + "\n".join(block) + "\n```\n", table(headings, lines), LEGEND]
-    )
+    parts.append("```text\n" + "\n".join(block) + "\n```\n")
+    return "\n".join([*parts, table(headings, lines), LEGEND.format(runs=runs)])
 
 
-@click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option(
-    "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
-    default=PAGE,
-    show_default=True,
-    help="File for the page.",
-)
-def main(out: Path) -> None:
-    """Kill and freeze a server of ringkv, etcd and a Redis Cluster under a small load."""
+def measure_faults(directory: Path, machine: Machine, runs: int, say: Callable[[str], None]) -> str:
+    """Kill and freeze a server of each store that is installed, and return the page."""
     stores: dict[str, FaultStore] = {}
     notes: list[str] = []
-    with measuring() as directory:
-        machine = examine(directory)
-        for place, (name, make) in enumerate(STORES.items()):
-            folder = directory / str(place)
-            folder.mkdir()
-            try:
-                stores[name] = make(folder)
-            except Missing as missing:
-                notes.append(f"{name}: not compared. {missing}")
-        versions = [store.version for store in stores.values()]
-        with Console(stderr=True).status("starting") as status:
-            rows = run_faults(stores, status.update)
-    text = page(machine, versions, notes, rows)
-    out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text(text)
-    click.echo(text)
-
-
-if __name__ == "__main__":
-    main()
+    for place, (name, make) in enumerate(STORES.items()):
+        folder = directory / f"faults-{place}"
+        folder.mkdir()
+        try:
+            stores[name] = make(folder)
+        except Missing as missing:
+            notes.append(f"{name}: not compared. {missing}")
+    versions = [store.version for store in stores.values()]
+    return page(machine, versions, notes, run_faults(stores, runs, say), runs)

@@ -1,4 +1,4 @@
-"""Upload and download one large value: `make bench NAME=large`.
+"""Upload and download one large value: the part `large` of `make bench`.
 
 All stores run in one session, one after the other, beside what the machine itself can do: three
 files that are written and synced, and a stream over loopback. Redis Cluster has no values of this
@@ -22,11 +22,7 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
-import click
-
 import kvstore
-from scripts.common.machine import examine
-from scripts.common.runner import dir_option, measuring
 from scripts.compare.large_client import (
     MIB,
     PIECE_MIB,
@@ -34,13 +30,12 @@ from scripts.compare.large_client import (
     peak_mib,
     pieces,
     seconds,
-    transfer_seconds,
 )
 from scripts.compare.processes import stopping
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
-from scripts.compare.uploads import measure_uploads, write_copies
+from scripts.compare.uploads import write_copies
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -54,21 +49,6 @@ KILLED_MIB_MAX: Final = 512
 WAIT_MS: Final = 60_000
 
 
-@click.command()
-@click.option("--mib", type=click.IntRange(min=PIECE_MIB), default=1_024, show_default=True)
-@dir_option
-@click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
-def large(mib: int, parent: Path | None, rounds: int) -> None:
-    """Measure one value of so many MiB, and then rounds of uploads of a quarter of it."""
-    with measuring(parent) as directory:
-        click.echo("\n".join([*examine(directory).lines(), ""]))
-        for line in measure(directory, mib):
-            click.echo(line)
-        click.echo()
-        for line in measure_uploads(directory, PIECE_MIB * max(1, mib // PIECE_MIB // 4), rounds):
-            click.echo(line)
-
-
 def measure(directory: Path, mib: int) -> Iterator[str]:
     """Yield the lines of a table, and a sentence on what a killed node changes."""
     yield "| | upload, MiB/s | download, MiB/s | a node, MiB | the client, MiB |"
@@ -79,7 +59,7 @@ def measure(directory: Path, mib: int) -> Iterator[str]:
     notes = []
     for name, make, run in (
         ("ringkv", RingKV, _with_memory),
-        ("redis", RedisCluster, redis_seconds),
+        ("redis", RedisCluster, _redis_seconds),
     ):
         place = directory / name
         place.mkdir()
@@ -121,13 +101,8 @@ def _stream(mib: int) -> None:
         thread.join()
 
 
-def ringkv_seconds(store: RingKV, mib: int) -> tuple[float, float]:
-    """Put the value, and read it as a file."""
-    return transfer_seconds(store.cluster.url, mib)
-
-
 def _with_memory(store: RingKV, mib: int) -> tuple[float, float, float]:
-    """Do the same in a process of its own, and return its memory too."""
+    """Upload and download in a separate process; return both times and its peak memory."""
     command = [sys.executable, "-m", "scripts.compare.large_client", store.cluster.url, str(mib)]
     upload_s, download_s, client_mib = json.loads(subprocess.check_output(command))
     return upload_s, download_s, client_mib
@@ -169,7 +144,7 @@ def _with_kills(store: RingKV, mib: int) -> str:
     )
 
 
-def redis_seconds(store: RedisCluster, mib: int) -> tuple[float, float]:
+def _redis_seconds(store: RedisCluster, mib: int) -> tuple[float, float]:
     """Write pieces of 1 MiB in pipelines, then WAIT on each master; read them in pipelines."""
     client = store.client
 
@@ -190,7 +165,3 @@ def redis_seconds(store: RedisCluster, mib: int) -> tuple[float, float]:
             assert all(pipeline.execute())
 
     return seconds(write), seconds(read)
-
-
-if __name__ == "__main__":
-    large()

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import free_ports
 from scripts.common.loops import PhaseFailed
-from scripts.common.secure_cluster import make_certificates
 from scripts.compare.processes import Processes
 from scripts.compare.redis_import import import_commands, write_import
 from scripts.compare.redis_phases import make_entrants, mset_groups, redis
@@ -43,7 +42,7 @@ NODE_TIMEOUT_MS: Final = 15_000
 
 
 class RedisCluster:
-    """The six server processes, with a client. ``tls``: all connections use TLS.
+    """The six server processes, with a client.
 
     Raises:
         Missing: Redis or its Python client is not installed.
@@ -52,9 +51,7 @@ class RedisCluster:
     name = "redis"
     keeps = True
 
-    def __init__(
-        self, directory: Path, node_timeout_ms: int = NODE_TIMEOUT_MS, *, tls: bool = False
-    ) -> None:
+    def __init__(self, directory: Path, node_timeout_ms: int = NODE_TIMEOUT_MS) -> None:
         self._node_timeout_ms = node_timeout_ms
         self._server = executable("redis-server", PACKAGE)
         self._cli = executable("redis-cli", PACKAGE)
@@ -64,20 +61,12 @@ class RedisCluster:
         self._processes = Processes(directory)
         first = free_ports(2 * NODES)
         self._ports = list(range(first, first + NODES))
-        self._certs = directory / "certs" if tls else None
-        self._options = {"ssl": True, "ssl_ca_certs": f"{self._certs}/ca.crt"} if tls else {}
-        """For every client."""
         self._client: Any = None
 
     @property
     def client(self) -> Any:
         """The client of the running cluster."""
         return self._client
-
-    @property
-    def port(self) -> int:
-        """The port of one server, which tells a client of the others."""
-        return self._ports[0]
 
     @property
     def version(self) -> str:
@@ -93,14 +82,12 @@ class RedisCluster:
 
     def start(self) -> None:
         """Start all servers; return when every slot is served and every replica is connected."""
-        if self._certs is not None and not self._certs.exists():
-            make_certificates(self._certs)
         made = [self._start_one(port) for port in self._ports]
         self._processes.wait_until(lambda: all(map(self._answers, self._ports)), READY_TIMEOUT_S)
         if any(made):
             self._create_cluster()
         self._processes.wait_until(lambda: all(map(self._serves, self._ports)), READY_TIMEOUT_S)
-        self._client = redis.RedisCluster(host=HOST, port=self._ports[0], **self._options)
+        self._client = redis.RedisCluster(host=HOST, port=self._ports[0])
 
     def _start_one(self, port: int) -> bool:
         """Start a server, and return whether it has no data yet."""
@@ -120,17 +107,6 @@ class RedisCluster:
             "repl-diskless-sync-delay": 0,
             "loglevel": "warning",
         }
-        if self._certs is not None:
-            settings |= {
-                "port": 0,
-                "tls-port": port,
-                "tls-cluster": "yes",
-                "tls-replication": "yes",
-                "tls-auth-clients": "no",
-                "tls-ca-cert-file": self._certs / "ca.crt",
-                "tls-cert-file": self._certs / "node" / "node.crt",
-                "tls-key-file": self._certs / "node" / "node.key",
-            }
         flags = [text for name, value in settings.items() for text in (f"--{name}", str(value))]
         self._processes.start(f"redis-{port}", [self._server, *flags])
         return fresh
@@ -138,15 +114,13 @@ class RedisCluster:
     def _create_cluster(self) -> None:
         addresses = [f"{HOST}:{port}" for port in self._ports]
         flags = ["--cluster-replicas", "1", "--cluster-yes"]
-        if self._certs is not None:
-            flags += ["--tls", "--cacert", str(self._certs / "ca.crt")]
         command = [self._cli, "--cluster", "create", *addresses, *flags]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise PhaseFailed(f"the Redis Cluster was not created:\n{done.stdout}{done.stderr}")
 
     def _connect(self, port: int, **options: Any) -> Any:
-        return redis.Redis(HOST, port, **self._options, **options)
+        return redis.Redis(HOST, port, **options)
 
     def _answers(self, port: int) -> bool:
         try:
@@ -199,7 +173,7 @@ class RedisCluster:
     @property
     def entrants(self) -> list[Entrant]:
         """Three entrants: plain, with WAIT, and with keys that share a slot."""
-        return make_entrants(self._client, self._ports[0], self._options)
+        return make_entrants(self._client, self._ports[0])
 
     def prepare_import(self, entries: Iterable[tuple[str, bytes]]) -> None:
         """Write a file of commands for each master."""

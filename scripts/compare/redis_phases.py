@@ -44,17 +44,16 @@ def mset_groups(keys: Sequence[str]) -> list[list[str]]:
     ]
 
 
-def make_entrants(client: Any, port: int, options: dict[str, Any]) -> list[Entrant]:
+def make_entrants(client: Any, port: int) -> list[Entrant]:
     """Make the entrants.
 
     Args:
         client: A `redis.RedisCluster`.
         port: A server's port, for the asyncio client.
-        options: For the asyncio client.
     """
     batch = f"-{BATCH_KEYS}"
     tasks = f"-{TASKS}-tasks"
-    opened = _AsyncCalls(port, options)
+    opened = _AsyncCalls(port)
     return [
         Entrant(
             "redis",
@@ -198,9 +197,8 @@ def _steady(opened: Callable[[Load], CallContext], per_second: int) -> Phase:
 class _AsyncCalls:
     """The calls of the asyncio client, each in a context that connects it."""
 
-    def __init__(self, port: int, options: dict[str, Any]) -> None:
+    def __init__(self, port: int) -> None:
         self._port = port
-        self._options = options
 
     def put(self, load: Load) -> CallContext:
         return self._calling(lambda client: client.set(random.choice(load.drawn), load.value))
@@ -229,7 +227,7 @@ class _AsyncCalls:
         self, call: Callable[[Any], Awaitable[object]]
     ) -> AsyncIterator[Callable[[], Awaitable[object]]]:
         async with redis_asyncio.RedisCluster(
-            host=HOST, port=self._port, max_connections=CONNECTIONS_MAX, **self._options
+            host=HOST, port=self._port, max_connections=CONNECTIONS_MAX
         ) as client:
             yield lambda: call(client)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from scripts.common.page import table
 from scripts.compare.cases import MAIN, SIZES
 from scripts.compare.ratios import OURS, ratio, spread
 
@@ -41,8 +42,10 @@ LEGEND: Final = """\
 *client's µs*: CPU time of the client (for HTTP: wrk). A *half-peak* case finds the highest
 rate of 64 tasks, then measures the latency at half of this store's highest rate, which is the rate
 shown. In an *a-second* case, all stores get the same small load. A *transfer* is a transaction
-that reads two random accounts and writes both; in *one-tag* the two share a `{tag}`. A store has no
-line for operations that it does not offer."""
+that reads two random accounts and writes both: across slots in ringkv, and with `Txn` in etcd. In
+*one-tag* the two accounts share a `{tag}`. In *zipf*, a few keys get most calls.
+*put-during-compaction* puts 100-byte values directly after the store has written 64 MiB in values
+of 64 KiB. A store has no line for operations that it does not offer."""
 
 LARGE: Final = """\
 One client uploads and downloads a value. Redis has no values of this size: its client sends pieces
@@ -94,7 +97,7 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
 
 def conditions(comparison: Comparison) -> list[str]:
     """Return the paragraphs on what went wrong, the machine, the software and the run."""
-    block = [*comparison.machine.lines(), f"{'software':12} {'; '.join(comparison.versions)}"]
+    block = [*comparison.machine.lines(), f"{'stores':12} {'; '.join(comparison.versions)}"]
     block.append(f"{'run':12} {comparison.settings}")
     notes = [f"- {note}\n" for note in comparison.notes]
     return [*notes, "```text\n" + "\n".join(block) + "\n```\n"]
@@ -173,9 +176,3 @@ def bulk_text(found: Sequence[BulkRow]) -> str:
         "its value. For Redis, that is SCAN on each master and a pipeline of GETs for each page, "
         "because MGET takes only keys of one slot.\n"
     )
-
-
-def table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
-    """Format a table in Markdown."""
-    body = [list(headings), ["---"] * len(headings), *lines]
-    return "\n".join("| " + " | ".join(line) + " |" for line in body) + "\n"

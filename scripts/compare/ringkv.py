@@ -5,18 +5,18 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 from functools import partial
-from importlib.metadata import version
 from typing import TYPE_CHECKING
 
 import kvstore
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate
+from scripts.common.machine import release
 from scripts.common.secure_cluster import start
 from scripts.compare import transfers
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
+from scripts.compare.imports import run_load, write_import
 from scripts.compare.store import BULK_PREFIX, Entrant
-from scripts.speed.events import run_load, write_import
 from scripts.speed.phases import PHASES, Target, calling, one_get, one_put, store_all, tasks_incr
 
 if TYPE_CHECKING:
@@ -29,21 +29,20 @@ if TYPE_CHECKING:
 
 
 class RingKV:
-    """A cluster like that of `kvstore up`, with a client. ``tls``: with certificates."""
+    """A cluster like that of `kvstore up`, with a client."""
 
     keeps = True
 
-    def __init__(self, directory: Path, *, tls: bool = False) -> None:
+    def __init__(self, directory: Path) -> None:
         self.name = "ringkv"
         self.directory = directory
         self.cluster = new_cluster(directory / "nodes")
-        self._tls = tls
         self._client: Client | None = None
 
     @property
     def version(self) -> str:
-        """The version of the package."""
-        return f"ringkv {version('ringkv')}"
+        """The release of this checkout."""
+        return release()
 
     @property
     def pids(self) -> list[int]:
@@ -52,7 +51,7 @@ class RingKV:
 
     def start(self) -> None:
         """Start the nodes, and return when every node serves."""
-        start(self.cluster, tls=self._tls)
+        start(self.cluster, tls=False)
         self._client = kvstore.connect(self.cluster.url, timeout=CLIENT_TIMEOUT_S)
 
     def stop(self) -> None:

@@ -10,16 +10,17 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 import psutil
 
 from scripts.common.figures import Meter, cpu_s
-from scripts.compare.cases import make_load
+from scripts.compare.cases import CASES, make_load
 from scripts.compare.processes import stopping
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from scripts.compare.cases import Case
     from scripts.compare.store import Entrant, Load, Store
@@ -71,8 +72,7 @@ def run_rounds(
                     errors.append(f"{store.name}, {where}, not started: {error!r}")
                     continue
                 filled.add(store.name)
-                wait_until_idle(store)
-                for case in cases:
+                for case in starting_idle(store, cases):
                     say(f"{where} of {rounds}: {store.name}, {case.name}")
                     for entrant in store.entrants:
                         try:
@@ -80,6 +80,13 @@ def run_rounds(
                         except Exception as error:
                             errors.append(f"{entrant.name}, {where}, {case.name}: {error!r}")
     return samples, errors
+
+
+def starting_idle(store: Store, cases: Sequence[Case]) -> Iterator[Case]:
+    """Yield the cases, and wait until the store is idle before each new kind of keys or values."""
+    for _, similar in groupby(cases, lambda case: (case.value_bytes, case.zipf)):
+        wait_until_idle(store)
+        yield from similar
 
 
 def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None:
@@ -91,7 +98,7 @@ def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None
 
 
 def wait_until_idle(store: Store) -> None:
-    """Let a store end the work of its start: a replica of Redis rewrites its log in a child."""
+    """Wait until background work has ended, such as a compaction or a rewrite of Redis's log."""
     servers = [psutil.Process(pid) for pid in store.pids]
     for _ in range(IDLE_LOOKS_MAX):
         before = cpu_s(*store.pids)
@@ -111,6 +118,8 @@ def measure(
         return []
     load: Load = make_load(case, keys)
     phase(load, seconds * WARM_UP_SHARE)
+    if case.during_compaction:
+        store.fill(make_load(CASES["put-64KiB"], keys))
     meter = Meter(store.pids)
     row = meter.row(case.name, phase(load, seconds))
     return [

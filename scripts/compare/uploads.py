@@ -1,4 +1,4 @@
-"""Uploads as a share of what the disk can do: the second table of `make bench NAME=large`.
+"""Uploads as a share of what the disk can do: `make bench NAME=large`.
 
 Three nodes on one disk cannot be faster than three synced copies, written one after the other by
 plain file writes. The speed of a disk changes from minute to minute. So each round writes these
@@ -17,11 +17,15 @@ from multiprocessing import get_context
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
+import click
+
 import kvstore
 from kvstore.models import Registry
 from scripts.common.cluster import new_cluster, running
 from scripts.common.figures import percentile
-from scripts.compare.large_client import MIB, TIMEOUT_S, pieces, seconds
+from scripts.common.page import page_option, publish, table
+from scripts.common.runner import dir_option, measuring
+from scripts.compare.large_client import MIB, PIECE_MIB, TIMEOUT_S, pieces, seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -77,17 +81,17 @@ def _checkpoint(url: str, path: Path) -> float:
     return seconds(partial(Checkpoints("kv://checkpoints").save, state, 1))
 
 
-def measure_uploads(directory: Path, mib: int, rounds: int) -> Iterator[str]:
-    """Yield the lines of the table."""
+def measure_uploads(directory: Path, mib: int, rounds: int) -> str:
+    """Return the table."""
     ways: dict[str, tuple[Callable[[str, Path], float], bool]] = {
-        "put": (_put, False),
-        "put beside small puts": (_put, True),
-        "publish": (_publish, False),
+        "`put`": (_put, False),
+        "`put`, while small puts run": (_put, True),
+        "`Registry.publish`": (_publish, False),
     }
     if find_spec("fsspec"):
         ways["fsspec"] = _through_fsspec, False
         if find_spec("torch"):
-            ways["Checkpoints.save"] = _checkpoint, False
+            ways["`Checkpoints.save`"] = _checkpoint, False
     copies_s: list[float] = []
     uploads_s: defaultdict[str, list[float]] = defaultdict(list)
     small_s: defaultdict[str, list[float]] = defaultdict(list)
@@ -107,14 +111,13 @@ def measure_uploads(directory: Path, mib: int, rounds: int) -> Iterator[str]:
                 uploads_s[name].append(taken.result())
     shutil.rmtree(place)
     source.unlink()
-    yield f"| {mib} MiB, {rounds} rounds | MiB/s | of three synced copies | small puts, p99 |"
-    yield "| --- | --- | --- | --- |"
-    yield f"| three synced copies | {mib / median(copies_s):,.0f} | 1 | |"
+    rows = [["three synced copies", f"{mib / median(copies_s):,.0f}", "1", ""]]
     for name, times in uploads_s.items():
         ratio = median(plain / ours for plain, ours in zip(copies_s, times, strict=True))
         waits = sorted(small_s[name])
-        p99 = f"{1_000 * percentile(waits, 99):,.0f} ms " if waits else ""
-        yield f"| {name} | {mib / median(times):,.0f} | {ratio:.2f} | {p99}|"
+        p99 = f"{1_000 * percentile(waits, 99):,.0f} ms" if waits else ""
+        rows.append([name, f"{mib / median(times):,.0f}", f"{ratio:.2f}", p99])
+    return table(["", "MiB/s", "speed relative to the baseline", "small puts, p99"], rows)
 
 
 def _write_random(path: Path, mib: int) -> None:
@@ -128,3 +131,20 @@ def _small_puts(db: kvstore.Client, upload: Future[float]) -> Iterator[float]:
     """Put small values until the upload ends; yield how long each took."""
     while wait([upload], SMALL_PAUSE_S).not_done:
         yield seconds(partial(db.put, os.urandom(1).hex(), "x" * 100))
+
+
+@click.command()
+@click.option("--mib", type=click.IntRange(min=PIECE_MIB), default=256, show_default=True)
+@click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True)
+@dir_option
+@page_option
+def main(mib: int, rounds: int, parent: Path | None, page: Path | None) -> None:
+    """Upload a file with each method that is installed."""
+    mib -= mib % PIECE_MIB
+    with measuring(parent) as directory:
+        figures = measure_uploads(directory, mib, rounds)
+    publish(page, "uploads", figures, f"Medians of {rounds} rounds of {mib} MiB.")
+
+
+if __name__ == "__main__":
+    main()

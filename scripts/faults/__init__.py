@@ -1,1 +1,1 @@
-"""What clients notice when nodes fail, join, leave or are overloaded."""
+"""What clients notice when nodes fail, and while operators work on them."""

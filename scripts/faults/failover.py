@@ -7,7 +7,6 @@ the tables. The nodes are stopped whatever happens.
 
 from __future__ import annotations
 
-import os
 import statistics
 import time
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ from rich.console import Console
 from scripts.common import secure_cluster
 from scripts.common.cluster import NODES, new_cluster, stop
 from scripts.common.machine import examine
+from scripts.common.page import page_option, with_figures
 from scripts.common.runner import dir_option, measuring
 from scripts.faults.load import Load
 from scripts.faults.recovery import Return, fill, keys_of_few_slots, missed, serves_after_s
@@ -32,11 +32,6 @@ if TYPE_CHECKING:
 
 PARTS: Final = ("faults", "recovery")
 MIB: Final = 1_048_576
-LEGEND: Final = """
-GAP: the longest time in which no write of the whole load was acknowledged. LONGEST WRITE: the
-longest time that one caller waited. SLOT GAP: the longest time between two acknowledged writes to
-the same slot; it includes the time until the load reaches the slot again (see the first line). The
-figures are medians of the runs, with the worst beside them."""
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -57,28 +52,33 @@ figures are medians of the runs, with the worst beside them."""
 )
 @click.option("--tls", is_flag=True, help="Give the nodes certificates.")
 @dir_option
+@page_option
 def bench(
     runs: int,
     parts: tuple[str, ...],
     keys: int,
     tls: bool,
     parent: Path | None,
+    page: Path | None,
 ) -> None:
     """Measure failover on this machine, with three nodes."""
     chosen = [part for part in PARTS if not parts or part in parts]
     with measuring(parent) as directory:
-        machine = examine(directory)
-        click.echo("\n".join([*machine.lines(), f"load before  {os.getloadavg()[0]:.1f}", ""]))
-        rows = Rows()
+        setting = f"cluster      {NODES} nodes, {'with' if tls else 'without'} TLS"
+        paragraphs = ["\n".join([*examine(directory).lines(), setting])]
         if "faults" in chosen:
-            faults(directory / "faults", runs, rows, tls=tls)
-            click.echo(f"{table(rows)}\n{LEGEND}\n")
+            paragraphs.append(faults(directory / "faults", runs, tls=tls))
         if "recovery" in chosen:
-            recovery(directory / "recovery", keys, tls=tls)
+            paragraphs.append(recovery(directory / "recovery", keys, tls=tls))
+    text = "\n\n".join(paragraphs)
+    click.echo(text)
+    if page is not None:
+        page.write_text(with_figures(page.read_text(), "failover", text))
 
 
-def faults(directory: Path, runs: int, rows: Rows, *, tls: bool) -> None:
+def faults(directory: Path, runs: int, *, tls: bool) -> str:
     """Kill and freeze each node in turn under load, and restart all of them one by one."""
+    rows = Rows()
     with Console(stderr=True).status("faults"), balanced(new_cluster(directory), tls=tls) as found:
         with Load(found.url) as load:
             time.sleep(1.0)
@@ -88,10 +88,10 @@ def faults(directory: Path, runs: int, rows: Rows, *, tls: bool) -> None:
                 freeze(found, node, load, rows)
                 if run % NODES == 0:
                     rolling_restart(found, load, rows)
-        click.echo(load.summary(load.lost()))
+        return f"{load.summary(load.lost())}\n{table(rows)}"
 
 
-def recovery(directory: Path, keys: int, *, tls: bool) -> None:
+def recovery(directory: Path, keys: int, *, tls: bool) -> str:
     """Time restarts with many keys, and the return of a node that has missed writes."""
     with (
         Console(stderr=True).status(f"storing {keys:,} keys"),
@@ -110,11 +110,11 @@ def recovery(directory: Path, keys: int, *, tls: bool) -> None:
                 ("beyond it", keys_of_few_slots(100_000, 50, 40)),
             )
         ]
-    click.echo(
+    restart = (
         f"restart after kill -9 with {keys:,} keys, until the node serves: "
         f"{statistics.median(starts):.2f} s (worst {max(starts):.2f})"
     )
-    click.echo("\n".join(map(describe_return, returns)))
+    return "\n".join([restart, *map(describe_return, returns)])
 
 
 def describe_return(one: Return) -> str:

@@ -63,8 +63,6 @@ class Load:
         slot_count: Its number of slots.
         rest_s: How long a caller rests after each call.
         small: Make only the calls of single keys, and let half of them be gets.
-        per_second: Begin so many of these a second. Each is timed from the moment when it was due,
-            so a pause of the cluster counts in full.
     """
 
     def __init__(
@@ -74,10 +72,8 @@ class Load:
         rest_s: float = 0.0,
         *,
         small: bool = False,
-        per_second: float = 0.0,
     ) -> None:
         self._is_small = small
-        self._interval_s = TASKS / per_second if per_second else 0.0
         self._url = url
         self._rest_s = rest_s
         self._slot_count = slot_count
@@ -113,15 +109,11 @@ class Load:
         slots = list(range(mine, self._slot_count, TASKS))
         rng = Random(mine)
         rng.shuffle(slots)
-        due = time.monotonic() + self._interval_s * mine / TASKS
         for number in count(1):
             for slot in slots:
                 if self._stopping.is_set():
                     return
-                if self._interval_s:
-                    due += self._interval_s
-                    await asyncio.sleep(due - time.monotonic())
-                begin = due if self._interval_s else time.monotonic()
+                begin = time.monotonic()
                 is_read = self._is_small and rng.random() < 0.5
                 try:
                     await self._call(client, self._single[slot], number, is_read=is_read)
@@ -172,9 +164,9 @@ class Load:
     def _note_error(self, begin: float, error: Exception) -> None:
         self.errors.append(FailedCall(begin, time.monotonic(), error.with_traceback(None)))
 
-    def observe(self, begin: float, end: float, *, reads: bool | None = None) -> Observation:
-        """Evaluate the calls that overlap with a window: all, or only the reads or the writes."""
-        calls = (call for call in self.calls.copy() if reads in (None, call.is_read))
+    def observe(self, begin: float, end: float) -> Observation:
+        """Evaluate the calls that overlap with a window."""
+        calls = self.calls.copy()
         return observe(calls, begin, end, sum(begin <= call.begin <= end for call in self.errors))
 
     def during(self, work: Callable[[], object]) -> Observation:

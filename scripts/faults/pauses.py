@@ -39,12 +39,6 @@ class Observation(NamedTuple):
     p99_ms: float
     errors: int
 
-    def __str__(self) -> str:
-        return (
-            f"{self.calls:>7,} calls  p50 {self.p50_ms:>7.1f} ms  p99 {self.p99_ms:>7.1f} ms  "
-            f"longest {self.longest_ms:>8.1f} ms  errors {self.errors}"
-        )
-
 
 def observe(calls: Iterable[Call], begin: float, end: float, errors: int = 0) -> Observation:
     """Evaluate all calls that overlap with a window."""

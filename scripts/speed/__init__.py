@@ -1,1 +1,1 @@
-"""How fast a cluster of three nodes is, and where its time goes."""
+"""How fast a cluster of three nodes is."""

@@ -25,8 +25,8 @@ import click
 import kvstore
 from kvstore.models import Registry
 from scripts.common.cluster import free_ports, new_cluster, running
-from scripts.common.earlier_release import LAST_RELEASE, running_from, source_of
-from scripts.common.figures import columns
+from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
+from scripts.common.page import page_option, publish, table
 from scripts.common.runner import measuring
 from scripts.speed import paced_engine
 
@@ -62,17 +62,22 @@ class Candidate(NamedTuple):
 @click.command()
 @click.argument("release", default=LAST_RELEASE)
 @click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
-@click.option("--streams", type=click.IntRange(1), default=128, show_default=True)
-def main(release: str, rounds: int, streams: int) -> None:
+@click.option(
+    "--streams", type=click.IntRange(1), multiple=True, default=(32, 256), show_default=True
+)
+@page_option
+def main(release: str, rounds: int, streams: tuple[int, ...], page: Path | None) -> None:
     """Compare with the commit RELEASE (default: the last release), and any nginx on the PATH."""
     with measuring() as directory, ExitStack() as stack:
         cluster = stack.enter_context(running(new_cluster(directory / "store", nodes=1)))
         candidates = _start(stack, directory, cluster.url, release)
         figures = asyncio.run(_compare(candidates, rounds, streams))
-    lines = [["", "CHUNK US", "REQUEST US"]]
-    for name, pairs in figures.items():
-        lines.append([name, *(f"{1e6 * median(each):,.0f}" for each in zip(*pairs, strict=True))])
-    click.echo(columns(lines))
+    rows = [
+        [name, *(f"{1e6 * median(column):,.0f}" for column in zip(*results, strict=True))]
+        for name, results in figures.items()
+    ]
+    headings = ["CPU time in µs", *(f"a chunk, {count} streams" for count in streams), "a request"]
+    publish(page, "gateway", table(headings, rows), f"Medians of {rounds} rounds.")
 
 
 def _start(stack: ExitStack, directory: Path, url: str, release: str) -> list[Candidate]:
@@ -85,15 +90,17 @@ def _start(stack: ExitStack, directory: Path, url: str, release: str) -> list[Ca
         return process.pid
 
     candidates = []
-    earlier = running_from(source_of(release, directory / "source"))
-    for name, prefix in (("today", []), (release, earlier)):
+    source = source_of(release, directory / "source")
+    current: tuple[str, str, list[str]] = "current", "", []
+    earlier = "earlier", f" of {number_of(source)}", running_from(source)
+    for name, suffix, prefix in (current, earlier):
         with kvstore.connect(url) as db:
             models = Registry(db)
             models.promote(name, models.publish(name, {"weights": b"none"}).number)
         command, port = [*prefix, sys.executable, "-m", "kvstore", "models"], free_ports(1)
         gateway = start(*command, "gateway", "--port", port)
         replica = start(*command, "serve", name, "--", *ENGINE, "{port}")
-        pids = {f"gateway, {name}": gateway, f"replica, {name}": replica}
+        pids = {f"gateway{suffix}": gateway, f"replica{suffix}": replica}
         candidates.append(Candidate(port, name, pids))
     if nginx := shutil.which("nginx"):
         port = free_ports(2)
@@ -105,19 +112,23 @@ def _start(stack: ExitStack, directory: Path, url: str, release: str) -> list[Ca
 
 
 async def _compare(
-    candidates: list[Candidate], rounds: int, streams: int
-) -> dict[str, list[tuple[float, float]]]:
-    """Return the CPU seconds of each process for a chunk and for a request, in each round."""
+    candidates: list[Candidate], rounds: int, streams: tuple[int, ...]
+) -> dict[str, list[list[float]]]:
+    """Return the CPU seconds of each process in each round.
+
+    A round has the time of a chunk for each number of streams, and then the time of a request.
+    """
     figures = defaultdict(list)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
         for candidate in candidates:
             await _wait_until_ready(http, candidate)
-            await _cost(http, candidate, streams, 1, 3)  # opens the connections
+            await _cost(http, candidate, max(streams), 1, 3)  # opens the connections
         for candidate in candidates * rounds:
             request = await _cost(http, candidate, 4, 100, 1)
-            stream = await _cost(http, candidate, streams, 1, CHUNKS)
+            answers = [await _cost(http, candidate, count, 1, CHUNKS) for count in streams]
             for name in candidate.pids:
-                figures[name].append(((stream[name] - request[name]) / (CHUNKS - 1), request[name]))
+                chunks = [(answer[name] - request[name]) / (CHUNKS - 1) for answer in answers]
+                figures[name].append([*chunks, request[name]])
     return figures
 
 

@@ -13,14 +13,16 @@ import click
 from rich.console import Console
 
 from scripts.build_gets import compile_gets
-from scripts.common.earlier_release import LAST_RELEASE, source_of
-from scripts.common.figures import Meter, columns
-from scripts.common.machine import examine
+from scripts.common.earlier_release import LAST_RELEASE, number_of, source_of
+from scripts.common.figures import Meter
+from scripts.common.page import page_option, publish, table
 from scripts.common.runner import measuring
 from scripts.speed.loaded_cluster import loaded_cluster
 from scripts.speed.phases import PHASES
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from scripts.speed.phases import Target
 
 CHOSEN: Final = (
@@ -34,15 +36,18 @@ WARM_UP_S: Final = 0.3
 @click.command()
 @click.argument("release", default=LAST_RELEASE)
 @click.option("--only", "names", type=click.Choice(list(PHASES)), multiple=True, default=CHOSEN)
-@click.option("--rounds", type=click.IntRange(1), default=41, show_default=True)
+@click.option("--rounds", type=click.IntRange(1), default=21, show_default=True)
 @click.option("--seconds", type=float, default=0.25, show_default=True, help="Length of a phase.")
-def main(release: str, names: tuple[str, ...], rounds: int, seconds: float) -> None:
+@page_option
+def main(
+    release: str, names: tuple[str, ...], rounds: int, seconds: float, page: Path | None
+) -> None:
     """Compare with the commit RELEASE (default: the last release)."""
-    lines = [["PHASE", f"{release} US", "TODAY US", "RATIO", "LEAST", "MOST"]]
+    lines = []
     with measuring() as directory:
-        click.echo("\n".join(examine(directory).lines()))
         source, quiet = source_of(release, directory / "source"), Console(quiet=True)
         compile_gets(source)
+        number = number_of(source)
         with (
             loaded_cluster(directory / "old", KEYS, "disk", quiet, source) as (old, old_pids, _),
             loaded_cluster(directory / "new", KEYS, "disk", quiet) as (new, new_pids, _),
@@ -57,7 +62,9 @@ def main(release: str, names: tuple[str, ...], rounds: int, seconds: float) -> N
                     [name, *(f"{median(side):,.1f}" for side in zip(*pairs, strict=True))]
                     + [f"{of(ratios):.2f}" for of in (median, min, max)]
                 )
-    click.echo(columns(lines))
+    headings = ["workload", f"{number}, µs", "this release, µs", "ratio", "least", "most"]
+    settings = f"Medians of {rounds} rounds, beside commit {release}."
+    publish(page, "release", table(headings, lines), settings)
 
 
 def _nodes_us(name: str, target: Target, pids: list[int], seconds: float) -> float:

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
 from collections import Counter
 from pathlib import Path
 from threading import Event
 
 import pytest
 
-from kvstore.cluster import slot_table
 from scripts.common.figures import Timing
 from scripts.common.machine import Machine
+from scripts.common.page import with_markdown
+from scripts.compare import faults
 from scripts.compare.__main__ import STORES, choose_cases, make_stores
 from scripts.compare.bulk import BulkRow
 from scripts.compare.cases import CASES, MAIN, SIZES, make_load
 from scripts.compare.faults import PAUSE_S, Writer
+from scripts.compare.imports import values
 from scripts.compare.ratios import Spread, ratio, spread
 from scripts.compare.redis_import import set_command, slot_of_key, write_import
 from scripts.compare.redis_phases import mset_groups
 from scripts.compare.report import Comparison, page
 from scripts.compare.rounds import Sample, run_rounds
 from scripts.compare.store import Entrant, Load
-from scripts.speed.events import values
-from scripts.speed.stages import count_stages, time_by_stage
+from scripts.compare.summary import MARK, ratios_table, readme_table, summaries
+from tests.support.paths import ROOT
 
 RAW = Timing(operations=1, seconds=1.0, p50_ms=0.1, p99_ms=0.2)
 MACHINE = Machine(
@@ -75,6 +79,31 @@ def test_the_page_has_ratios() -> None:
     assert last_cells["put", "redis + WAIT 1"] == "1.50 (1.50 to 1.50)"
     assert last_cells["put-half-peak", "redis"] == "1.33 (1.33 to 1.33)"
     assert last_cells["put-half-peak", "etcd"] == "0.67 (0.67 to 0.67)"
+
+
+def test_the_summaries_have_the_figures_of_the_comparison() -> None:
+    """If this fails, run `python -m scripts.compare.summary`."""
+    for file, text in summaries(ROOT).items():
+        assert with_markdown(file.read_text(), MARK, text) == file.read_text(), file
+
+
+def test_summaries_are_read_from_the_pages_that_a_run_writes() -> None:
+    rates = {"ringkv": 3_000, "etcd": 900}
+    cases = "transfer", "transfer-32-tasks"
+    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
+    comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
+    kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)], 1)
+    assert "| **3,000** / **3,000** | 900 / 900 | - / - |" in readme_table(comparison, kills)
+    assert "`kill -9` | 0.25 s | - | - |" in readme_table(comparison, kills)
+    assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
+    assert "slots, 32 tasks | etcd | 3.33 (3.33 to 3.33) |" in ratios_table(comparison)
+
+
+def test_a_removed_benchmark_prints_its_result() -> None:
+    (names,) = re.findall(r"^REMOVED_BENCHMARKS := (.*)", (ROOT / "Makefile").read_text(), re.M)
+    command = ["make", "bench", "NAME=tls", *(f"bench-{name}" for name in names.split())]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert set(re.findall(r"^\| `(\w+)` \|", done.stdout, re.M)) == set(names.split())
 
 
 def test_the_page_has_imports_and_scans() -> None:
@@ -177,18 +206,6 @@ def test_groups_for_mset_share_a_tag() -> None:
     groups = mset_groups([f"k{n}" for n in range(250)])
     assert [len(group) for group in groups] == [100, 100]
     assert all(len({key.partition("}")[0] for key in group}) == 1 for group in groups)
-
-
-def test_the_event_loops_time_is_divided_by_samples() -> None:
-    used_us = {"event loop": 8.0, "sync thread": 1.0}
-    shared = time_by_stage(used_us, Counter(core=3, frames=1))
-    assert shared == {"sync thread": 1.0, "core": 6.0, "frames": 2.0}
-
-
-def test_samples_in_the_core_count_for_it() -> None:
-    file = Path(slot_table.__file__)
-    path = file.relative_to(file.parents[2])  # as py-spy names it
-    assert count_stages([f"run (x.py:1);receive ({path}:2) 3"]) == {"core": 3}
 
 
 class Stand:

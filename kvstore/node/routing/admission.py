@@ -15,7 +15,7 @@ Network latency is not queueing. A request may need two round trips, to the prim
 copy, so that time does not count as a wait.
 
 A request whose timeout is shorter than the current wait is refused too. A refusal says when to
-retry: the delay grows with the ratio of refused to served requests. `docs/benchmarks/overload.md`
+retry: the delay grows with the ratio of refused to served requests. `docs/internals/decisions.md`
 has the figures.
 """
 

@@ -1,4 +1,4 @@
-"""The cost and the speed of gossip by cluster size: the small sizes of `make bench NAME=gossip`."""
+"""The cost and the speed of gossip by cluster size."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.gossip.broadcasts import Broadcasts
 from kvstore.cluster.gossip.members import MemberState, MemberUpdate
 from kvstore.cluster.gossip.probe_order import ProbeOrder
-from scripts.models.gossip import Bench, StormyBench, Weather
+from tests.support.gossip_bench import Bench, StormyBench, Weather
 
 ALIVE, SUSPECT, DEAD, STOPPED = MemberState
 

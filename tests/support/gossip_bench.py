@@ -1,4 +1,4 @@
-"""Print the tables of `docs/benchmarks/gossip.md`: cost and accuracy by cluster size.
+"""Measure the cost and the accuracy of gossip in a cluster of any size.
 
 The state machines of all nodes run in one process, with a simulated clock and network
 (`tests.support.gossip_cluster`), the settings of the product, and node ids like the real ones.
@@ -8,14 +8,8 @@ every machine.
 
 from __future__ import annotations
 
-import gc
 import random
-import resource
-import sys
-from math import log2
 from typing import TYPE_CHECKING, NamedTuple
-
-import msgspec
 
 from kvstore.cluster.gossip.members import MemberState
 from kvstore.cluster.gossip.settings import SwimSettings
@@ -28,19 +22,8 @@ if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.gossip.messages import GossipMessage
 
-SIZES = (100, 300, 1_000, 5_000)
 EPOCH = 1_000
-DEATHS = 5
-CALM_MS = 10_000
-SETTLE_MS = 5_000
-"""The first seconds of bad weather are counted apart, until the detector knows the slow nodes."""
-
-PLAIN_SWIM_NODES_MAX = 1_000
 SETTINGS = SwimSettings()
-PLAIN_SWIM = msgspec.structs.replace(
-    SETTINGS, health_score_max=0, suspicion_stretch=1, confirmations=0
-)
-"""SWIM without Lifeguard: no local health score, and one suspicion is enough for a verdict."""
 
 
 class Weather(NamedTuple):
@@ -149,79 +132,3 @@ class StormyBench(Bench):
                     slow_deaths += event.node in slow
                     deaths += event.node not in slow
         return suspicions, slow_deaths, deaths
-
-
-def bad_weather_ms(count: int) -> int:
-    """Return how long to simulate bad weather: less in large clusters, which take longer."""
-    return max(5_000, min(30_000, 10_000_000 // count))
-
-
-def cpu_seconds() -> float:
-    """Return the CPU time of this process so far."""
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return usage.ru_utime + usage.ru_stime
-
-
-def row(*cells: object) -> None:
-    """Print a line of a Markdown table."""
-    print("|", " | ".join(str(cell) for cell in cells), "|", flush=True)
-
-
-def calm_table(sizes: list[int]) -> None:
-    """Print the cost of a quiet cluster, and how fast a death becomes known."""
-    row("nodes", "log2", "messages", "bytes", "suspected", "declared", "known to all", "us")
-    row(*["---"] * 8)
-    for count in sizes:
-        bench = Bench(count)
-        before = cpu_seconds()
-        messages, sent = bench.cost(CALM_MS)
-        us = (cpu_seconds() - before) / (messages * count * CALM_MS / 1_000) * 1e6
-        deaths = [bench.death() for _ in range(DEATHS)]
-        middle = [f"{sorted(times)[DEATHS // 2]:.1f}" for times in zip(*deaths, strict=True)]
-        worst = max(known for _, _, known in deaths)
-        row(
-            f"{count:,}",
-            f"{log2(count):.1f}",
-            f"{messages:.1f}",
-            f"{sent:,.0f}",
-            *middle[:2],
-            f"{middle[2]}, at most {worst:.1f}",
-            f"{us:.0f}",
-        )
-
-
-def stormy_table(sizes: list[int]) -> None:
-    """Print how many nodes are wrongly suspected and declared dead in bad weather."""
-    row("nodes", "detector", "s", "at first", "messages", "bytes", "suspicions", "slow", "healthy")
-    row(*["---"] * 9)
-    for count in sizes:
-        for name, settings in (("ringkv", SETTINGS), ("plain SWIM", PLAIN_SWIM)):
-            if settings is PLAIN_SWIM and count > PLAIN_SWIM_NODES_MAX:
-                continue
-            bench = StormyBench(count, Weather(), settings)
-            duration_ms = bad_weather_ms(count)
-            _, at_first = bench.cost(SETTLE_MS)
-            messages, sent = bench.cost(duration_ms)
-            row(
-                f"{count:,}",
-                name,
-                (SETTLE_MS + duration_ms) // 1_000,
-                f"{at_first:,.0f}",
-                f"{messages:.1f}",
-                f"{sent:,.0f}",
-                *(f"{number:,}" for number in bench.verdicts()),
-            )
-
-
-def main() -> None:
-    """Print both tables. Cluster sizes may be given as arguments."""
-    sizes = [int(argument) for argument in sys.argv[1:]] or [*SIZES]
-    gc.disable()  # there are no reference cycles here, and each collection would take seconds
-    calm_table(sizes)
-    print()
-    stormy_table(sizes)
-    print(f"\n{cpu_seconds():.0f} s of CPU time")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,1 +1,0 @@
-"""Figures of large clusters that are computed in one process, without real nodes."""
