@@ -44,8 +44,9 @@ rate of 64 tasks, then measures the latency at half of this store's highest rate
 shown. In an *a-second* case, all stores get the same small load. A *transfer* is a transaction
 that reads two random accounts and writes both: across slots in ringkv, and with `Txn` in etcd. In
 *one-tag* the two accounts share a `{tag}`. In *zipf*, a few keys get most calls.
-*put-during-compaction* puts 100-byte values directly after the store has written 64 MiB in values
-of 64 KiB. A store has no line for operations that it does not offer."""
+*put-during-compaction* writes values of 64 KiB until ringkv begins a compaction or Redis rewrites
+its log, at most 128 MiB, and then measures puts of 100 bytes. etcd does not compact by itself.
+A store has no line for operations that it does not offer."""
 
 LARGE: Final = """\
 One client uploads and downloads a value. Redis has no values of this size: its client sends pieces

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import groupby
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import psutil
 
-from scripts.common.figures import Meter, cpu_s
+from scripts.common.figures import MIB, Meter, cpu_s
 from scripts.compare.cases import CASES, make_load
 from scripts.compare.processes import stopping
 
@@ -23,13 +25,17 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from scripts.compare.cases import Case
-    from scripts.compare.store import Entrant, Load, Store
+    from scripts.compare.store import Entrant, Load, Phase, Store
 
 WARM_UP_SHARE: Final = 0.2
 
 IDLE_CPU_SHARE: Final = 0.1
 IDLE_LOOK_S: Final = 1.0
 IDLE_LOOKS_MAX: Final = 60
+
+LARGE_PUTS_BYTES_MAX: Final = 128 * MIB
+"""Twice the amount after which RocksDB compacts. etcd does not compact by itself."""
+LARGE_PUTS_STEP_S: Final = 0.02
 
 
 @dataclass(frozen=True)
@@ -109,6 +115,22 @@ def wait_until_idle(store: Store) -> None:
             return
 
 
+def cause_compaction(store: Store, put: Phase, large: Load) -> None:
+    """Put large values until the store begins a compaction, or until the limit is reached."""
+    written_bytes = 0
+    while written_bytes < LARGE_PUTS_BYTES_MAX and not any(map(is_compacting, store.pids)):
+        written_bytes += put(large, LARGE_PUTS_STEP_S).operations * len(large.value)
+
+
+def is_compacting(pid: int) -> bool:
+    """Whether a compaction thread of RocksDB runs, or a child with which Redis rewrites its log."""
+    for thread in Path(f"/proc/{pid}/task").glob("*/stat"):
+        with suppress(OSError):  # the thread has ended
+            if "(rocksdb:low) R" in thread.read_text():
+                return True
+    return bool(psutil.Process(pid).children())
+
+
 def measure(
     store: Store, entrant: Entrant, case: Case, keys: int, number: int, seconds: float
 ) -> list[Sample]:
@@ -119,7 +141,7 @@ def measure(
     load: Load = make_load(case, keys)
     phase(load, seconds * WARM_UP_SHARE)
     if case.during_compaction:
-        store.fill(make_load(CASES["put-64KiB"], keys))
+        cause_compaction(store, phase, make_load(CASES["put-64KiB"], keys))
     meter = Meter(store.pids)
     row = meter.row(case.name, phase(load, seconds))
     return [
