@@ -51,6 +51,7 @@ def texts_in(file):
             yield str(node.value)
 
 
+@pytest.mark.long
 def test_troubleshooting_quotes_messages_that_exist():
     section = (DOCS / "operate/troubleshooting.md").read_text().partition("## By message")[2]
     cells = re.findall(r"^\| (`.*?`) \|", section, re.MULTILINE)

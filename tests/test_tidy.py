@@ -6,6 +6,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.paths import ROOT
 
 
@@ -17,6 +19,7 @@ def test_the_source_has_no_stubs() -> None:
     assert [path for path in files if b"raise NotImplementedError" in path.read_bytes()] == []
 
 
+@pytest.mark.long
 def test_a_node_refuses_to_run_without_assertions() -> None:
     done = subprocess.run(
         [sys.executable, "-O", "-m", "kvstore", "serve", "--port", "1", "--http-port", "2"],

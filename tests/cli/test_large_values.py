@@ -145,6 +145,7 @@ def test_a_file_that_became_shorter_is_not_stored(db: Client, file: Path) -> Non
     assert db.get("model") == b"old"
 
 
+@pytest.mark.long
 async def test_put_get_and_copy_transfer_large_values(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

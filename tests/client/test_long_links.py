@@ -83,6 +83,7 @@ def test_calls_end_in_time_while_a_test_suite_has_frozen_the_clock(monkeypatch):
         assert [db.get(f"key-{number}") for number in range(9)] == list(range(9))
 
 
+@pytest.mark.long
 def test_the_first_call_works_from_far_away():
     with FakeCluster(3) as cluster, LongLink(cluster, round_trip_s=0.25):
         with connect(cluster.url) as db:

@@ -8,10 +8,12 @@ import sys
 import time
 
 import psutil
+import pytest
 
 from kvstore.node.clock import SystemClock
 
 
+@pytest.mark.long
 def test_waiting_for_a_cpu_does_not_count_as_a_freeze() -> None:
     """The node shares one CPU with a process that also wants all of it."""
     clock, cpus = SystemClock(), os.sched_getaffinity(0)

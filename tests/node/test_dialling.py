@@ -108,6 +108,7 @@ def silent_name_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("silent_name_server")
+@pytest.mark.long
 def test_a_silent_name_server_is_part_of_the_timeout() -> None:
     """Regression: a call with `timeout=1` took 10.8 s."""
     with connect("kv://lost", timeout=0.3) as db:

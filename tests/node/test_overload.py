@@ -181,6 +181,7 @@ async def test_forwarded_requests_do_not_block_acknowledgements(
         assert await submit_all(asked, [Put(key, RAW) for key in keys]) == {Done}
 
 
+@pytest.mark.long
 async def test_many_large_answers_do_not_cost_a_node_its_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def test_the_tests_of_the_page_pass_with_the_fixture(programs):
     assert "1 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_the_program_of_the_page_serves(programs, cluster):
     command = [sys.executable, "-m", "uvicorn", "links:app", "--port", "0"]
     settings = {**os.environ, "KVSTORE_URL": with_long_timeout(cluster.url)}

@@ -43,6 +43,7 @@ def put_once(node):
         return response.headers["ETag"]
 
 
+@pytest.mark.long
 def test_a_restart_costs_what_was_missed_and_a_repeated_request_writes_once(tmp_path):
     cluster = cluster_with([], tmp_path)
     n1, n2, n3 = cluster.nodes

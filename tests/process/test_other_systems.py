@@ -79,6 +79,7 @@ def test_a_cluster_and_the_command_line_work(tmp_path):
 
 
 @pytest.mark.usefixtures("system")
+@pytest.mark.long
 def test_the_embedded_store_opens_again(tmp_path):
     run(PROGRAM, tmp_path)
 

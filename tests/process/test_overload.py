@@ -69,6 +69,7 @@ def logs(cluster: LocalCluster) -> str:
     return "".join(node.log_path.read_text() for node in cluster.nodes[:2])
 
 
+@pytest.mark.long
 def test_too_many_callers_are_served_or_refused(cluster: LocalCluster) -> None:
     """Most calls succeed because the client retries them; a refused one has written nothing."""
 

@@ -172,6 +172,7 @@ def test_tests_with_the_fixture_leave_the_real_cluster_alone(cluster, db, tmp_pa
     assert "7 passed" in output, output
 
 
+@pytest.mark.long
 def test_a_project_prepares_its_own_store_before_it_is_used(cluster, db, tmp_path):
     (tmp_path / "test_shop.py").write_text(WITH_ANOTHER_STORE)
     output = run_pytest(tmp_path, KVSTORE_URL=cluster.url)

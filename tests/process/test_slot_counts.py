@@ -32,6 +32,7 @@ def slot_counts(cluster):
     return {node.fetch("/v1/cluster", WAIT_S)["slot_count"] for node in cluster.nodes}
 
 
+@pytest.mark.long
 def test_a_restart_keeps_the_slots_and_a_restore_changes_them(tmp_path):
     folder = str(tmp_path / "backups")
     with running_cluster(tmp_path / "few", 1, ["--slot-count", "16"]) as few:

@@ -56,6 +56,7 @@ def go_back(cluster, node, prefix):
     assert command_here("rebalance", "--wait", url=cluster.url).returncode == 0
 
 
+@pytest.mark.long
 def test_release_0_4_refuses_a_directory_of_this_one_and_changes_nothing(tmp_path):
     directory = tmp_path / "data"
     with kvstore.open(directory, timeout=WAIT_S) as db:

@@ -16,6 +16,7 @@ async def db(gateways):
     return await gateways.client(await gateways.open(), max_connections=2_000)
 
 
+@pytest.mark.long
 async def test_many_clients_store_long_values_at_once(db):
     long = b"x" * 1_000_000
     await asyncio.gather(*[db.set(f"text{n}", long) for n in range(20)])

@@ -115,6 +115,7 @@ async def _begin_watch(db, prefix):
         pass
 
 
+@pytest.mark.long
 async def test_every_caller_at_every_entry_point(certs, tmp_path):
     secure = lambda: NodeSecurity(certs / "node", audit_log=tmp_path / "audit", node="n1")  # noqa: E731
     async with running_cluster(tmp_path, "", security=secure) as cluster:

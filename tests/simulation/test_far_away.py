@@ -89,6 +89,7 @@ def round_trips(cluster, work) -> int:
 
 
 @pytest.mark.parametrize("slot_count", [256, pytest.param(512, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_calls_take_the_round_trips_that_the_manual_names(monkeypatch, slot_count) -> None:
     monkeypatch.setattr(Network, "delay", lambda network, *_: network.delay_seconds)  # no jitter
     cluster = far_cluster(slot_count)

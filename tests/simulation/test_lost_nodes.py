@@ -228,6 +228,7 @@ def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
 
 
 @pytest.mark.parametrize("are_lost", [False, True])
+@pytest.mark.long
 def test_a_watch_begins_without_stopped_slots_and_misses_nothing_of_them(are_lost: bool) -> None:
     site, down, stopped = with_stopped_slots()
 

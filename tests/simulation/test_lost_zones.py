@@ -117,6 +117,7 @@ both_ways = pytest.mark.parametrize("silently", [False, True], ids=["refusing", 
 
 
 @both_ways
+@pytest.mark.long
 def test_idle_and_new_clients_find_a_living_node_within_the_call(cluster, silently) -> None:
     keys = cluster.keys_led_in_the_zone()
     idle = [cluster.new_caller() for _ in CALLS]

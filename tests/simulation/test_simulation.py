@@ -111,6 +111,7 @@ def test_a_growing_table_of_a_node_is_found(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("plant", ALL)
+@pytest.mark.long
 def test_every_planted_bug_can_be_applied(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)  # raises if the name does not exist
     assert plant.__doc__

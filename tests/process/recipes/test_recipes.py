@@ -39,6 +39,7 @@ def worker(url, *arguments, source=None):
             process.kill()
 
 
+@pytest.mark.long
 def test_the_lock_of_a_killed_process_is_free_after_its_time_to_live(cluster, db):
     with worker(cluster.url, "lock", "killed") as process:
         held, token = process.stdout.readline().split()

@@ -1,10 +1,13 @@
 """A replica and the copies of its revisions."""
 
+import pytest
+
 from kvstore.models import Registry
 from tests.support.model_services import files_of, publish, services
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.long
 def test_a_replica_keeps_the_copy_and_the_engine_that_it_needs(url, db, tmp_path):
     cache = tmp_path / "ringkv/models"
     models = Registry(db, cache=cache)

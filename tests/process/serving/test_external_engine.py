@@ -26,6 +26,7 @@ def engine(folder, port, **facts):
             process.kill()
 
 
+@pytest.mark.long
 def test_it_serves_whenever_its_engine_runs(url, db, tmp_path):
     def answers_as(name):
         body = json.dumps({"model": name, "prompt": "Hi"}).encode()

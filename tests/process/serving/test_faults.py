@@ -164,6 +164,7 @@ def test_the_canary_gets_its_share_of_the_conversations(guide, client):
     assert {revision for revision, _ in places().values()} == {current}
 
 
+@pytest.mark.long
 def test_an_engine_stops_when_its_client_leaves(guide, client):
     guide.publish(Tokyo="Japan")
     _, stream = begin(client, "slow")
@@ -172,6 +173,7 @@ def test_an_engine_stops_when_its_client_leaves(guide, client):
     wait_for(guide.log.exists, "the engine hears of it")
 
 
+@pytest.mark.long
 def test_another_replica_continues_an_answer(guide, client):
     words = [f"{number} " for number in range(1_000)]
     good = guide.publish(count="".join(words))

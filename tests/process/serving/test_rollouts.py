@@ -70,6 +70,7 @@ def service(url, tmp_path):
         yield Service(url, db, found, tmp_path.name)
 
 
+@pytest.mark.long
 def test_a_refused_revision_is_shown_and_rollback_passes_over_it(service):
     service.services.replica(service.name)
     done = service.run("promote", service.add(broken=True), "--wait")
@@ -193,6 +194,7 @@ def test_an_embedding_model_does_not_replace_one_that_writes(service):
     service.wait_until_it_serves(1, 2)
 
 
+@pytest.mark.long
 def test_waiting_does_not_end_before_a_replica_has_heard_of_the_promotion(service):
     replica = psutil.Process(service.services.replica(service.name).process.pid)
     service.wait_until_it_serves(1, 1)

@@ -258,6 +258,7 @@ def test_pages_of_other_sites_may_not_ask(gateway):
     assert status(Origin=admitted) == (200, admitted)
 
 
+@pytest.mark.long
 def test_a_chat_in_the_browser(gateway, browser, expect):
     with browser.new_page() as page:
         page.set_default_timeout(60_000)
