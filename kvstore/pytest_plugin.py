@@ -158,7 +158,10 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
 
 
 def _set_variable(config: pytest.Config, name: str, value: str) -> None:
-    """Set an environment variable until the end of the test, unless a fixture changes it."""
+    """Set an environment variable, and save its old value for `_restore_variables`.
+
+    The old value is restored after the test, unless a fixture has changed the variable again.
+    """
     _VARIABLES.setdefault(config, {})[name] = value, os.environ.get(name)
     os.environ[name] = value
 
@@ -166,9 +169,10 @@ def _set_variable(config: pytest.Config, name: str, value: str) -> None:
 def _restore_variables(config: pytest.Config) -> None:
     """Restore the environment variables that this plugin has set to their earlier values.
 
-    A variable is restored only if it has the value that the plugin set. That includes one that a
-    fixture of wider scope (such as module scope) changed, and has just set back in its teardown.
+    A variable whose current value is not the one that the plugin set is left alone.
     """
+    # The entries are kept for later tests: the teardown of a fixture with a wider scope (such as
+    # module scope) may bring the plugin's value back, and it must be restored then.
     for name, (value, before) in _VARIABLES.get(config, {}).items():
         if os.environ.get(name) == value:
             del os.environ[name]

@@ -44,10 +44,10 @@ class Broadcasts:
         self._insert(update, sends)
 
     def put_detail(self, update: MemberUpdate, *, sends: int) -> None:
-        """Queue an update about a member, without lowering the priority of one already queued.
+        """Queue an update about a member for gossip, replacing any queued update about that member.
 
-        The new update replaces any queued update about the same member. Its send count is the lower
-        of `sends` and the replaced update's count. Updates with lower counts are gossiped first.
+        Updates with a lower send count are gossiped first. The new update gets the count `sends`,
+        or the count of the replaced update if that is lower, so that no priority is lost.
         """
         queued = self._sends.get(update.node, sends)
         self.put(update, sends=min(queued, sends))

@@ -74,7 +74,10 @@ def primary_shares(
 
 
 def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict[K, int]:
-    """Round each share up or down so that the sum is ``total``; nodes that hold more round up.
+    """Round each fractional share up or down, so that the results add up to ``total``.
+
+    ``held`` is what each key has now. Keys that already have more than their rounded-down share are
+    rounded up first, and then those with the largest fraction.
 
     >>> quotas({1: 2.5, 2: 2.5}, {1: 2, 2: 3}, 5)
     {1: 2, 2: 3}

@@ -27,7 +27,7 @@ class PlacedNode(Protocol):
 
     @property
     def seat(self) -> Seat:
-        """The node's number on the hash ring."""
+        """The node's number in slot placement, which determines its points on the hash ring."""
 
     @property
     def zone(self) -> str:
@@ -71,7 +71,11 @@ class Spread:
         """Whether every combination of nodes may own a slot together."""
 
     def allows(self, seats: Iterable[Seat]) -> bool:
-        """Whether these distinct nodes can be the owners of a slot, or some of its owners."""
+        """Whether one slot may have copies on all these nodes, given the zone and machine limits.
+
+        ``seats`` are the placement numbers of distinct nodes. They may be fewer than the slot
+        needs.
+        """
         counts: dict[Group, int] = {}
         for seat in seats:
             for group in self._groups_of[seat]:
@@ -84,9 +88,10 @@ class Spread:
 
 
 def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
-    """Return a group for each zone, with its minimum and maximum number of copies of a slot.
+    """Return a `Group` per zone, with the minimum and maximum copies of a slot it may hold.
 
-    The copies are split evenly, and the remainder goes to the zones with spare machines.
+    The ``copies`` are split evenly among the zones. Each remaining copy goes to a zone that can put
+    it on a machine with as few other copies of the slot as possible.
     """
     zones = _split(nodes, lambda node: node.zone)
     machines = [_split(zone, lambda node: node.machine) for zone in zones]
@@ -114,9 +119,12 @@ def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
 def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Group]:
     """Return a `Group` per machine, with the minimum and maximum copies of a slot it may hold.
 
-    ``machines`` lists the nodes on each machine of one zone, and ``copies`` is the most copies of
-    a slot that this zone may hold. The result is empty if no per-machine limits are needed: the
-    zone has only one machine, or each machine has only one node.
+    The result is empty if the zone has only one machine, or each machine has only one node, because
+    no limits per machine are needed then.
+
+    Args:
+        machines: For each machine of one zone, the nodes that run on it.
+        copies: The maximum number of copies of a slot in that zone.
     """
     if len(machines) == 1 or all(len(machine) == 1 for machine in machines):
         return []
@@ -125,10 +133,11 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return the number of copies of a slot that each group of nodes gets in an even split.
+    """Return how many copies of a slot each zone or machine gets before the last round.
 
-    This is the largest n for which giving every group n copies uses fewer than ``copies`` in
-    total. A group with fewer than n nodes takes only one copy per node.
+    The ``copies`` are dealt out in rounds: in each round, every group that still has an unused node
+    gets one. The last round is not counted, even if it is complete. So 5 or 6 copies on three large
+    groups both give 1.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

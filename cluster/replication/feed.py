@@ -80,13 +80,17 @@ class Feed:
         self.memory.used_bytes += size
 
     def join(self, joining: Joining, committed: int, out: Outputs) -> None:
-        """Add a watcher, and send it the missed changes as soon as they are all committed."""
+        """Add a new watcher to this slot's change feed.
+
+        The watcher first receives the changes that it has missed (`Joining`). They are held back
+        until the slot's ``committed`` sequence number covers all of them.
+        """
         self.joining.append(joining)
         self.memory.used_bytes += joining.size_bytes
         self._admit(committed, out)
 
     def release(self, committed: int, ballot: bytes, out: Outputs) -> None:
-        """Send the changes that are committed now, in order."""
+        """Send the slot's watchers the buffered changes up to sequence ``committed``, in order."""
         pending = self.pending
         while pending and pending[0][0] <= committed:
             sequence, changes, size = pending.popleft()
@@ -117,10 +121,10 @@ class Feed:
         self.joining = [joining for joining in self.joining if joining.watcher is not watcher]
 
     def end(self, out: Outputs) -> None:
-        """Tell all watchers that they must continue elsewhere or start again (`WatchState.MOVED`).
+        """End all watches of this slot, by sending `WatchState.MOVED` to each watcher.
 
-        This happens when this node no longer leads the slot, has no quorum for it, or its feeds use
-        too much memory.
+        The watchers must then resume at the slot's current primary, or start again. Call this when
+        this node no longer leads the slot, has no quorum for it, or buffers too many changes.
         """
         self.memory.used_bytes -= self.kept_bytes
         for watcher in (*self.watchers, *(joining.watcher for joining in self.joining)):

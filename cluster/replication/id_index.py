@@ -51,7 +51,10 @@ class IdIndex:
         self._buckets: defaultdict[int, bytearray] = defaultdict(bytearray)
 
     def add(self, entries: list[tuple[int, bytes]]) -> None:
-        """Index the operation ids of the next log entries, given as (sequence, encoded entry)."""
+        """Add log entries to the index, so that they can be found by their operation ids.
+
+        ``entries`` are (sequence number, encoded entry) pairs that follow the last indexed entry.
+        """
         buckets = self._buckets
         pack = _ROW.pack
         for sequence, raw in entries:
@@ -61,7 +64,7 @@ class IdIndex:
         self.last = entries[-1][0]
 
     def trim(self, begin: int) -> None:
-        """Forget the entries below a sequence."""
+        """Remove the log entries with sequence numbers below ``begin`` from the index."""
         if begin <= self._trimmed_to:
             return
         self._trimmed_to = begin
@@ -69,7 +72,11 @@ class IdIndex:
             del bucket[: _ROW.size * _rows_below(bucket, begin)]
 
     def find(self, slot: Slot, wanted: OperationId, store: Store) -> tuple[int, LogEntry] | None:
-        """Return the sequence and the entry of an operation, if the log still has it."""
+        """Look up the operation id ``wanted`` in the slot's log of recent writes.
+
+        Return the operation's sequence number and log entry, or None if the indexed part of the log
+        does not contain it.
+        """
         code = hash(wanted)
         bucket = self._buckets[code % BUCKETS]
         pattern = (code & _HASH_MASK).to_bytes(_HASH_BYTES)
@@ -104,10 +111,18 @@ class IdIndexes:
     def ask(
         self, slot: Slot, primary: Primary, above: int, now_ms: int, *, is_regular: bool
     ) -> IdIndex:
-        """Return the index that finds operation ids in the slot's log of recent operations.
+        """Return the slot's index from operation id to log entry, which detects retried writes.
 
-        The index must cover the entries after the sequence ``above``. If there is no index, or it
-        begins too late, start a new one.
+        If the primary has no index that reaches back far enough, this creates an empty one, which
+        `extend` must fill.
+
+        Args:
+            slot: The slot.
+            primary: This node's state as the slot's primary, which holds the index.
+            above: The index must cover the log entries after this sequence number.
+            now_ms: The current time. An index that is not used for a while is discarded.
+            is_regular: Whether more lookups are likely, so that the index should be kept up to
+                date in the background.
         """
         index = primary.id_index
         if index is None or above < index.above:
@@ -119,7 +134,9 @@ class IdIndexes:
         return index
 
     def extend(self, slot: Slot, index: IdIndex) -> bool:
-        """Index new log entries, up to this tick's limit; return whether the index is complete.
+        """Add the slot's newer log entries to ``index``; return whether it now has all of them.
+
+        The work is limited to about `TICK_ENTRIES_MAX` entries per tick, for all slots together.
 
         Raises:
             Damage: the log cannot be read.

@@ -90,7 +90,11 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
 
 
 def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None:
-    """Propose ``step`` as the slot's config; it takes effect when applied, before commit (R14)."""
+    """Propose the membership config ``step`` for the slot (R14).
+
+    As in Raft, each replica uses the new config as soon as it applies the operation, without
+    waiting for the commit.
+    """
     assert is_config_committed(primary), "one change at a time"
     propose(slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx, config=step)
     assert slot.config == step
@@ -109,9 +113,10 @@ def on_surplus(slot: Slot, sender: NodeId, ctx: Context) -> None:
 
 
 def on_drop(slot: Slot, drop: Drop, ctx: Context) -> None:
-    """Delete this node's copy of a slot that it has left, unless the message is outdated (R15).
+    """Handle `Drop`: delete this node's copy of a slot that it no longer replicates (R15).
 
-    Only a stub is kept: the promised ballot, and the position at which the node left.
+    An outdated message is ignored. The node keeps only the highest ballot that it has promised, and
+    the log position at which it was removed from the slot.
     """
     if not slot.holds_state or slot.position > drop.position or ctx.me in drop.config.everyone:
         return

@@ -108,10 +108,10 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return the running totals of a slot's key log (its log of recent writes) as a `Segment`.
+    """Return counters of how much has been written to a slot's log, packed into a `Segment`.
 
-    The totals are the next sequence number and the bytes that this primary has logged so far. The
-    sizes are those of one replica, not the sum over all replicas.
+    The counters are the slot's next sequence number, and the bytes that ``primary`` has logged so
+    far. Bytes are counted for one replica, whereas other `Segment` values sum over all replicas.
     """
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
@@ -140,10 +140,11 @@ class Retention:
         """Total size of the segments of all logs."""
 
     def review(self, slot: Slot, primary: Primary, now_ms: int) -> int | None:
-        """Decide how much of a slot's key log (its log of recent writes) to keep.
+        """Decide where a slot's key log (its log of recent writes) should begin from now on.
 
-        Return the sequence number of the oldest entry to keep, or None for no change. The slot's
-        next operation carries this number to the replicas as ``long_begin`` (R20).
+        Return the sequence number of the oldest entry to keep, or None for no change. The caller
+        must replicate that number with the slot's next operation, in the field ``long_begin``
+        (R20).
         """
         primary.review_at = slot.sequence + 1 + key_log.KEY_LOG_EVICTION_STEP
         if not slot.long_begin:
@@ -172,11 +173,13 @@ class Retention:
         return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
 
     def may_trim(self, slot: Slot, begin: int) -> bool:
-        """Return whether this node, as primary, may delete the key-log entries before ``begin``.
+        """Return whether this node, as primary, may delete the log entries before ``begin``.
 
-        The key log lists the slot's recent writes. It must be *long* (extended beyond its fixed
-        default length, R20), and at least that default length must remain. `entries_min` entries
-        must remain too, unless large batches make up most of the log's bytes.
+        This is about the slot's key log, its log of recent writes. All of these must hold:
+
+        - The log is in the mode in which it may grow beyond its fixed default length (R20).
+        - At least that default length remains.
+        - At least `entries_min` entries remain, or large batches make up most of the log's bytes.
         """
         if slot.serving is None or not 0 < slot.long_begin < begin <= log_begin(slot.sequence):
             return False
@@ -189,12 +192,12 @@ class Retention:
         return slot.sequence + 1 - begin >= self.entries_min
 
     def oldest(self, slot: Slot) -> Segment | None:
-        """Return the oldest segment (range of entries) of a slot's key log, if it may be deleted.
+        """Return the oldest segment (range of entries) of a slot's log of recent writes.
 
-        Otherwise return None. Segments that were already deleted from the log are first subtracted
-        from `size_bytes`.
+        Return None if there is no segment, or if `may_trim` does not allow deleting it.
         """
         segments = self.logs[slot.number]
+        # Stop counting the segments that were already deleted from the log.
         while segments and segments[0].end <= slot.log_begin:
             gone = segments.popleft()
             self._count(segments, -gone.size_bytes, -gone.batch_bytes)
@@ -228,8 +231,8 @@ class Retention:
     def measure(self, slot: Slot, primary: Primary, store: Store, now_ms: int) -> int:
         """Estimate the size of a slot's key log (its log of recent writes) by sampling it.
 
-        The log is divided into segments, the ranges of entries that are later deleted together.
-        Newer segments are shorter, so that the log can be trimmed almost to its minimum length.
+        The size is recorded per segment. A segment is a range of entries that are deleted together
+        when the log is trimmed.
 
         Returns:
             The number of segments.
@@ -241,6 +244,7 @@ class Retention:
         segments = self.logs[slot.number] = Segments(_totals(slot, primary, now_ms))
         begin = slot.log_begin
         while begin <= slot.sequence:
+            # Newer segments are shorter, so the log can be trimmed almost to its minimum length.
             entries = min(_segment_entries(slot, begin), slot.sequence + 1 - begin)
             sample = [raw for _, raw in store.log_entries(slot.prefix, begin - 1, SAMPLE_BYTES)]
             large = [raw for raw in sample if len(raw) > LARGE_BATCH_BYTES]
@@ -252,9 +256,10 @@ class Retention:
         return len(segments)
 
     def forget(self, number: int) -> None:
-        """Stop counting a slot's key log (its log of recent writes) against the disk budget.
+        """Stop counting the key log (log of recent writes) of slot ``number`` as used disk space.
 
-        This is for a log that is back to its fixed default length, or a slot with a new primary.
+        Only logs that may exceed their fixed default length are counted, and only by the primary.
+        So call this when the log is back to that length, or when the slot's primary changes.
         """
         self.unmeasured.pop(number, None)
         self.size_bytes -= sum(segment.size_bytes for segment in self.logs.pop(number, ()))

@@ -56,20 +56,21 @@ class CatchingUp:
         """Peer -> slot -> when Establish was sent, in ms."""
 
     def begin(self, peer: NodeId) -> None:
-        """Start to bring a peer up to date."""
+        """Start sending a reconnected peer what it has missed in the slots that this node leads."""
         self._next[peer] = 0
         self.under_way[peer] = {}
         self._proceed(peer)
 
     def end(self, peer: NodeId) -> None:
-        """Stop tracking a peer, because it is unreachable or up to date."""
+        """Stop sending missed writes to a peer, because it is unreachable or has caught up."""
         self._next.pop(peer, None)
         self.under_way.pop(peer, None)
 
     def on_ack(self, peer: NodeId, slot: Slot, primary: Primary) -> None:
-        """Handle an acknowledgement from a peer that is being brought up to date, slot by slot.
+        """Handle an acknowledgement for ``slot`` from a peer that is catching up on missed writes.
 
-        If the peer has caught up in `slot`, this makes room for the next slots to be sent to it.
+        Only a limited number of slots are sent to a peer at a time. Once the peer is up to date in
+        ``slot``, that slot stops counting against the limit, and further slots may be sent.
         """
         sent = self.under_way.get(peer)
         if sent is None or slot.number not in sent or not is_caught_up(primary, peer):
@@ -80,15 +81,19 @@ class CatchingUp:
             self._proceed(peer)
 
     def _hand_back(self, slot: Slot, primary: Primary) -> None:
-        """Hand over a slot's leadership if the peer that has just caught up should lead it."""
+        """Plan a leadership transfer if another node should lead the slot.
+
+        This is called when a peer has caught up in the slot, and so may be able to take it over.
+        """
         if primary.serving:
             self._handovers.consider(slot)
 
     def tick(self) -> None:
-        """Continue to bring lagging peers up to date; call this periodically.
+        """Send further slots to the peers that are catching up; call this periodically.
 
-        A slot that a peer has not acknowledged in time is skipped, to make room for the next one.
-        Peers with no slots left are no longer tracked.
+        Only a limited number of slots are sent to a peer at a time. A slot that is unacknowledged
+        after `ANSWER_TIMEOUT_MS` stops counting against that limit. A peer with no slots left is no
+        longer tracked.
         """
         now_ms = self._ctx.now_ms
         for peer, sent in list(self.under_way.items()):

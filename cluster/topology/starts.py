@@ -48,10 +48,14 @@ def next_starts(
 ) -> tuple[Start, ...]:
     """Return a node's history of process starts, with the current start appended.
 
+    Peers compare this history with what they remember, to detect a data directory that was rolled
+    back, for example to a disk snapshot.
+
     Args:
-        starts: The list on disk; empty on a new disk.
-        nonce: A random number.
-        restored: Whether an operator has declared the data valid, although it is an old copy.
+        starts: The history that is stored on disk; empty on a new disk.
+        nonce: A random number that identifies the current start.
+        restored: Whether an operator has declared a rolled-back directory valid. The history then
+            begins anew with a much higher start number, so that peers accept it.
 
     >>> first = next_starts((), nonce=77)
     >>> next_starts(first, nonce=88)
@@ -66,7 +70,9 @@ def next_starts(
 def is_old_copy(starts: tuple[Start, ...], remembered: Start) -> bool:
     """Return whether this node's data directory was rolled back, such as to a snapshot.
 
-    It was if a peer remembers a process start, or progress within one, that ``starts`` lacks.
+    ``starts`` is the history of process starts on this node's disk, and ``remembered`` is the
+    latest start of this node that a peer knows. The directory was rolled back if the history lacks
+    that start, or has a lower progress counter (`Start.marks`) for it.
 
     >>> starts = (Start(4, 77, 9), Start(5, 88))
     >>> is_old_copy(starts, Start(4, 77, 9)), is_old_copy(starts, Start(5, 88))

@@ -46,16 +46,13 @@ def voters(topology: Topology) -> tuple[NodeId, ...]:
     changes the voters only if it adds a zone or a machine.
 
     The number of voters is odd, because one more voter would tolerate no more failures. A cluster
-    of two nodes is the exception: both are voters, so that a copy is left if one dies. Three voters
-    are chosen instead of five if one machine would hold a majority of the five, but not of the
-    three.
-
-    While the replicas of the data slots are not spread across machines (`is_spread_by_machine`),
-    the choice of voters ignores machines too.
+    of two nodes is the exception: both are voters, so that a copy is left if one dies.
     """
+    # If the placement of data slots ignores machines, the choice of voters does too.
     if not is_spread_by_machine(topology):
         return first_voters(topology)
     chosen = _choose_voters(topology, lambda node: node.machine)
+    # Prefer three voters to five if only the three keep a quorum when any one machine fails.
     if _has_majority_on_one_machine(chosen) and not _has_majority_on_one_machine(chosen[:3]):
         chosen = chosen[:3]
     return tuple(node.id for node in chosen)

@@ -56,9 +56,10 @@ class Decisions:
     def propose(
         self, coordination: Coordination, call: Call, changes: list[Change], result: Result
     ) -> None:
-        """Replicate the commit decision and this slot's own changes as one operation (R25).
+        """Replicate the decision to commit a cross-slot transaction (R25).
 
-        The client is answered when that operation commits.
+        The coordinating slot writes the commit record and its own ``changes`` in one operation. The
+        client receives ``result`` when that operation commits.
         """
         assert coordination.phase is Phase.DECIDED
         home = coordination.home
@@ -81,7 +82,10 @@ class Decisions:
         self.uncommitted.append(coordination)
 
     def finish_committed(self) -> None:
-        """Send `Finish` to the participants of transactions whose decision has committed (R26)."""
+        """Start phase two of each transaction whose commit record has reached a quorum (R26).
+
+        This sends `Finish` to the participating slots, which tells them to apply their writes.
+        """
         uncommitted = self.uncommitted
         self.uncommitted = []
         for coordination in uncommitted:
@@ -95,7 +99,11 @@ class Decisions:
                 self.uncommitted.append(coordination)
 
     def finish_loaded(self, home: Home) -> None:
-        """Send `Finish` for the commit decisions that an earlier primary left behind (R32)."""
+        """Resume the two-phase commits that an earlier primary decided but did not complete (R32).
+
+        ``home`` is the state of the coordinating slot. Each participating slot is sent `Finish`,
+        which tells it to apply its writes.
+        """
         assert home.primary.serving
         for coordination in home.decisions.values():
             is_loaded = coordination.id.ballot != home.primary.ballot
@@ -107,7 +115,10 @@ class Decisions:
         self.send_finishes(coordination)
 
     def send_finishes(self, coordination: Coordination) -> None:
-        """Send `Finish` to the participants that have not acknowledged it yet."""
+        """Send `Finish`, the commit message of two-phase commit, to a transaction's participants.
+
+        Participants that have already acknowledged it are skipped.
+        """
         coordination.sent_ms = self._ctx.now_ms
         for number in sorted(coordination.awaited):
             self._delivery.send(number, Finish(coordination.id, coordination.versions[number]))
@@ -124,7 +135,11 @@ class Decisions:
                 coordination.enter(Phase.FINISHED, self._ctx.now_ms)
 
     def on_inquire(self, home: Home, inquire: Inquire) -> None:
-        """Tell a participant whether a transaction committed; stay silent if undecided (R28)."""
+        """Answer a participating slot that asks for the outcome of a two-phase commit (R28).
+
+        ``home`` is the state of the coordinating slot. A transaction that it does not know is
+        reported as aborted. No answer is sent while the outcome is open or not yet replicated.
+        """
         coordination = home.coordinations.get(inquire.id)
         if coordination is None:
             version = b""

@@ -124,7 +124,11 @@ def revoke(url: str, timeout: float, name: str) -> None:
 
 
 def _keep_names(url: str, timeout: float, removed: set[Token], why: str) -> None:
-    """Store the names of removed tokens for `kvstore models usage`, if models have been used."""
+    """Store the names of removed access tokens, so that `kvstore models usage` can show them.
+
+    ``why`` ("expired" or "revoked") is appended to each name. Nothing is stored if the cluster has
+    no usage records of models.
+    """
     from kvstore.serving.records import KEY_NAMES, USAGE, USAGE_KEPT_S
 
     if not removed:

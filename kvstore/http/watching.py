@@ -55,7 +55,7 @@ _HEADERS: Final = {"Content-Type": "text/event-stream", "Cache-Control": "no-cac
 
 
 def head_of_stream() -> Answer:
-    """Return the answer to HEAD of a stream of events."""
+    """Return the response to an HTTP HEAD request for an event stream: its headers, no body."""
     return Answer(headers=_HEADERS, is_stream=True)
 
 

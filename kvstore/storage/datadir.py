@@ -217,12 +217,12 @@ class DataDir:
         )
 
     def forget_member(self) -> None:
-        """Switch to a new, temporary member id, for a node whose store is in memory.
+        """Switch to a new, temporary member id, for a node that keeps its data only in memory.
 
         Such a node loses its data when it stops, so it must not return as the same member (R12).
 
         Raises:
-            DataDirError: there is a store on the disk, which a node in memory would ignore.
+            DataDirError: the directory already holds data, which such a node would ignore.
         """
         if not self.fresh:
             raise DataDirError(

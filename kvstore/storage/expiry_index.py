@@ -114,7 +114,10 @@ class ExpiryIndex:
             self._has_dropped = True
 
     def end_batch(self) -> None:
-        """Reset the per-batch state. The caller must write the batch before the next call."""
+        """Forget the index changes that were remembered for the current write batch.
+
+        The caller must write that batch to the storage engine before it uses the index again.
+        """
         self._unwritten.clear()
         self._has_dropped = False
 

@@ -179,7 +179,10 @@ def _copy_slot(
 
 
 def _copy_readable(old: RocksEngine, new: RocksEngine, table: Table, prefix: bytes) -> bool:
-    """Copy the rows before the first and after the last bad block; return True if undamaged."""
+    """Copy the readable rows under ``prefix`` to ``new``; return whether all were readable.
+
+    If there is damage, the rows between the first and the last damaged block are skipped.
+    """
     end = prefix_end(prefix)
     last, is_complete = _copy_range(old, new, table, prefix, end)
     if not is_complete:
@@ -248,7 +251,10 @@ def _write(engine: RocksEngine, table: Table, rows: list[tuple[bytes, bytes]]) -
 
 
 def _link_content(old: Path, new: Path) -> None:
-    """Hard-link (or copy) the content files into the new store. These files never change."""
+    """Hard-link the files that hold parts of large values from folder ``old`` into ``new``.
+
+    That is safe because these files never change. They are copied if linking fails.
+    """
     if not old.exists():
         return
     new.mkdir(mode=0o700)

@@ -71,7 +71,10 @@ def find_delimiter(
     texts = [text for _, text in sample if text and text.strip()]
 
     def is_in_keys(other: str) -> bool:
-        """Return whether ``other`` occurs in the first cell of every line, before any quote."""
+        """Return whether the delimiter ``other`` occurs in the first cell of each sampled line.
+
+        Lines are split at the delimiter ``chosen``. Text after a double quote is ignored.
+        """
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 
     suffix = source.name.lower().rpartition(".")[2]

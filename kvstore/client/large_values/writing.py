@@ -109,11 +109,11 @@ class Writing:
         self._parts[-1] += rest
 
     def failure(self) -> BaseException | None:
-        """Return the exception being handled, if it was raised after this upload began; else None.
+        """Return the exception that is being handled, if it was raised after this upload began.
 
-        If the caller closes the upload's file object while an exception is handled, the data may be
-        incomplete and is not stored. So this also adds a note to the exception, saying that the key
-        keeps its old value.
+        Otherwise return None. Call this when the upload's file object is closed: such an exception
+        means that the data may be incomplete and must not be stored. The exception also gets a
+        note, which tells the user that the key keeps its old value.
         """
         handled = sys.exception()
         if handled is None or handled is self._handled_before:

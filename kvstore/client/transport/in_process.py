@@ -47,7 +47,10 @@ class NodeInProcess(Protocol):
         """
 
     def routes(self, id: int, source: int, since: int) -> Routes:  # noqa: A002 - as in the frame
-        """Return the routing table, or what changed in it since a version (`RouteQuery`)."""
+        """Return the routing table, or only its changes since the version ``since``.
+
+        ``source`` identifies the node process that issued that version; ``id`` is the request id.
+        """
 
     @property
     def watching(self) -> LocalWatches:
@@ -75,7 +78,10 @@ class LocalLink:
             self._receiver.receive(frame, _size_bytes(frame))
 
     def refuse(self, reason: str, detail: str, *, kind: str = "") -> None:
-        """Tell the client that the node has ended its subscription to key changes, and why."""
+        """Tell the watching client that the node has ended its watch (subscription to changes).
+
+        The client receives a `LinkLost` with ``reason`` and ``detail``, as if a connection broke.
+        """
         self._receiver.receive(LinkLost(reason, detail), size_bytes=0)
 
     def abort(self, reason: str) -> None:
@@ -123,7 +129,7 @@ class InProcessTransport:
         self._node = node
 
     async def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
-        """See `kvstore.client.exchange.AsyncTransport`."""
+        """Pass each request to the node in this process, and return the replies in order."""
         replies: list[Reply] = []
         for send in sends:
             frame = send.frame
@@ -137,7 +143,7 @@ class InProcessTransport:
         return replies
 
     def links(self) -> StreamLinks:
-        """See `kvstore.client.exchange.AsyncTransport`."""
+        """Create the set of connections for one watch. All lead to the node in this process."""
         return StreamLinks(self.open)
 
     async def open(self, address: str, receiver: Receiver) -> LocalLink | LinkLost:

@@ -144,9 +144,10 @@ class Membership:
         self._note_releases()
 
     def _note_releases(self) -> None:
-        """Tell the replication core which members support long key logs (R20).
+        """Tell the replication code which members can keep longer logs of recent writes (R20).
 
-        Each member's handshake says whether its release does.
+        Earlier releases limit that log (the key log) to a fixed length. Each member says in its
+        handshake whether it supports a longer one.
         """
         hellos = [self.hellos[node.id] for node in self.topology.nodes if node.id in self.hellos]
         upgraded = [hello.node for hello in hellos if hello.knows_long_logs]
@@ -178,10 +179,10 @@ class Membership:
             self._note_releases()
 
     def welcome(self, guest: NodeId) -> Welcome:
-        """Build the reply to a `Hello` from the node ``guest``.
+        """Build the reply to the handshake (`Hello`) of the connecting node ``guest``.
 
-        If the topology does not list the guest, the answer names the topology's epoch, because the
-        guest may have a newer topology.
+        If this node's topology does not list ``guest``, the reply includes the topology's epoch
+        (version number). ``guest`` can then tell whether its own topology is newer.
         """
         return Welcome(
             version=PROTOCOL_VERSION,
@@ -196,10 +197,11 @@ class Membership:
         )
 
     def may_take_part(self, welcome: Welcome) -> bool:
-        """Return whether this node may stay in the cluster, judging by a peer's handshake.
+        """Return whether this node may stay in the cluster, judging by a peer's handshake reply.
 
-        If this node's data turns out to be outdated (an old copy, or declared lost), stop
-        serving. Otherwise learn from the peer which nodes an operator has declared lost (R19).
+        The reply may show that this node's data directory was rolled back, or that an operator has
+        declared this node lost. Then this node stops serving, and the result is False. Otherwise
+        this node records which other nodes were declared lost, according to the peer (R19).
         """
         if not self.old_copies.check(welcome):
             asyncio.get_running_loop().call_soon(self._stop_serving)
@@ -209,7 +211,7 @@ class Membership:
         return True
 
     def is_given_up(self, node: NodeId) -> bool:
-        """Whether an operator has accepted the loss of a node."""
+        """Whether an operator has declared ``node`` permanently lost (`kvstore accept-loss`)."""
         return node in self.old_copies.given_up
 
     # -- questions -------------------------------------------------------------------------------
@@ -219,10 +221,10 @@ class Membership:
         return None if self._neighbours.knows(self._me) else NO_MEMBER
 
     def is_surveyed(self) -> bool:
-        """Whether the number of slots that still have to move is known.
+        """Whether it is known how many slots must still move to match the newest topology.
 
-        Each primary counts the moves of its own slots. So the number is known when each slot has a
-        primary, and this node has compared the slots that it leads with the newest topology.
+        Each primary counts the pending moves of its own slots. So the result is True only if every
+        slot has a primary, and this node has finished counting for the slots that it leads.
         """
         if not self._table.moves.is_surveyed:
             return False
@@ -237,14 +239,15 @@ class Membership:
         return encode_topology(self.topology)
 
     def report(self) -> TopologyDocument:
-        """Return the newest topology, and whether the slots led here have finished moving.
+        """Return the newest topology, and whether this node's slots are placed as it specifies.
 
-        The topology includes new node addresses that are not committed yet. Nodes whose address
-        has changed may first have to reconnect with the node that asks for this report, before such
-        a change can be committed.
+        Only the slots that this node leads are considered. The returned topology also includes
+        address changes that nodes have requested, but that are not committed yet.
         """
         arrived = self.is_surveyed() and not self._table.moves.pending
         topology = self.topology
+        # Include uncommitted addresses: committing them may be possible only after the requester
+        # has reconnected to those nodes.
         for change in self._moved.values():
             with suppress(TopologyError):  # another node is still listed there
                 topology = apply_change(topology, change)
@@ -286,9 +289,10 @@ class Membership:
             self._changes.accept(asked, hello, reply)
 
     def _check_own_address(self) -> None:
-        """Raise `Unavailable` while the committed topology has an earlier address of this node.
+        """Raise `Unavailable` if this node's address has changed, and that is not committed yet.
 
-        A node that joined with that topology might reach no member, and so never get a newer one.
+        No new node may join through this node until then. It would receive a topology with outdated
+        addresses, might reach no member, and so would never get a newer topology.
         """
         if self.arrival.moved:
             raise Unavailable("this node is still entering its new address into the topology")
@@ -303,7 +307,8 @@ class Membership:
     async def change_checked(self, change: TopologyChange, timeout_ms: int) -> Topology:
         """Validate an operator's topology change, commit it, and return the new topology.
 
-        The checks are `check_stopped` and `check_understood`.
+        A change is refused if it removes or replaces a running node (`check_stopped`), or uses a
+        setting that some node's release may not support (`check_understood`).
         """
         check_stopped(self.topology, self._neighbours.is_down, change)
         known = {node for node, hello in self.hellos.items() if hello.knows_primary_zone}
@@ -313,17 +318,22 @@ class Membership:
     async def change(
         self, change: TopologyChange | EnableTransactions, timeout_ms: int
     ) -> Topology:
-        """Commit a topology change; see `TopologyChanges.make`."""
+        """Commit a topology change, and return the resulting topology.
+
+        Raises:
+            TopologyError: the change is refused; nothing was changed.
+            Unavailable: this node is no longer a member, the stored topology cannot be reached, or
+                each attempt had a conflict.
+            OutcomeUnknown: the change may have been made or not; it is safe to repeat it.
+        """
         not_serving = self.not_serving()
         if not_serving is not None:
             raise Unavailable(not_serving.detail)
         return await self._changes.make(change, timeout_ms)
 
     def on_committed(self, topology: Topology) -> None:
-        """Adopt a topology that this node has just committed, in the next event loop iteration.
-
-        That is before an operator can ask for the progress of the slot moves that it causes.
-        """
+        """Adopt a topology that this node has just committed, in the next event loop iteration."""
+        # This runs before an operator can ask for the progress of the resulting slot moves.
         asyncio.get_running_loop().call_soon(self._sync.adopt, topology)
 
     # -- what `TopologySync` needs (`membership.topology_sync.Host`) -----------------------------

@@ -122,7 +122,8 @@ class Admission:
 
         Args:
             request: The request.
-            ahead: Small requests that were accepted, but have not begun yet.
+            ahead: The number of requests that were admitted, but are not yet counted as in
+                progress. They count against the limit on concurrent requests, too.
         """
         if self.stops_writes and _writes(request):
             return _DISK_TOO_SLOW
@@ -136,12 +137,14 @@ class Admission:
         return self._overload_error
 
     def admits_small(self, ahead: int, timeout_ms: int) -> bool:
-        """Return whether a batch of small requests can be admitted without checking each request.
+        """Return whether a batch of small requests can be admitted at once, without `refusal`.
 
-        The whole batch is admitted, even if it exceeds the limit on concurrent requests. Later
-        requests are then refused before they are decoded (`ports.load_shedding`), which is the
-        cheapest way to refuse them. See also `refusal`.
+        True if the node is not overloaded now, even if the batch will take it over the limit on
+        concurrent requests. ``ahead`` is the number of requests that were admitted, but are not yet
+        counted as in progress. ``timeout_ms`` is compared with the current waiting time.
         """
+        # Exceeding the limit is deliberate: later requests are then refused before they are decoded
+        # (`ports.load_shedding`), which is the cheapest way to refuse them.
         return (
             self.requests + ahead < self.limit
             and self.size_bytes < BYTES_MAX
@@ -166,14 +169,14 @@ class Admission:
     def end(
         self, operations: int, size_bytes: int, waited_ms: int, requests: int = 1, served: int = 1
     ) -> None:
-        """Remove finished requests from the work in progress, and record their waiting time.
+        """Stop counting finished requests as in progress, and record their latency.
 
         Args:
-            operations: All operations of these requests.
-            size_bytes: The size of the values that they write.
-            waited_ms: The shortest duration among the served requests.
-            requests: The number of requests.
-            served: How many of them succeeded without having to wait for a primary.
+            operations: The total number of operations in the finished requests.
+            size_bytes: The total size of the values that they wrote.
+            waited_ms: The lowest latency among the requests that ``served`` counts.
+            requests: The number of finished requests.
+            served: How many of them succeeded without waiting for a slot to get a primary.
         """
         if self.requests > self._most_requests:
             self._most_requests = self.requests
@@ -193,8 +196,9 @@ class Admission:
     def _adjust(self, now_ms: int) -> None:
         """Adjust the limit on concurrent requests at the end of a measurement interval.
 
-        The limit is cut if even the shortest wait exceeded `TARGET_MS` in several intervals. It
-        grows if waits are short, and requests were refused or the limit is below its default.
+        The limit is lowered if even the fastest request took longer than `TARGET_MS`, for
+        `BAD_INTERVALS_MAX` intervals in a row. While latency is within the target, the limit is
+        raised for either of two reasons: requests were refused, or the limit is below its default.
         """
         shortest_ms = self._shortest_ms
         self._shortest_ms = None

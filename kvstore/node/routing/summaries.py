@@ -33,10 +33,14 @@ def pack_leads(led: Iterable[tuple[int, bytes]], lost: Iterable[int], *, complet
 
 
 def unpack_leads(leads: Leads, slot_count: int) -> tuple[list[tuple[int, bytes]], list[int]]:
-    """Return the slots that the sender leads, with their positions, and those that it has lost.
+    """Decode a `Leads` message, in which a node announces the slots that it leads.
+
+    Returns:
+        A (slot number, encoded log position) pair for each slot that the sender leads, and the
+        numbers of the slots that it has stopped leading.
 
     Raises:
-        ValueError: the summary is malformed, or names a slot that this cluster does not have.
+        ValueError: the message is malformed, or names a slot that this cluster does not have.
     """
     numbers = unpack_slots(leads.slots)
     lost = unpack_slots(leads.lost)

@@ -168,9 +168,10 @@ class AsyncLease:
         return hold if await hold.acquire(partial(self._write, hold, places)) else None
 
     async def _write(self, hold: AsyncHold, places: str) -> str | None:
-        """Create the key and set ``hold.fence``; return the version, or None if the key is busy.
+        """Create the lease's key, and store its fencing token in ``hold.fence``.
 
-        ``places`` is the key prefix of the waiters; see `acquire_with_fence`.
+        ``places`` is the key prefix under which clients queue up for the lease. Return the key's
+        version, or None if the key exists or other clients are queued for it.
         """
         now_us = time.time_ns() // 1_000
         put = put_operation(

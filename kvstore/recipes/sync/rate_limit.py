@@ -63,9 +63,10 @@ class RateLimit:
         return Allowance(allowed=False, left=0, wait=max(wait, 0.0))
 
     def count(self, amount: int) -> None:
-        """Record usage, even beyond the limit, in which case later callers wait longer.
+        """Add ``amount`` to the usage, even if that exceeds the limit; later callers then wait.
 
-        This is for amounts that are known only afterwards. Call ``ask(0)`` before.
+        Use this for amounts that are known only after the work, such as the tokens of an LLM's
+        answer. Before the work, call ``ask(0)`` to check that the limit is not yet reached.
         """
         self._add(f"{self._prefix}{time.time() // self._seconds:.0f}", amount)
 

@@ -98,7 +98,11 @@ def command(
     finds: Callable[[Sequence[bytes]], list[bytes]] | None = None,
     waits: Callable[[Sequence[bytes]], float | None] | None = None,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Register a function as a command."""
+    """Return a decorator that registers a function as the Redis command ``name``.
+
+    ``arity`` is the number of arguments including the name; a negative number is a minimum. The
+    other parameters become the attributes of the same names in `Command`, which describes them.
+    """
 
     def register(run: Callable[..., Any]) -> Callable[..., Any]:
         code = run.__code__

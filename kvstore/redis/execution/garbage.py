@@ -80,10 +80,10 @@ class Sweeper:
                 log.warning("cannot look for pages of deleted keys, will retry", error=str(error))
 
     async def sweep(self) -> None:
-        """Run one garbage collection pass: remove the stored pages that no key refers to.
+        """Run one garbage collection pass: delete the stored B+ tree pages that no Redis key uses.
 
-        A Redis collection is stored as B+ tree pages, plus an owner record that names its key. The
-        pass scans these owner records, and also the markers of unfinished writes (drafts).
+        Large Redis collections are stored as such pages. The pass also removes what unfinished
+        writes have left behind.
         """
         unused: set[bytes] = set()
         for prefix in self._prefixes:
@@ -96,6 +96,8 @@ class Sweeper:
                     raw = key.encode() if isinstance(key, str) else key
                     tag = raw[: raw.index(b"}") + 1]
                     kind = raw[len(tag) : len(tag) + 1]
+                    # Each collection has an owner record, which names its Redis key. A draft record
+                    # marks an unfinished write.
                     if kind == OWNER:
                         unused |= await self._unused_pages(tag, raw)
                     elif kind == DRAFT:
@@ -107,7 +109,12 @@ class Sweeper:
         self._unused = unused - self._unused
 
     async def _unused_pages(self, tag: bytes, owner_key: bytes) -> set[bytes]:
-        """Return a collection's unused pages. If the collection is gone, delete all its pages."""
+        """Return the store keys of the B+ tree pages that a Redis collection no longer uses.
+
+        ``owner_key`` is the record that names the collection's Redis key, and ``tag`` is its key
+        prefix. If the Redis key no longer holds the collection, this deletes all its pages at once,
+        and returns an empty set.
+        """
         collection = owner_key[len(tag) + 1 :]
         (owner,) = await self._store.read([owner_key])
         if owner is None:

@@ -97,17 +97,19 @@ class Process:
         loop.call_soon(on_readable)
 
     def read_receipt(self) -> bool:
-        """Return whether the process began its last job, by reading its acknowledgement byte.
+        """Return whether the Lua process began to run the last script that was sent to it.
 
-        The read blocks, so call this only after the job or the process has ended.
+        The process writes one byte to a pipe when it begins a script. Reading that byte blocks, so
+        call this only after the script or the process has ended.
         """
         return bool(os.read(self._receipts, 1))
 
     def end(self) -> RedisError | None:
-        """Kill the process, unless that was done before.
+        """Kill the Lua process, unless that was done before.
 
         Returns:
-            The error for the script that it was running; None if it had not begun one.
+            The error to send to the client whose script was interrupted; None if no script was
+            running.
         """
         if self._is_closed:
             return None
@@ -137,16 +139,20 @@ class Processes:
         """The deadline for scripts in this event loop iteration; 0 until a script runs."""
 
     def next_us(self, now_ms: int) -> int:
-        """Return the Unix time in microseconds that ``TIME`` will report to the next script run.
+        """Return the Unix time in microseconds that the Redis command ``TIME`` gives a Lua script.
 
-        Each call returns a higher value than the last, even within the same millisecond.
+        Call this once per run of a script. Each call returns a higher value than the last, even
+        within the same millisecond.
         """
         self._last_us = max(self._last_us + 1, now_ms * 1_000)
         return self._last_us
 
     @property
     def blocking_left_s(self) -> float:
-        """How much longer scripts may block this iteration of the event loop."""
+        """The seconds for which the gateway may still block its event loop to wait for scripts.
+
+        All Lua scripts share a budget of `BLOCKING_S_MAX` per event loop iteration.
+        """
         if not self._iteration_ends:
             self._iteration_ends = time.monotonic() + BLOCKING_S_MAX
             asyncio.get_running_loop().call_soon(self._end_iteration)
@@ -156,12 +162,13 @@ class Processes:
         self._iteration_ends = 0.0
 
     def acquire(self) -> Process | None:
-        """Return an idle process, which the caller must `release` or `end`.
+        """Return an idle Lua process, which the caller must pass to `release` or `end`.
 
-        Returns None if no process is idle, or if this iteration of the event loop has no time left.
+        Returns None if no process is idle, or if scripts have already blocked the current event
+        loop iteration for `BLOCKING_S_MAX`.
 
         Raises:
-            RedisError: this operating system could not stop a script that never ends.
+            RedisError: on Windows, which lacks the timer signal that stops an endless script.
         """
         if not HAS_ALARMS:
             raise RedisError(

@@ -63,7 +63,7 @@ class GatewayCursors(Cursors):
         self._ask = ask
 
     def number_for(self, place: bytes) -> int:
-        """Ask the gateway for a new cursor number for a scan position."""
+        """Ask the Redis gateway for a numeric SCAN cursor for the scan position ``place``."""
         return int(self._ask(CursorQuestion(place)))
 
     def place_of(self, number: int) -> bytes | None:
@@ -92,7 +92,7 @@ class Worker:
         """Pages that this run has requested and the gateway had not loaded."""
 
     def carry_out(self, job: Job) -> Outcome:
-        """Run the script."""
+        """Run a Lua script; return its reply or error, its read set and its uncommitted writes."""
         self._job = job
         self._calls = 0
         self._lacking = set()
@@ -114,7 +114,11 @@ class Worker:
         return Outcome(answer, error, changes, tx.read_set, tx.read_pages)
 
     def clean_up(self) -> None:
-        """Cache the B+ tree pages that the last script used, and replace a large interpreter."""
+        """Prepare this process for the next Lua script.
+
+        Cache the B+ tree pages that the last script read or wrote, and replace the Lua interpreter
+        if it uses too much memory.
+        """
         for (page, revision), node in self._tx.cache.held.items():
             keep_page(self._pages, page, (revision, node))
         for page, written in self._tx.pages.items():
@@ -180,8 +184,7 @@ class Worker:
     def _request_missing(self, missing: Missing) -> bool:
         """Ask the Redis gateway for the keys and B+ tree pages that a script needs but lacks.
 
-        Return whether all pages in `missing` arrived. If the gateway has not yet read a key from
-        the store, the script continues as if that key did not exist.
+        Return whether all pages in `missing` arrived.
         """
         names = {name for name in missing.names if self._tx.peek(name) is UNKNOWN}
         needs = Needs(
@@ -195,6 +198,8 @@ class Worker:
                 state = State.empty()
             lacks = needs.without(state)
             self._unknown_keys += len(lacks.names)
+            # The gateway has not read these keys from the store yet. The script continues as if
+            # they did not exist.
             state.heads.update(dict.fromkeys(lacks.names))
             state.listings.update({prefix: [] for prefix in lacks.prefixes})
             self._learn(state)
@@ -218,7 +223,10 @@ class Worker:
         return counts[channel]
 
     def _ask(self, question: Needs | Guess | CursorQuestion) -> Any:
-        """Send a request and return the reply. The script's timer is paused meanwhile."""
+        """Send a message to the Redis gateway, and return its reply; a `Guess` has no reply.
+
+        The time spent waiting does not count against the running script's time limit.
+        """
         seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
         try:
             self._channel.send(question)

@@ -72,13 +72,13 @@ class PageCache:
     ) -> Fetch:
         """Load missing records from the store into `cache`, and return the key versions read.
 
-        One request reads all missing heads (the main record of each key) and B+ tree pages.
+        The main record of each Redis key and all B+ tree pages are read in one request.
 
         Args:
             cache: The caller's view of the cache, which receives the records.
             missing: The records to read.
-            repair: Which heads to read again if concurrent writes may have kept the first read from
-                being a consistent snapshot. If None, nothing is read again.
+            repair: Concurrent writes can make the result inconsistent. This selects which records
+                are then read again to get a snapshot. If None, nothing is read again.
         """
         for prefix in missing.prefixes:
             keys = await self._store.keys(self._tag + HEAD + prefix)
@@ -91,10 +91,12 @@ class PageCache:
     async def validate(self, cache: CacheView, names: Iterable[bytes]) -> bool:
         """Return whether the cached versions of the keys `names` are still current in the store.
 
-        This also checks the absence records in `cache`. WATCH stores such a record for a key that
-        does not exist, and creating the key deletes the record.
+        The result is also False if a key that was absent when a client ran WATCH on it
+        (`cache.absences`) has been created since.
         """
         versions = {self._tag + HEAD + name: version_of(cache.heads[name]) for name in names}
+        # WATCH stores an absence record for a key that does not exist, and creating the key deletes
+        # that record.
         for name, version in cache.absences.items():
             versions[self._tag + ABSENCE + name] = version
         return await snapshots.validate(self._store, versions)
@@ -146,9 +148,10 @@ class PageCache:
         return Fetch(versions, is_snapshot)
 
     def learn(self, tx: Transaction, version: bytes) -> list[bytes]:
-        """Update the cache with a committed transaction's writes.
+        """Update the cache with the writes of `tx`, which was committed with version `version`.
 
-        Return the ids of the deleted collections whose pages must now be removed from the store.
+        Return the ids of the Redis collections (such as lists or hashes) that `tx` deleted or
+        replaced. The caller must remove their B+ tree pages from the store.
         """
         self._newest_version = version
         garbage = []
@@ -200,12 +203,12 @@ def forget_oldest(records: dict[Any, Any], most: int) -> None:
 
 
 def batch_of(tx: Transaction, versions: dict[bytes, bytes], tag: bytes) -> list[Write]:
-    """Return the batch that stores a write set on condition that the read set is unchanged.
+    """Return the atomic batch that commits a Redis transaction if its read set is unchanged.
 
     Args:
-        tx: The transaction.
-        versions: The read set, with the version of each key.
-        tag: The key prefix of the partition's records.
+        tx: The transaction, with its writes.
+        versions: The read set: the version of each Redis key that the transaction has read.
+        tag: The prefix of all store keys of the partition (group of Redis keys) that `tx` runs in.
     """
     writes: list[Write] = []
     for name, head in tx.heads.items():

@@ -48,18 +48,18 @@ class Repair(Enum):
 
 
 def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:
-    """Return whether these records are known to have all been current at one point in time.
+    """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
-    They must be the first records of one read request. A node serves a request in chunks (slices),
-    and may commit writes between two chunks.
+    A node serves a read request in chunks, and may commit writes between two chunks. So the result
+    is True if all records were read in the first chunk, or if none was written recently.
 
     Args:
-        records: The records; None for an absent key.
+        records: The first results of one read request, without gaps; None for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
-            Versions grow within a slot, so all records with this version or an older one were
-            current when the request was sent.
-        direct: Whether the request went straight to the primary (`Store.primary_of`). A node that
-            forwards requests may merge several into one, which changes where the chunks begin.
+            Versions grow within a slot, so a record with this version or an older one was not
+            written during the request.
+        direct: Whether the request went straight to the primary (`Store.primary_of`). If not, the
+            chunk boundaries are unknown, because a forwarding node may merge several requests.
     """
     if len(records) <= 1 or (direct and _fit_one_slice(records)):
         return True
@@ -71,8 +71,10 @@ async def repair(
 ) -> Records | None:
     """Turn `records` into a consistent snapshot by rereading those that may have changed.
 
-    Return None if that fails, for example if there are more such records than a node reads
-    atomically (one slice).
+    A record may have changed if it is absent, or newer than `newest_before`, a version that the
+    slot had reached before the first read. `kind` says whether absent keys must always be reread.
+
+    Return None on failure, for example if these records are too many for a node to read atomically.
     """
     changing = {key for key, record in records.items() if _may_be_changing(record, newest_before)}
     if kind is Repair.NEW and len(changing) > SLICE_RECORDS:
@@ -97,10 +99,11 @@ async def repair(
 async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
     """Return whether all keys still have these versions (`ABSENT` for an absent key).
 
-    Many keys are checked in several batches, and the result holds for the time of the first batch.
-    Absent keys go first, because a later batch would not notice a key that was created and deleted
-    in between.
+    If the keys need several requests, True means that all had these versions at the time of the
+    first request.
     """
+    # Absent keys go first: a later batch would not notice a key that was created and deleted again
+    # since the first batch.
     keys = sorted(versions, key=lambda key: versions[key] != ABSENT)
     condition_bytes = max(map(len, keys)) + OVERHEAD_BYTES
     batch_keys = min(ATOMIC_WRITES_MAX, FRAME_BYTES_MAX * 3 // 4 // condition_bytes)

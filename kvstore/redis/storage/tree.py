@@ -337,13 +337,14 @@ def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
 def _fewest_children(separator_bytes: int) -> int:
     """Return the minimum number of children that an inner B-tree node has after a split.
 
-    `separator_bytes` is the length of the node's longest separator key. The minimum is normally 2.
-    If the keys are so long that even two exceed the page size, a higher minimum keeps the tree
-    shallow. The minimum is capped, because a node with ``2 * minimum - 1`` children cannot be split
-    and must still fit into one stored record.
+    `separator_bytes` is the length of the node's longest separator key. The result is 2, or more if
+    the keys are very long.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2
+    # Even two of these keys exceed the page size, so a higher minimum keeps the tree shallow. It is
+    # capped, because a node with `2 * minimum - 1` children cannot be split and must still fit into
+    # one stored record.
     return min(16, 2 * SEPARATOR_BYTES_MAX // separator_bytes)
 
 

@@ -106,10 +106,10 @@ class _ValidKey:
 
     @property
     def needs_rechecks(self) -> bool:
-        """Whether the API key must be revalidated in the background.
+        """Whether a background task must keep checking that this API key is still valid.
 
-        True if the API key is known to have access to something in the store. Also true while the
-        store is unavailable, so that no request has to wait for a check.
+        True if an earlier check has granted the API key access to something, such as a model. Also
+        True while the store is unavailable, so that client requests need not wait for a check.
         """
         return self._is_store_unavailable or any(self.may_read.values())
 
@@ -119,7 +119,9 @@ class _ValidKey:
         return time.monotonic() - self._confirmed_at >= _UNUSED_S
 
     async def check(self, *, if_overdue: bool = False) -> None:
-        """Ask the store whether the key is still valid. Without an answer, the key stays valid.
+        """Ask the store whether this API key is still valid; assume so if the store is down.
+
+        With ``if_overdue``, do nothing unless the cached result has expired (`is_overdue`).
 
         Raises:
             _KeyRefused: the key was revoked or has expired.

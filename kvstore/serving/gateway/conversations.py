@@ -164,15 +164,15 @@ class Conversations:
         """Number of consecutive requests that began with `_last_document`."""
 
     def keys(self, conversation: Conversation, calls: Callable[[str], int]) -> Keys:
-        """Return the session affinity keys from which a replica is chosen for an LLM request.
+        """Return the values that are hashed to route a request to a model revision and replica.
 
-        This also records the request in the statistics of which prompt prefixes many conversations
-        share.
+        Requests of one conversation get the same values (session affinity). The call also updates
+        the statistics that detect prompt prefixes which many conversations share.
 
         Args:
-            conversation: The features of the request that identify its conversation.
-            calls: Given an affinity key, returns the number of open requests at the replica that
-                the key selects.
+            conversation: The request's identifying features, from `conversation_of`.
+            calls: Takes such a value, and returns the number of open requests at the replica that
+                the value selects.
         """
         opening, steps, document = conversation
         own = 0  # the step that identifies the conversation: the first after all shared prefixes

@@ -107,7 +107,10 @@ class Exchange:
         return last is not None and last.transcript.is_finished
 
     def use(self) -> Use | None:
-        """Return the request's token usage; None if it was refused or no engine accepted it."""
+        """Return the request's token counts and its time to first token.
+
+        Returns None if the request was refused, or no replica's inference engine accepted it.
+        """
         if (attempt := self._attempt) is None:
             return None
         prompt, answer = attempt.transcript.tokens()
@@ -290,7 +293,7 @@ class Exchange:
         return None if replica is None else (replica, continuation)
 
     async def _continue(self, broken: Attempt, failure: ReplicaFailed, send: Send) -> Reply:
-        """Let another replica send the rest of an answer.
+        """Let another replica stream the rest of the answer that the attempt ``broken`` began.
 
         Raises:
             Problem: no replica completes the answer.
