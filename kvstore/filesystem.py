@@ -145,11 +145,11 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         raise UnsupportedOperation(f"{path}: keys have versions, not times; see ukey")
 
     def modified(self, path: str) -> datetime:
-        """Return a synthetic modification time, which grows with each write but is no real time.
+        """Return a synthetic modification time that increases with each write of the file.
 
-        Libraries such as DuckDB compare it to see whether a file has changed. Each step of the
-        sequence number in the file's version counts as one second, because those libraries ignore
-        fractions of a second.
+        The store keeps no timestamps, but libraries such as DuckDB need one to detect changes. The
+        result is the sequence number in the file's version, read as seconds since the epoch. Whole
+        seconds are used because those libraries ignore fractions.
         """
         info = self.info(path)
         if info["type"] == "directory":

@@ -265,16 +265,18 @@ def pack_value(value: Any) -> bytes:
 
 
 def pack_field(value: Any, *, of_model: bool) -> bytes:
-    """Convert a value to MessagePack, accepting sets, decimals and similar types too.
+    """Convert a value to MessagePack as if it were a field of a dataclass.
 
-    These types are converted in the same way as in a field of a dataclass.
+    Unlike `pack_value`, this also accepts sets, decimals and similar types, which can be restored
+    from a field's type annotation.
 
     Args:
         value: The value.
-        of_model: Also convert types, such as URLs, that only Pydantic can restore when reading.
+        of_model: Treat the value as a field of a Pydantic model. This also accepts types, such as
+            URLs, that only Pydantic can restore.
 
     Raises:
-        BadRequest: see `pack_value`.
+        BadRequest: the value contains something that cannot be stored.
     """
     return pack_value(
         _plain(value, "value", 1, _ParentClass.MODEL if of_model else _ParentClass.OTHER)

@@ -44,7 +44,10 @@ class AnswerTimes:
 
     @property
     def extra_ms(self) -> int:
-        """The time to add to the configured probe timeout; 0 when all members are near."""
+        """The time to add to the configured probe timeout to allow for slow or distant members.
+
+        It is 0 if the measured response times fit within the configured timeout.
+        """
         return max(0, int(self._smoothed_ms + 4 * self._deviation_ms) - self._probe_timeout_ms)
 
     def note_ping(self, node: NodeId, number: int, now_ms: int) -> None:

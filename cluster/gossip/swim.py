@@ -122,7 +122,7 @@ class Swim:
 
     @property
     def distance_ms(self) -> int:
-        """The round-trip time to a typical member (`gossip.answer_times`)."""
+        """The network round-trip time to a typical cluster member, excluding delays from load."""
         return self._answers.distance_ms
 
     def members(self) -> dict[NodeId, Member]:
@@ -140,7 +140,7 @@ class Swim:
         return events
 
     def next_due_ms(self) -> int:
-        """Return when `tick` must be called next; a message may bring that forward."""
+        """Return when `tick` must be called next. Handling a message can make that time earlier."""
         due_ms = self._period_due_ms
         for probe in self._probes.values():
             due_ms = min(due_ms, probe.indirect_due_ms)
@@ -216,7 +216,10 @@ class Swim:
             self._apply_update(MemberUpdate(node, incarnation, MemberState.DEAD, self.me), now_ms)
 
     def _compensate_for_pause(self, now_ms: int) -> None:
-        """If this node itself was paused for over a period, move all deadlines by that time."""
+        """Extend probe and suspicion deadlines by the time for which this process was stalled.
+
+        A stall of up to one probe interval is ignored.
+        """
         late_ms = now_ms - self.next_due_ms()
         if late_ms <= self._settings.probe_interval_ms:
             return
@@ -272,10 +275,10 @@ class Swim:
         ]
 
     def _repeat_probe(self, number: int, probe: Probe) -> Sends:
-        """Repeat an unanswered probe.
+        """Return the messages that retry an unanswered probe of a cluster member.
 
-        The first repeat pings the member and asks other members to ping it too. The second, halfway
-        to the deadline, only pings.
+        The first retry pings the member, and asks other members to ping it too. The second retry is
+        sent halfway to the probe's deadline, and is only a direct ping.
         """
         ping = (probe.target, Ping(number, self._piggyback(probe.target)))
         if probe.is_repeated:

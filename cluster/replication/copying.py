@@ -68,9 +68,13 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
 
 
 def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
-    """Store the next page of a full copy, or only measure it if disk space is short.
+    """Process one page of a full copy of a slot that this node is receiving.
 
-    Returns False for a repeated page that needs no further `Fetch`.
+    The page is stored. If disk space is short, only its size is counted, to find out whether the
+    whole copy would fit.
+
+    Returns:
+        False if the page is a duplicate that must not trigger a request for the next page.
     """
     is_next = chunk.after == copy.after and chunk.at == copy.content.sequence
     has_records = bool(chunk.changes) or not chunk.more
@@ -101,7 +105,10 @@ def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
 
 
 def _required_free_bytes(copy: Copy, chunk: Chunk, size: int) -> int:
-    """Return the spare disk space that is required to store a page of ``size`` bytes."""
+    """Return how much disk space must be free to accept ``size`` more bytes of an incoming copy.
+
+    This includes a safety margin while the total size of the slot's copy is unknown.
+    """
     if copy.fits or not chunk.more:
         return size
     # The total size is unknown, so as much must stay free as the copy has used with this page.
@@ -114,9 +121,10 @@ def _note_stored(copy: Copy, size: int, ctx: Context) -> None:
 
 
 def _measure_page(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> None:
-    """Add up a page's size without storing the page, to see whether the copy fits on the disk.
+    """Count a page's size towards the total of an incoming slot copy, without storing the page.
 
-    After the last page, the copy is resumed if it fits, and waits for disk space otherwise.
+    After the last page, the total shows whether the copy fits on the disk. If it does, pages are
+    stored again. Otherwise the transfer waits for disk space.
     """
     copy.counted_bytes += size
     copy.received_ms = ctx.now_ms
@@ -138,9 +146,11 @@ def _wait_for_room(slot: Slot, copy: Copy, missing_bytes: int, ctx: Context) -> 
 def _may_replace_content(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> bool:
     """Return whether this replica may replace its data with the full copy that ``sender`` sends.
 
-    A candidate for primary accepts the copy that it requested in its ballot. Otherwise the sender
-    must own the chunk's ballot, and the copy must be newer than this replica, or equally new if
-    this replica is damaged.
+    If this node is a candidate for primary and asked ``sender`` for a copy, the chunk must carry
+    this node's ballot. In all other cases, both of these must hold:
+
+    - The chunk carries the sender's own ballot.
+    - The copy is newer than this replica's data. A damaged replica also accepts an equally new one.
     """
     candidate = slot.role
     if isinstance(candidate, Candidate) and candidate.copying == sender:
@@ -155,9 +165,11 @@ def _may_replace_content(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context)
 
 
 def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Context) -> Copy:
-    """Start receiving a full copy of the slot, under a new storage prefix beside the old data.
+    """Start receiving a full copy of a slot, and discard any earlier unfinished copy.
 
-    An older unfinished copy is dropped, and the first entries of the source's key log are stored.
+    The copy is stored under a new storage prefix, so the old data stays intact. ``head`` has the
+    source's metadata and the first entries of its key log (the log of which keys each operation
+    changed). Those entries are stored now.
     """
     prefix = ctx.store.prefix(slot.number, slot.generation + 1)
     if slot.has_leftovers:
@@ -179,13 +191,16 @@ def begin_copy(slot: Slot, source: NodeId, chunk: Chunk, head: Head, ctx: Contex
 
 
 def _continues_log(copy: Copy, logged: int, chunk: Chunk) -> bool:
-    """Return whether the page continues the copied key log without a gap. It may overlap."""
+    """Return whether a chunk's log entries follow those already received, without a gap.
+
+    ``logged`` is the sequence number of the last entry received. An overlap is allowed.
+    """
     begin = max(logged + 1, copy.content.log_begin)
     return bool(chunk.entries) and chunk.entries[0][0] <= begin
 
 
 def _store_log_entries(copy: Copy, entries: list[tuple[int, bytes]], ctx: Context) -> None:
-    """Store the next entries of the source's key log."""
+    """Store received log entries in an unfinished copy of a slot, and record the progress."""
     content = copy.content
     begin = content.log_begin
     _note_stored(copy, stored_bytes([], entries), ctx)

@@ -71,7 +71,10 @@ CHUNK_ROWS_MAX = 4_096
 
 
 def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
-    """Return the keys that changed after a sequence, or None if they do not fit into a message."""
+    """Return the keys that a slot's operations changed after the sequence number ``above``.
+
+    Returns None if those keys or their log entries do not fit into one message.
+    """
     entries = ctx.store.log_entries(slot.prefix, above, PAGE_BYTES) if above < slot.sequence else []
     if entries and entries[-1][0] < slot.sequence:
         return None
@@ -80,13 +83,13 @@ def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
 
 
 def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[tuple[int, bytes]]:
-    """Return the key-log entries after sequence ``above`` that go into one message.
+    """Return one message's worth of a slot's log entries, after the sequence number ``above``.
 
-    Reading stops at the end of the log, at `PAGE_BYTES`, or once there are ``count`` entries.
-    ``count`` is raised to at least `KEY_LOG_ENTRIES_MAX`, so that large entries do not take a round
-    trip each.
+    Reading stops at the end of the log, at `PAGE_BYTES`, or once it has at least ``count`` and at
+    least `KEY_LOG_ENTRIES_MAX` entries.
     """
     entries: list[tuple[int, bytes]] = []
+    # The minimum keeps large entries from taking a round trip each.
     count = max(count, key_log.KEY_LOG_ENTRIES_MAX)
     room = PAGE_BYTES
     while len(entries) < count and room > 0 and (more := log_page(slot, above, ctx.store, room)):
@@ -99,17 +102,19 @@ def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[t
 def content_for(
     slot: Slot, common: int, their_keys: list[bytes], ctx: Context, more: More | None = None
 ) -> Content | None:
-    """Build a page of an incremental state transfer: the changes after sequence ``common`` (R11).
+    """Build one page of the changes that bring another replica of a slot up to date (R11).
 
     Args:
-        slot: The source.
-        common: The sequence after which the transfer begins.
-        their_keys: The keys that the receiver itself has changed since; for the first page.
+        slot: This node's replica, which is the source of the changes.
+        common: The sequence number of the last operation that both replicas have.
+        their_keys: The keys that the receiver has changed after ``common``. Their records are
+            sent too, to undo those changes. Needed only for the first page.
         ctx: The node's shared state, with the store.
-        more: The request for a later page; None for the first page.
+        more: The receiver's request for a later page; None for the first page.
 
     Returns:
-        None if a whole copy is needed: the entries are gone, or too much has changed.
+        The page, or None if the receiver needs a full copy: the log no longer reaches back far
+        enough, or too much has changed.
 
     Raises:
         Damage: a record fails its checksum (R18).
@@ -171,17 +176,20 @@ def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> 
 
 
 def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
-    """Return whether this node may continue a state transfer to the peer (R9, R11).
+    """Return whether this node may keep sending a slot's data to ``peer`` (R9, R11).
 
-    A primary that may continue also records the time, so that it does not restart the transfer.
+    It may in two cases:
 
-    The primary of ``ballot`` may send to the slot's members and learners. Any other replica may
-    send only to the candidate of ``ballot``, and only until that replica promises a higher ballot.
+    - This node is the primary of ``ballot``, and the peer is a member or a learner (non-voting
+      replica) of the slot.
+    - The peer is the candidate for primary in ``ballot``. This node has an undamaged copy, and
+      ``ballot`` is still the highest ballot that it has promised.
     """
     primary = slot.role
     if isinstance(primary, Primary) and primary.ballot == ballot:
         if peer not in slot.config.everyone:  # no longer a member or learner
             return False
+        # Record the time, so that the primary does not restart the transfer.
         sent_for, _ = primary.transfers.get(peer, (None, 0))
         primary.transfers[peer] = (sent_for, ctx.now_ms)
         return True
@@ -241,7 +249,11 @@ def page(slot: Slot, after: bytes, ctx: Context) -> tuple[list[Change], bool]:
 def install(
     slot: Slot, content: Content, promised: Ballot, established: Ballot, ctx: Context
 ) -> None:
-    """Apply a state transfer to this replica, in the store's pending atomic batch (R11)."""
+    """Update this replica with records and log entries received from another replica (R11).
+
+    The data and the two ballots are added to the store's pending batch, so they are written
+    atomically.
+    """
     store = ctx.store
     sequence = content.position.sequence
     begin = log_begin(sequence, content.long_begin)
@@ -293,12 +305,12 @@ def on_gap(slot: Slot, sender: NodeId, gap: Gap, ctx: Context) -> None:
 
 
 def on_tail_query(slot: Slot, sender: NodeId, query: TailQuery, ctx: Context) -> None:
-    """Reply with the keys that this replica has changed after sequence ``query.common``.
+    """Tell the sender which keys this replica changed after their two logs diverged.
 
-    That sequence is the last log entry that this replica and the sender have in common. There is no
-    reply if this replica is no longer at position ``query.base``, because the common entry may then
-    be gone.
+    ``query.common`` is the sequence number of the last log entry that both replicas have. Nothing
+    is sent unless this replica is still at the replication position ``query.base``.
     """
+    # At another position, the common entry may no longer be in this replica's log.
     if slot.holds_state and slot.promised <= query.ballot and slot.position == query.base:
         keys = touched_keys(slot, query.common, ctx)
         common = query.common if keys is not None else NO_COMMON
@@ -308,7 +320,11 @@ def on_tail_query(slot: Slot, sender: NodeId, query: TailQuery, ctx: Context) ->
 
 
 def on_tail(slot: Slot, sender: NodeId, tail: Tail, ctx: Context) -> None:
-    """Send an incremental state transfer to a diverged replica that has listed its changed keys."""
+    """On the primary, start repairing a replica whose log has diverged from the primary's.
+
+    ``tail`` lists the keys that the replica changed after the logs diverged. The replica gets the
+    records that either side has changed since then, or else a full copy.
+    """
     primary = slot.role
     is_primary = isinstance(primary, Primary) and primary.ballot == tail.ballot
     if is_primary and sender in slot.config.everyone:  # R20: a node that left may not know rule 20
@@ -326,11 +342,20 @@ def send_content(
     ctx: Context,
     more: More | None = None,
 ) -> None:
-    """Send the peer a page of an incremental state transfer, or else start a full copy.
+    """Send ``peer`` a page of the changes that it lacks, or a full copy if that is not possible.
 
-    The peer may apply the page only while its replica is still at position ``base``. There are two
-    uses: the primary of ``ballot`` updates a replica, or a replica updates the candidate that wants
-    to become the primary of ``ballot``.
+    Either this node is the primary of ``ballot`` and updates a replica, or the peer is the
+    candidate for primary in ``ballot`` and is catching up from this node.
+
+    Args:
+        slot: This node's replica.
+        ballot: The ballot of the primary or candidate.
+        peer: The receiver.
+        base: The peer's replication position. It applies the page only while it is still there.
+        common: The sequence number of the last operation that both have; None forces a full copy.
+        keys: The keys that the peer has changed after ``common``.
+        ctx: The node's shared state, with the store.
+        more: The peer's request for a later page; None for the first page.
     """
     content = None if common is None else content_for(slot, common, keys, ctx, more)
     if content is None or not (content.is_last or peer in ctx.retention.upgraded):

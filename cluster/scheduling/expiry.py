@@ -86,7 +86,7 @@ class Expiry:
         self._step(ctx)
 
     def resume(self, ctx: Context) -> None:
-        """Delete the next batch of expired keys, if more are due and the last batch committed."""
+        """Continue deleting a backlog of expired keys, once the previous deletes are committed."""
         if self._awaited is not None and not self._is_in_flight(self._awaited):
             self._step(ctx)
 
@@ -152,10 +152,12 @@ def _is_any_due(ctx: Context) -> bool:
 
 
 def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
-    """Add to ``due`` the keys of its slot that the expiry index lists as expired by now.
+    """Collect one slot's expired keys from the expiry index, and schedule the slot's next check.
 
-    Also record when the slot must be checked next. Reading stops when the total cost of the records
-    (`expiry_work`, 1 for a small record) reaches ``work_max``.
+    Args:
+        due: Names the slot, and receives the keys.
+        work_max: Reading stops at this total cost. A small record costs 1 (`expiry_work`).
+        ctx: The node's shared state, with the store.
 
     Returns:
         The total cost of the records that were read.
@@ -184,9 +186,10 @@ def _read_due(due: _Due, work_max: int, ctx: Context) -> int:
 
 
 def _read_expiry(prefix: bytes, key: bytes, ctx: Context) -> tuple[int, bytes]:
-    """Return a key's expiry time (0: never) and its record.
+    """Return a key's expiry time in Unix milliseconds (0: never) and its record.
 
-    For a damaged record, return the time at which to retry, so that it is not deleted.
+    For a corrupt record, return a time `DAMAGE_RETRY_MS` from now and empty bytes. The caller then
+    checks the key again later instead of deleting it.
     """
     try:
         record = ctx.store.read(prefix + key)

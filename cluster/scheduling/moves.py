@@ -283,7 +283,7 @@ class Moves:
                     self._blocked[number] = None
 
     def _are_new_members_available(self, slot: Slot) -> bool:
-        """Whether all new members can be reached and have free disk space."""
+        """Whether all nodes that must get a copy of the slot are reachable and have disk space."""
         missing = set(self.wanted[slot.number]).difference(slot.config.members)
         return missing <= self._ctx.reachable - self._ctx.disks.full
 
@@ -368,7 +368,10 @@ class Moves:
                 send_establish(slot, primary, node, ctx)
 
     def _continue_walk(self) -> None:
-        """Check the next slots for needed moves, in proportion to the time since the last check."""
+        """Continue the periodic pass over all slots that finds those that must move to other nodes.
+
+        The number of slots checked is proportional to the time since the previous check.
+        """
         count = len(self._slots)
         part = count * (self._ctx.now_ms - self._walked_at_ms) // self._walk_ms
         if count <= part and count <= WALK_PART_MAX:

@@ -161,7 +161,10 @@ class Scrub:
         """Copies that have been damaged since this node started; None before the first tick."""
 
     def tick(self) -> None:
-        """Compare as many ranges as the rate allows, and conclude comparisons that timed out."""
+        """Run the periodic scrub: compare key ranges between replicas, within the rate limit.
+
+        Also conclude the comparisons that timed out, and follow up on earlier damage reports.
+        """
         now_ms = self._ctx.now_ms
         elapsed_ms = min(now_ms - self._ticked_ms, RECHECK_MS)  # bounded, in case this tick is late
         self._ticked_ms = now_ms
@@ -198,11 +201,12 @@ class Scrub:
                 self._ctx.out.send[primary].append(gap)
 
     def _spend(self, until_bytes_total: float) -> None:
-        """Compare key ranges between replicas until this tick's byte budget is used up.
+        """Compare key ranges between replicas until `bytes_total` reaches ``until_bytes_total``.
 
-        The budget covers one range of full size or several small ones. It is used up when the
-        counter `bytes_total` reaches `until_bytes_total`.
+        `bytes_total` counts all bytes scrubbed so far. This stops earlier if the rate limit is
+        reached or too many comparisons are running.
         """
+        # A tick's byte budget covers one range of full size or several small ones.
         for _ in range(min(SLOTS_WALKED_MAX, len(self._slots))):
             if self._allowance <= 0:
                 self._is_burst = False
@@ -212,7 +216,7 @@ class Scrub:
             self._next()
 
     def _next(self) -> None:
-        """Compare the next range of the present slot, or go on to the next slot."""
+        """Advance the scrub by one key range; after a slot's last range, go to the next slot."""
         slot = self._slots[self._at]
         end = b""
         if slot is not None and (primary := slot.serving) is not None:
@@ -227,9 +231,10 @@ class Scrub:
                 self.passes_total += 1
 
     def compare(self, slot: Slot, primary: Primary, begin: bytes) -> bytes:
-        """Start comparing the replicas' key range at ``begin``; return where the next one begins.
+        """Start comparing one key range of a slot between its replicas, from the key ``begin``.
 
-        Returns empty bytes if there is no next range.
+        Returns:
+            The start of the next range to compare, or empty bytes if there is none.
         """
         ctx = self._ctx
         if (slot.number, begin) in self._checks:
@@ -264,7 +269,11 @@ class Scrub:
             self._conclude(check)
 
     def on_damage(self, slot: Slot, begin: bytes, detail: str) -> bool:
-        """Handle damage in this node's copy; return whether another node may have a good one."""
+        """Handle corrupt data in this node's copy of a slot, found at the key ``begin``.
+
+        Returns:
+            Whether another node may have an undamaged copy.
+        """
         ctx = self._ctx
         primary = slot.serving
         if slot.number in self.unrepairable:
@@ -280,7 +289,10 @@ class Scrub:
         return slot.number not in self.unrepairable
 
     def answer_damaged(self, slot: Slot, call: Call, damage: Damage) -> None:
-        """Retry a request that found damage, or fail it if no good copy exists."""
+        """Handle a request that read a corrupt record: have it retried, or fail it.
+
+        The request fails permanently if no node has an undamaged copy of the record.
+        """
         op = call.operation
         out = self._ctx.out
         begin = damage.key or (op.prefix if isinstance(op, Scan) else first_key(op))
@@ -316,7 +328,11 @@ class Scrub:
         return self._ctx.repaired_total
 
     def receive(self, slot: Slot, sender: NodeId, message: Compare | Compared | Condemn) -> None:
-        """Handle a scrub message: `Compare`, `Compared` or `Condemn` (rule 18)."""
+        """Handle a message of the scrub, which compares replicas to find corrupt data (rule 18).
+
+        `Compare` asks for the digest of a key range, and `Compared` is the reply. `Condemn` tells a
+        replica that its copy is damaged.
+        """
         match message:
             case Compare():
                 self._on_compare(slot, sender, message)
@@ -326,7 +342,11 @@ class Scrub:
                 self._on_condemn(slot, sender, message)
 
     def _on_compare(self, slot: Slot, sender: NodeId, ask: Compare) -> None:
-        """Reply with the digest of the requested range, if this replica is at the same position."""
+        """Reply to the primary's request for the digest of a key range.
+
+        The digest is empty unless this replica is undamaged, and is at the replication position
+        (ballot and sequence number) that the request names.
+        """
         mine = RangeDigest(digest=b"", damage="")
         is_same_position = slot.established == ask.ballot and slot.sequence == ask.sequence
         if slot.damaged and slot.promised <= ask.ballot:
@@ -380,7 +400,7 @@ class Scrub:
     def _mark_damaged(self, slot: Slot) -> None:
         """Mark this node's copy of a slot as damaged, and persist the mark (R18).
 
-        A damaged copy does not hold the data that it should have at its replication position.
+        The mark means that the copy's data is corrupt, even if the copy has applied every write.
         """
         slot.damaged = True
         slot.save(self._ctx)
@@ -423,7 +443,10 @@ class Scrub:
             self._hand_over_to_undamaged(slot, check.primary, verdict)
 
     def _hand_over_to_undamaged(self, slot: Slot, primary: Primary, verdict: Verdict) -> None:
-        """Hand over to an undamaged member, because this primary's copy is damaged (R10, R18)."""
+        """Transfer leadership of a slot from this damaged primary to a healthy member (R10, R18).
+
+        Does nothing if none of the members that ``verdict`` found correct can be reached.
+        """
         members = slot.config.members
         successor = next((n for n in members if n in verdict.right & self._ctx.reachable), None)
         if successor is None:
@@ -441,7 +464,11 @@ class Scrub:
             self._ctx.out.alarms.append(finding)
 
     def _remove_repaired(self, check: Check, verdict: Verdict) -> None:
-        """Remove the damage reports about replicas that this comparison found correct."""
+        """Delete earlier damage reports about a key range for the replicas that are now correct.
+
+        ``check`` is a finished comparison of that range between replicas, and ``verdict`` is its
+        result.
+        """
         number = check.slot.number
         lost = self.unrepairable.get(number)
         if lost is not None and verdict.right and _covers(check, lost):

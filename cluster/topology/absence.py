@@ -55,9 +55,11 @@ def check_replaceable(topology: Topology, node: Node) -> None:
 def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> set[str]:
     """Return the dead machines whose slots must not be reassigned to other nodes.
 
-    A dead machine keeps its slots if it has several nodes, copies are spread by machine, and the
-    number of running machines is below the replication factor. Each running machine then has a copy
-    of every slot already, and a second copy could fill its disk.
+    This concerns clusters that place each slot's replicas on different machines. If fewer machines
+    are running than the replication factor, each of them already has a replica of every slot.
+    Reassigning would add second replicas, which could fill their disks.
+
+    Only dead machines with more than one node are returned.
     """
     running = {node.machine for node in topology.nodes if node.is_active and node.id not in dead}
     if len(running) >= topology.replicas or not is_spread_by_machine(topology):

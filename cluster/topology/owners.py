@@ -62,7 +62,10 @@ def owners_of(topology: Topology) -> list[tuple[NodeId, ...]]:
 
 
 def is_spread_by_machine(topology: Topology) -> bool:
-    """Whether the owners of every slot are on as many machines as the zones allow; O(slots)."""
+    """Return whether each slot's replicas are spread over as many machines as possible.
+
+    Spreading over zones takes priority, and can limit the number of machines. O(slots).
+    """
     active = [node for node in topology.nodes if node.is_active]
     if len({node.machine for node in active}) in (1, len(active)):
         return True
@@ -103,14 +106,20 @@ def _rows(topology: Topology) -> list[tuple[Seat, ...]]:
 
 
 def _columns(topology: Topology) -> list[tuple[Seat, ...]]:
-    """Return the columns of the owner table: column i has the i-th entry of every slot's row."""
+    """Return one tuple per replica rank: tuple i has the i-th owner of every slot.
+
+    An owner is given by its seat, the small number that stands for a node in `Topology.owners`.
+    """
     seats = struct.unpack(f"<{len(topology.owners) // 2}H", topology.owners)
     width = len(seats) // topology.slot_count
     return [seats[place::width] for place in range(width)]
 
 
 def _with_seats(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
-    """Give each active node without a seat (its number in the owner table) the lowest free one."""
+    """Return the nodes, with the lowest free seat assigned to each active node that has none.
+
+    A seat is the small number that stands for a node in the table of slot owners.
+    """
     taken = {node.seat for node in nodes}
     free = (seat for seat in range(1, len(nodes) + 1) if seat not in taken)
     return tuple(

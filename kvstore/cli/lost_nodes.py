@@ -65,7 +65,11 @@ class Loss(NamedTuple):
 
     @property
     def extent(self) -> tuple[list[NodeId], list[tuple[int, bool]]]:
-        """The facts that the operator confirms: lost nodes, slots, and which slots start empty."""
+        """A summary of this recovery plan, to check that it is unchanged since it was confirmed.
+
+        It has the ids of the lost nodes, and a pair for each slot to recover: the slot's number,
+        and whether it restarts empty because no copy is left.
+        """
         return self.lost, [(order.slot, order.copy is None) for order in self.rescues]
 
 

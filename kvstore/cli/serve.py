@@ -93,9 +93,10 @@ def join(
 
 
 def _show_plan(address: str, settings: NodeSettings) -> int:
-    """Print which slots would move if this node joined the cluster.
+    """Print which slots would move if this node joined the cluster at ``address``.
 
-    Several processes are treated as one node with their combined weight.
+    If ``settings`` asks for several node processes, the plan treats them as one node with their
+    combined weight.
     """
     from kvstore.cli.membership import PLAN_TIMEOUT_S, ask_plan, show_plan
     from kvstore.cluster.limits import NODE_WEIGHT_MAX

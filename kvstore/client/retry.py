@@ -66,16 +66,16 @@ def attempt_timeout_s(attempt: int, operations: int, size_bytes: int) -> float:
 
 
 def node_ms(left_s: float, attempt_s: float) -> int:
-    """Return the time limit to send to the node with a request, in milliseconds.
+    """Return the server-side timeout to send with a request, in milliseconds.
 
-    A request is answered as a whole. If one of its slots has no quorum, the node waits until this
-    limit, and then reports the outcome of each operation. That reply must arrive before the
-    caller's deadline and before the attempt times out. Otherwise all other operations would fail
-    too, and the node would be avoided.
+    A node sends one reply for all operations of a request. If one operation cannot reach a quorum,
+    the node replies only when this timeout expires. So the timeout is chosen to expire before the
+    client stops waiting. Otherwise the client would lose the results of the other operations, and
+    would treat the node as unhealthy.
 
     Args:
-        left_s: The time that the caller has left.
-        attempt_s: See `attempt_timeout_s`.
+        left_s: Seconds until the caller's deadline.
+        attempt_s: The timeout of this attempt, from `attempt_timeout_s`.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)
@@ -96,7 +96,7 @@ class RetryBudget:
         self._counted_at = now
 
     def earn(self, successes: int) -> None:
-        """Add retry credit to the bucket for `successes` operations that were answered."""
+        """Refill the retry budget by `CREDITS_PER_SUCCESS` for each operation that was answered."""
         if self.credits < CREDITS_MAX:
             self.credits = min(CREDITS_MAX, self.credits + successes * CREDITS_PER_SUCCESS)
 

@@ -99,20 +99,20 @@ class SharedWatch:
         self._task = loop.create_task(self._run())
 
     def position_to_join(self, token: str | None) -> int | None:
-        """Return the number of the message at which a new reader with this resume token starts.
+        """Return the number of the first message to send to a new reader with this resume token.
 
-        Returns None if the reader cannot join: `_position_of` finds no such message, or the reader
-        would start after a reset event (changes were missed, so the current keys are sent again).
+        Returns None if the reader cannot share this watch. Either `_position_of` cannot place the
+        token, or the reader would start after a reset event. (A reset event announces that changes
+        were missed, and that all current keys are sent again.)
         """
         position = self._position_of(token)
         return position if position is not None and position <= self._first_reset else None
 
     def _position_of(self, token: str | None) -> int | None:
-        """Map a resume token to the number of the first message that follows it.
+        """Return the number of the first message after a resume token; None if it is not buffered.
 
-        Returns None if the token is not in the message buffer. A token of None means "from now",
-        and maps to the next new message. But if this watch was itself started from a resume token,
-        it may still be replaying old changes, so the result for "from now" is None.
+        A ``token`` of None asks for new changes only, and maps to the next message to be published.
+        A watch that was itself started from a resume token cannot offer that, and returns None.
         """
         if token is None:
             is_caught_up = self._resume is None  # a resumed watch may still be catching up
@@ -200,9 +200,9 @@ class SharedWatch:
                 self.first += 1
 
     async def _collect_changes(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
-        """Collect the encoded changes for one message.
+        """Wait for key changes from ``opened``, and return a batch of them encoded for one message.
 
-        Returns an empty list after `IDLE_WAKE_S` without a change, and None once the watch is
+        Returns an empty list if nothing changes for `IDLE_WAKE_S`, and None once ``opened`` is
         closed.
         """
         batch: list[bytes] = []
@@ -280,11 +280,13 @@ class Reader:
         return self._token
 
     async def next(self) -> bytes | None:
-        """Return the next message; None after `IDLE_WAKE_S` without one, or if the watch ended.
+        """Return the next message; None if none arrives within `IDLE_WAKE_S` or the watch ended.
+
+        If this reader is so slow that its next message has left the shared buffer, it switches to
+        another watch that resumes from the reader's position.
 
         Raises:
-            KVError, ProblemError: this reader fell behind the buffer, and its new watch cannot
-                start.
+            KVError, ProblemError: that other watch cannot start.
         """
         if self._number < self._shared.first:
             self.close()

@@ -54,7 +54,7 @@ class SlotLinks(Protocol):
     """The part of `ports.peers.Peers` that the core loop uses."""
 
     def send_tick(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
-        """Send one tick's messages to several peers."""
+        """Send each peer the replication messages that one batch of input (a tick) produced."""
 
     def acknowledge(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
         """Send the messages that had to wait for an fsync."""
@@ -180,9 +180,9 @@ class CoreLoop:
         return bool(self._router.pending) or self._table.is_busy
 
     def longest_ms(self) -> int:
-        """Return the duration of the longest tick since the last call, and reset it.
+        """Return the longest time that a batch of input (a tick) has taken since the last call.
 
-        A tick is measured from its first input to its end.
+        The time runs from the batch's first input until the batch is fully processed.
         """
         longest = self._longest_ms
         self._longest_ms = 0

@@ -55,9 +55,9 @@ class Ticker:
             self._schedule_next()
 
     def hurry(self) -> None:
-        """Wake the timer after `TICK_INTERVAL_S`, because the idle node has received work.
+        """Reschedule the timer to fire in `TICK_INTERVAL_S`; call this when an idle node gets work.
 
-        An idle node would otherwise wait up to `REST_INTERVAL_S` for its next tick.
+        While the node is idle, the timer fires only every `REST_INTERVAL_S`.
         """
         assert self._timer is not None
         self._timer.cancel()
@@ -65,11 +65,9 @@ class Ticker:
         self._call_at(self._loop.time() + TICK_INTERVAL_S, self._tick_if_needed)
 
     def _tick_if_needed(self) -> None:
-        """Run the tick callback if the node is busy or its idle tick is due; else reschedule it.
-
-        This runs shortly after an idle node has received work (`hurry`). Usually that work has
-        finished by then, and needs no tick.
-        """
+        """Run the periodic callback if the node is busy or a run is due anyway; else reschedule."""
+        # `hurry` schedules this shortly after an idle node has received work. Usually that work has
+        # finished by now, and needs no tick.
         if self._is_busy() or self._loop.time() >= self._idle_tick_at:
             self.run()
         else:

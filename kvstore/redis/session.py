@@ -187,11 +187,9 @@ class Session(asyncio.Protocol):
             self._worker = asyncio.get_running_loop().create_task(self._serve())
 
     def _stop_blocking(self, unit: Unit) -> None:
-        """Stop a blocking command from waiting, because the client has closed its sending side.
-
-        If the client closed soon after sending (a half-close), the command is still tried once.
-        """
+        """End the wait of a blocking command, such as BRPOP, because the client has sent EOF."""
         unit.may_wait = False
+        # EOF soon after a command is a half-close, so the command is still tried once.
         if self._has_given_up:
             unit.finish(_INPUT_ENDED)
         else:
@@ -278,7 +276,11 @@ class Session(asyncio.Protocol):
         return self.realm is None and self._reader.unread_bytes > UNAUTHENTICATED_BYTES_MAX
 
     async def _admit(self) -> None:
-        """Authenticate a client that has sent no password, if the cluster allows that."""
+        """Give a client that has not logged in anonymous access.
+
+        Raises:
+            RedisError: the cluster requires an access token.
+        """
         if self.realm is None:
             self.realm = await self.gateway.realm()
 

@@ -36,20 +36,28 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether `key` is a file list or lease of a model that has its prefix in `prefixes`."""
+    """Return whether `key` is a file list or lease of a model that `prefixes` give access to.
+
+    In the model registry, a file list names a revision's files, and a lease protects them from
+    deletion. Their keys contain only a hash of the model's name, so a prefix match cannot decide
+    this.
+    """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners
 
 
 def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether a caller with these read and write prefixes may write a key of the registry.
+    """Return whether an access token may write `key`, a key of the model registry.
 
-    Normally the key must be under a write prefix. There are two exceptions for a token that is
-    limited to specific models:
+    `read` and `write` are the key prefixes that the token permits. Normally `key` must be under a
+    write prefix. Other rules apply to file lists (which name a revision's files) and leases (which
+    protect those files from deletion), if the key shows which model it belongs to:
 
-    - The token may have write access to all file lists, which it needs for revisions made by
-      earlier releases. Even so, it may not change a list that is known to belong to another model.
-    - Write access to all leases applies only to the models that the token may download.
+    - A token that may write that model may write the key.
+    - A token that may write only other models may not, even if a write prefix matches. (Such a
+      token may have the prefix of all file lists, for revisions made by earlier releases.)
+    - As an exception, a matching write prefix is enough for a lease on a model that the token may
+      download.
     """
     owner = model_keys.owner_of_key(key)
     if owner is None:

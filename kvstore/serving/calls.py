@@ -156,9 +156,11 @@ def unknown_response() -> Problem:
 
 
 def _extract_replica(fields: dict[str, Raw]) -> str:
-    """Return the name of the replica that is encoded in ``previous_response_id``, or "".
+    """Return the name of the replica that must serve a follow-up request, or "" if any may.
 
-    The field is changed in place to the id that the replica's engine knows.
+    Gateways append a replica's name to the response ids that they give to clients. This takes that
+    name from the request's ``previous_response_id``, and puts the inference engine's original id
+    back into ``fields``.
     """
     for field in ("background", "conversation"):
         if _value(fields, field):

@@ -82,9 +82,10 @@ def reader(kind: Any, *, in_model: bool = False) -> Reader:
 
 
 def checked_reader(kind: Any) -> Reader:
-    """Return a function that converts stored data to ``kind``, after checking all nested types.
+    """Return a function that converts stored data to the type ``kind``.
 
-    An unsupported nested type raises at once. With `reader`, it raises only on first use.
+    Unlike `reader`, this raises immediately if a type nested in ``kind`` is unsupported, instead of
+    waiting until data of that type is converted.
     """
     read = reader(kind)
     if isinstance(read, _Parts):
@@ -115,7 +116,12 @@ _cached_reader = lru_cache(CLASSES_CACHED)(_new_reader)
 
 
 def _needs_check(kind: Any, *, in_model: bool) -> bool:
-    """Return whether msgspec or Pydantic may read this type differently from how it was written."""
+    """Return whether values that msgspec or Pydantic deserialize as ``kind`` must be verified.
+
+    They can differ from what was stored if the type runs user code, such as validators, or if it
+    contains a type that Pydantic may misread. ``in_model`` says that ``kind`` is nested in a
+    Pydantic type.
+    """
     try:
         parts = list(walk(kind))
     except NameError:  # Pydantic also finds the names that were local where a model was defined
@@ -184,9 +190,10 @@ class _Checked:
         return value if is_annotated and self._is_converted(value, exact, packed) else exact
 
     def _is_converted(self, value: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether the ``Annotated`` validators only parsed or normalized the stored data.
+        """Return whether the result of an ``Annotated`` type's validators should be kept.
 
-        If so, the caller keeps ``value``. Otherwise it uses ``exact``.
+        It is kept if the validators only parsed or normalized the stored data. Otherwise they have
+        altered the value, and the caller uses ``exact`` instead.
 
         Args:
             value: The result of deserializing with the validators.
@@ -257,23 +264,24 @@ class _Checked:
     def _depends_on_stored(
         self, record: Any, field: Field, exact: Any, stored: dict[str, Any]
     ) -> bool:
-        """Return whether user code (a validator, say) may have derived a field from stored data.
+        """Return whether a deserialized field may have been computed from its stored value.
 
-        The test is to deserialize again without the field. If the field gets the same value, it
-        does not depend on its stored value. This test is not used if the stored or the resulting
-        value is the field's default, where it proves nothing: for example, validators often turn a
-        stored ``""`` into the default None.
+        False means that user code, such as a validator, set the field regardless of what was
+        stored.
 
         Args:
             record: The instance that msgspec or Pydantic has returned.
-            field: The field that differs from its stored value.
+            field: A field of ``record`` that differs from its stored value.
             exact: The stored value, converted without running validators or ``__post_init__``.
-            stored: The stored fields.
+            stored: The stored values of all fields.
         """
         if field.default is None:
             return True
         value = get_field(record, field.name)
         default = field.default(record)
+        # The test at the end deserializes again without the field: the same result shows that the
+        # stored value does not matter. That proves nothing if the stored or the resulting value is
+        # the default. For example, validators often turn a stored "" into the default None.
         if is_same(exact, default):
             return True
         if is_same(value, default):
@@ -285,9 +293,10 @@ class _Checked:
         return not is_same(value, get_field(self._read_fields(others), field.name))
 
     def _looks_at(self, field: Field, stored: dict[str, Any]) -> bool:
-        """Return whether user code (a validator, say) uses or keeps a field's stored value.
+        """Return whether validators or ``__post_init__`` use a field's stored value.
 
-        Return False if that code overwrites the field without reading it.
+        Leaving the value in place counts as using it. The result is False only if they overwrite
+        the field without reading it.
         """
         opaque = _Opaque()
         try:
@@ -309,9 +318,10 @@ class _Checked:
         return self._try_read(fields.get("root") if is_root else fields)
 
     def _try_read(self, stored: Any) -> Any:
-        """Deserialize a trial input with msgspec or Pydantic. Return `UNSET` on any error.
+        """Deserialize ``stored`` with msgspec or Pydantic; return `UNSET` on any error.
 
-        The input was never stored, so an error that a hook raises for it must not reach the caller.
+        This is for made-up inputs that test how a type's validators behave. Errors are suppressed,
+        because they say nothing about the user's real data.
         """
         try:
             return self._library(unpack(pack(stored)))
@@ -479,9 +489,10 @@ def _only(fits: list[Any]) -> Any:
 
 
 def _read_record(kind: Any, fields: list[tuple[Field, Reader]], stored: Any) -> Any:
-    """Convert stored data to an instance of a class with fields, as msgspec would.
+    """Convert stored data to an instance of ``kind``, such as a dataclass, as msgspec would.
 
-    A stored field that ``__post_init__`` overwrites is reset to its stored value.
+    Unlike in msgspec, stored values win: if ``__post_init__`` changes a field that was stored, the
+    stored value is put back.
     """
     cls = class_of(kind)
     stored_class = list if is_array(cls) else dict

@@ -77,7 +77,11 @@ class Appending(Writing):
         self._lacks_old_bytes = False
 
     def write(self, data: Any, timeout_s: float) -> Flow[None]:
-        """Buffer bytes to append. Above `NEW_BYTES_MAX`, rewrite the whole value instead."""
+        """Buffer bytes to append to the value.
+
+        Once the appended bytes exceed `NEW_BYTES_MAX`, the writer switches to uploading the whole
+        value again, with the appended bytes at its end.
+        """
         if self._added is not None:
             try:
                 view = memoryview(data)
@@ -108,7 +112,10 @@ class Appending(Writing):
         return (yield from super().finish(timeout_s))
 
     def _put_manifest(self, manifest: Manifest, timeout_s: float) -> Flow[str]:
-        """Replace the key's manifest if the key is unchanged, and return the new version."""
+        """Store a large value's new manifest (its list of parts), and return the new version.
+
+        The write is conditional: it fails if the key has changed since this append read it.
+        """
         key = check_key(self._key)
         put = PutManifest(
             key,
@@ -148,8 +155,8 @@ class Appending(Writing):
     ) -> Flow[bool]:
         """Store each part of a large value under its key, unless that key already exists.
 
-        Returns whether every key now holds its part. This is checked by reading the keys back:
-        with a restricted access token, the conditional put reports success even if the key exists.
+        Returns:
+            Whether every key now holds the given part.
         """
         core = self._core
         deadline = core.now() + max(timeout_s, STEP_TIMEOUT_S_MIN)
@@ -158,6 +165,8 @@ class Appending(Writing):
         pairs = zip(keys, parts, strict=True)
         puts = [Put(key, msgspec.Raw(pack_value(part)), expect=ABSENT) for key, part in pairs]
         yield from core.execute([*puts], slots, deadline, size_bytes=size)
+        # Read the keys back: with a restricted access token, the conditional put reports success
+        # even if the key exists.
         found = yield from core.execute([*map(Get, keys)], slots, deadline, size_bytes=size)
         return all(
             type(one) is Found and value_of(one.record, self._key) == part
@@ -184,7 +193,11 @@ class Appending(Writing):
         self._lacks_old_bytes = False
 
     def _read(self, begin: int, timeout_s: float) -> Flow[bytes]:
-        """Read the existing value from offset `begin`: to its end, or at least one part of it."""
+        """Return bytes of the value as it was before this append, starting at offset `begin`.
+
+        For a large value, which is stored in parts, the result may stop before the value's end. It
+        covers at least one part.
+        """
         if self._manifest is None:
             return bytes(self._entry.value[begin:])
         content = Content(self._core, self._key, self._record)

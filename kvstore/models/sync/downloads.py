@@ -137,7 +137,11 @@ class Downloads:
         return folder if file is None else folder / file
 
     def _index_with(self, name: str, revision: Revision) -> Index:
-        """Read the index of a model; raise `NoSuchRevision` if ``revision`` is no longer in it."""
+        """Return the index (the list of revisions) of the model ``name``.
+
+        Raises:
+            NoSuchRevision: ``revision`` has been removed from the index.
+        """
         index = self._records.index(name)
         if revision.files_id not in index.live():
             raise NoSuchRevision("this revision was removed just now")
@@ -166,9 +170,10 @@ class Downloads:
             lock.release()
 
     def _is_complete(self, folder: Folder, wanted: _Wanted) -> bool:
-        """Return whether a folder already has the wanted files.
+        """Return whether a folder already has the files to download, so that none must be fetched.
 
-        If so, restore their executable bits and update the manifest of a cached copy.
+        If so, this also restores the files' executable bits. For a whole revision in the download
+        cache, it also rewrites the folder's manifest (its list of files and digests).
         """
         others = self._other_files(folder, wanted.index, wanted.infos)
         unwanted = others if wanted.is_whole else set[str]()
@@ -253,11 +258,14 @@ class Downloads:
         raise CorruptValue(f"the file {info.name!r} is not as it was published: publish it again")
 
     def _read_part(self, part: Part, found: bytes | None, skip: int, *, check: bool) -> bytes:
-        """Return the bytes of a file part (chunk), without its first ``skip`` bytes.
+        """Return the bytes of one part (chunk) of a model file, from a local copy or the store.
 
-        ``found`` is the part's content if a local file had it. Otherwise the part is fetched from
-        the store. With ``check``, a fetched part's digest is verified, so that the error names the
-        damaged part. Without it, only the digest of the whole file detects damage.
+        Args:
+            part: The part to read.
+            found: The part's content if a local file had it; None to fetch it from the store.
+            skip: The number of bytes to leave out at the start.
+            check: Verify the digest of a fetched part, so that an error can name the damaged part.
+                Otherwise, damage is detected only by the digest of the whole file.
         """
         if found is not None:
             return found[skip:]

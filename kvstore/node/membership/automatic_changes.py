@@ -127,7 +127,11 @@ class AutomaticChanges:
         return removal if removal == before else None
 
     async def _removal(self) -> Remove | None:
-        """Return the removal of a dead, leaving node, if all live nodes confirm that it is safe."""
+        """Return the topology change that removes a node that is both leaving and dead, or None.
+
+        Only the primary of the cluster's metadata slot proposes this, and only after all live nodes
+        have confirmed that the removal is safe.
+        """
         topology = self._membership.topology
         if not self._leads_system_slot():
             return None

@@ -70,7 +70,10 @@ class NoMember(SetupError):
 
 
 def make_founding(topology: Topology | None, node: Node) -> Founding:
-    """Build the `Founding` message, which describes this node and its topology, if any."""
+    """Build the message that a new cluster's initial nodes exchange to agree on its topology.
+
+    ``node`` is the sender. With ``topology`` None, the message asks the receiver for the topology.
+    """
     document = encode_topology(topology) if topology is not None else b""
     return Founding(document, _node_encoder.encode(node))
 

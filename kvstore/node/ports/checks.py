@@ -221,14 +221,15 @@ def check_system_operation(op: Operation) -> Failed | None:
 
 
 def _check_internal_key(op: Get | Put | Delete | Incr | Touch | Check) -> str | None:
-    """Return why an operation on an internal (hidden) key is not allowed, or None.
+    """Return why a client's operation on an internal (hidden) key is not allowed, or None.
 
-    Clients keep the content of large values under such keys (`cluster.large_values`), so they may
-    write records of that form. The garbage collection relies on this check. Clients have no access
-    at all to the internal records of transactions (intents and decisions).
+    Clients store large values under internal keys (`cluster.large_values`). So they may read and
+    delete internal keys, and put well-formed records of large values. They have no access to the
+    internal records of transactions.
     """
     if isinstance(op, Get | Delete) and not op.key.startswith(TRANSACTION_RECORDS):
         return None
+    # The garbage collection of large values relies on these records being well-formed.
     if type(op) is Put and not (op.ttl_ms or op.content_type):
         if op.key == RESERVATIONS:
             return None
@@ -267,7 +268,8 @@ UNIX_MS_MAX = 253_402_300_799_999
 def _check_put(op: Put) -> str | Failed | None:
     """Return why a put is invalid, or None.
 
-    The content of a user's value is not checked: docs/internals/architecture.md says why.
+    A user's value is not decoded, because that could block the event loop for up to a second (see
+    docs/internals/architecture.md).
     """
     if not 0 < len(op.key) <= KEY_BYTES_MAX:
         return _check_key(op.key)

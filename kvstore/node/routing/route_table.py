@@ -99,12 +99,14 @@ class RouteTable:
         """Number of batches written when `check_positions` began its current pass."""
 
     def routes(self, source: int, since: int) -> Routes:
-        """Return the routing table as of the last `refresh`, or only its changes.
+        """Return the routing table for a client: only the changes if possible, or else all of it.
+
+        The result is as of the last `refresh`.
 
         Args:
-            source: Identifies the table that the client has. If that is not this table, the
-                whole table is returned.
-            since: The version that the client has; 0 for none.
+            source: The id of the table that the client has cached. Versions of different tables
+                cannot be compared, so a client with another id gets the whole table.
+            since: The version that the client has cached; 0 for none.
         """
         known = source == self._source and self._removed_at <= since <= self._version
         if not known or not since:
@@ -164,9 +166,10 @@ class RouteTable:
             self._differences.clear()
 
     def check_positions(self, batches: int) -> None:
-        """Find slots that this node leads whose log position in the routing table is outdated.
+        """Mark slots for the next `refresh` if their log has advanced well past the routing table.
 
-        The next `refresh` updates them. Each call checks only the next few slots.
+        The routing table lists each slot's latest log position for clients. Each call checks the
+        next few slots, and of those only the ones that this node leads.
 
         Args:
             batches: The number of write batches that this node has stored so far. A new pass over
@@ -185,7 +188,10 @@ class RouteTable:
         self._check_from = part.stop if part.stop < count else 0
 
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
-        """Return the slots that any of these nodes leads, now or in the current table version."""
+        """Return the slots whose leader is in ``nodes``, according to announcements or this table.
+
+        If ``nodes`` includes this node, all slots are returned.
+        """
         if self._me in nodes:
             return set(range(len(self._leaders)))
         led = {n for n, leader in self._others.announced.items() if leader in nodes}

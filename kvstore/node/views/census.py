@@ -52,10 +52,11 @@ class Census(NamedTuple):
         return lost
 
     def losses(self, group_of: Mapping[NodeId, str]) -> Counter[tuple[str, ...]]:
-        """Count the slots that would lose their quorum if one or two groups of nodes failed.
+        """Count the slots that would lose their quorum if one or two failure domains went down.
 
-        ``group_of`` maps each node to its group, such as its zone. The count for a pair has only
-        the slots that stop if both groups fail.
+        ``group_of`` maps each node to its failure domain, such as its zone. The result is keyed by
+        one domain or by a pair. A pair's count leaves out the slots that either domain's failure
+        alone would stop.
         """
         lost: Counter[tuple[str, ...]] = Counter()
         for behind, slots_of in self.slots.items():
@@ -88,13 +89,13 @@ def take_census(
     up: Collection[NodeId],
     unlinked: Mapping[NodeId, Collection[NodeId]],
 ) -> Census:
-    """Build a `Census` of slot memberships and working links from the reports of all nodes.
+    """Combine the nodes' status reports into a `Census`, which predicts the effect of failures.
 
     Args:
-        configs: The members of the slots that each node leads.
+        configs: The replica sets that the primaries report, each with its number of slots.
         up: The nodes that answer and have room on their disks.
-        unlinked: For each node, the peers that it cannot reach. A link counts only if both of
-            its ends say that it works.
+        unlinked: For each node, the peers that it cannot reach. Two nodes count as connected only
+            if neither lists the other.
     """
     slots: defaultdict[frozenset[NodeId], Counter[SlotConfig]] = defaultdict(Counter)
     for group in configs:

@@ -90,7 +90,10 @@ class Container:
         return [number, revision, tree.count(node)]
 
     def _new_page_number(self) -> int:
-        """Allocate a page number. It is time-based, so a restored backup does not reuse numbers."""
+        """Return an unused number for a new page of this collection's B+ tree.
+
+        Numbers are based on the clock, so that none is used again after a backup is restored.
+        """
         self._clock = max(self._clock + 1, self.tx.begun_ms)
         return self._clock
 
@@ -135,7 +138,10 @@ class Container:
             self.save()
 
     def save(self) -> None:
-        """Write the key's main record to the transaction, or delete the key if it is empty."""
+        """Write this collection's metadata and B+ tree roots to its key, within the transaction.
+
+        If the collection is empty, delete the key instead.
+        """
         if self.is_empty:
             self.tx.delete(self.name)
             if self._id:

@@ -60,17 +60,18 @@ class Store:
         await self.client.close()
 
     async def take_turn(self, key: bytes, turn_ms: int) -> None:
-        """Wait in the primary's queue for a turn: a short advisory lease on a key.
+        """Acquire a short advisory lease on a key (a "turn"), waiting for earlier callers first.
 
-        The lease ends when the key is written, or after `turn_ms` at the latest.
+        The key's primary node keeps the queue of callers. The lease ends when the key is written,
+        or after `turn_ms` at the latest.
         """
         await self._driver.carry_out(Get(key, turn_ms=turn_ms), key, self._driver.deadline(None))
 
     def primary_of(self, key: bytes) -> str | None:
-        """Return the address of a key's primary; None if it is unknown or the client avoids it.
+        """Return the address of a key's primary node; None if it is unknown or recently failed.
 
-        Call this before and after a request. If both calls return the same address, the request
-        went directly to the primary and was not forwarded by another node.
+        To find out whether a request went directly to the primary, without being forwarded, call
+        this before and after the request. It did if both calls return the same address.
         """
         table = self._core.table
         primary = table.primaries[slot_of(key, table.slot_count)]
@@ -97,9 +98,9 @@ class Store:
         return [_record(outcome, key) for key, outcome in zip(keys, outcomes, strict=True)]
 
     async def keys(self, prefix: bytes) -> list[bytes]:
-        """Return all keys that begin with a prefix, which includes a whole ``{tag}``.
+        """Return all keys that begin with `prefix`, which must contain a complete hash ``{tag}``.
 
-        The list is not a snapshot.
+        The keys are read page by page, so the list is not a snapshot.
         """
         keys: list[bytes] = []
         cursor: str | None = None

@@ -106,13 +106,16 @@ class GatewayMetrics:
                 self._first_text(model).observe(use.first_text_s)
 
     def note_failure(self, model: str, replica: str) -> None:
-        """Count a failed attempt."""
+        """Count a failed attempt to get a response from one of a model's replicas."""
         self._failures.labels(model, replica).inc()
 
     def note_attempt(
         self, model: str, revision: str, outcome: Outcome, first_text_s: float | None
     ) -> None:
-        """Count an attempt under its revision, and record its time to first token, if any."""
+        """Count one attempt to get a response from a replica, by model revision and outcome.
+
+        Also record the time to first token, ``first_text_s``, unless it is None.
+        """
         revisions = self._revisions.setdefault(model, {})
         series = revisions.pop(revision, None) or self._add_series(model, revision)
         revisions[revision] = series

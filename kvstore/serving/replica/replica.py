@@ -321,10 +321,11 @@ class Replica:
         return True
 
     async def _earlier_revisions(self) -> list[int]:
-        """Return earlier model revisions to fall back to if the target revision fails to start.
+        """Return the model revisions to try if the revision that should be served fails to start.
 
-        These revisions were all current at some time. Those without a recorded failure come first.
-        The target revision (`wanted`) and the revision that was served last are left out.
+        The candidates are revisions that were promoted in the past, except the one that should be
+        served and the one that this replica served last. Those without a recorded failure come
+        first.
         """
         machine = self._machine
         try:
