@@ -98,8 +98,9 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
 def _other_machine_hint(path: str, error: Exception) -> str:
     """Return a hint for a "directory is in use" error if another machine may be using the store.
 
-    The sign is a socket file in the directory although no other local process serves the store.
-    Without that sign, return "".
+    Call this when no local process serves the store in ``path``. A socket file in that directory
+    then suggests a process on another machine. Return "" if there is no such file, or if ``error``
+    is a different error.
     """
     has_socket = any(os.path.exists(socket_path(path, each)) for each in DURABILITIES)
     if not has_socket or "is in use" not in str(error):
@@ -152,12 +153,10 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
 
 
 def _listen(path: str, name: str) -> socket.socket:
-    """Listen on the store's Unix socket, after removing the sockets of earlier owners.
-
-    This process has the store open, so those owners are dead.
-    """
+    """Listen on the Unix socket ``name``, after removing the store's stale socket files."""
     if os.stat(path).st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise PermissionError("other users may write to the directory, and its mode cannot be set")
+    # This process has the store open, so the processes that created these sockets are dead.
     for durability in DURABILITIES:
         Path(socket_path(path, durability)).unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)

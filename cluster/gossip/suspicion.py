@@ -66,7 +66,11 @@ class Suspicion:
         )
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Add an accuser; return whether this confirmation counts and should be gossiped."""
+        """Record that ``accuser`` suspects the same node, which shortens the suspicion timeout.
+
+        Return whether to gossip this confirmation. It is ignored, and the result is False, if
+        ``accuser`` was already counted or there are enough confirmations.
+        """
         if accuser in self.accusers or len(self.accusers) > self._expected:
             return False
         self.accusers.add(accuser)

@@ -77,13 +77,14 @@ def place(
     replicas: int,
     primary_zone: str = "",
 ) -> list[tuple[Seat, ...]]:
-    """Return the owners of every slot, its preferred primary first; O(slots * replicas).
+    """Assign slots to nodes: return the owners of each slot, with its preferred primary first.
 
-    A slot has as many owners as there are replicas, or all nodes if those are fewer.
+    Each slot gets ``replicas`` owners, or all nodes if there are fewer nodes than that. The time
+    complexity is O(slots * replicas).
 
     Args:
-        before: The previous owners; empty for a new cluster. Further entries of a row are nodes
-            that owned the slot before they went away. They get it back when they return.
+        before: The previous owners of each slot; empty for a new cluster. After a slot's owners,
+            its list may name former owners that are absent. They get the slot back on their return.
         nodes: The nodes that may own slots.
         slot_count: Number of slots.
         replicas: Copies of each slot.
@@ -157,7 +158,11 @@ class _Owners:
         self.points = {node.seat: ceil(points * node.weight) for node in nodes}
 
     def _quotas(self, group: Group, total: int) -> dict[Seat, int]:
-        """Round each node's share of slots to a whole number, also per zone and per machine."""
+        """Divide ``total`` slot copies among the nodes of ``group``; return each node's number.
+
+        Each node's fractional share is rounded to a whole number. Rounding goes from zones down to
+        machines and nodes, so that the total of each zone and machine also stays near its share.
+        """
         if not group.parts:
             shares = {node.seat: self.shares[node.seat] for node in group.nodes}
             return quotas(shares, self.loads, total)
@@ -247,9 +252,9 @@ class _Owners:
     def _choose(self, slot: int, ring: Ring) -> Seat:
         """Choose an additional owner for a slot.
 
-        A node that already shares slots with all current owners is preferred. But if a current
-        owner still shares slots with only a few nodes, the next suitable node on the hash ring is
-        chosen.
+        Normally, prefer a node that already shares other slots with each of the slot's owners. If
+        one of the owners shares slots with too few nodes, prefer the next suitable node on the hash
+        ring instead.
         """
         row = self.rows[slot]
         near = self._common(row)
@@ -271,10 +276,10 @@ class _Owners:
     def even_out(self) -> None:
         """Move slots from the most loaded nodes to nodes that hold far fewer than their share.
 
-        The moves keep each node's number of partners (nodes that share slots with it) low. A new
-        node gets its first partners from the first slots that it takes. After that, it takes slots
-        whose other owners are already its partners, for as long as such slots exist.
+        The moves are chosen so that each node shares slots with only a few other nodes.
         """
+        # A new node gets its first partners from the first slots that it takes. After that, it
+        # takes slots whose other owners are already its partners, for as long as such slots exist.
         for taker in sorted(self.zones, key=self._fullness):
             wanted = self.enough
             while self.loads[taker] < self.floors[taker]:
@@ -287,27 +292,27 @@ class _Owners:
                 wanted = max(wanted, len(self.partners[taker])) + 1
 
     def _givers(self) -> list[Seat]:
-        """Return the nodes that can spare a slot, the fullest first."""
+        """Return the nodes that hold more than their minimum number of slots, most loaded first."""
         able = [seat for seat in self.zones if self.loads[seat] > self.floors[seat]]
         return sorted(able, key=self._fullness, reverse=True)
 
     def _gain_partners(self, taker: Seat) -> bool:
-        """Give the node ``taker`` a copy of one more slot, chosen so that the node gains partners.
+        """Move one slot copy to the node ``taker``, so that it shares slots with more nodes.
 
-        Partners are nodes that hold copies of a common slot. New partners that have few partners
-        themselves are preferred. The search stops after a few of the most loaded nodes, once it has
-        found a slot. Returns False if no slot qualifies, or if ``taker`` is already at its quota.
+        Return False if no slot qualifies, or if ``taker`` already has its target number of slots.
         """
         if self.loads[taker] >= self.quotas[taker]:
             return False
         found: list[tuple[bool, int, int, int, Seat]] = []
         for tried, giver in enumerate(self._givers()):
+            # Once a slot is found, only a few of the most loaded nodes are searched.
             if found and tried >= GIVERS_MIN:
                 break
             for slot in self.slots[giver]:
                 others = self._others(slot, giver)
                 new = [len(self.partners[s]) for s in others if s not in self.partners[taker]]
                 if new and self._admits(others, taker) and giver != taker:
+                    # Prefer new partners that have few partners themselves.
                     found.append((max(new) >= self.enough, -len(new), sum(new), slot, giver))
         if found:
             *_, slot, giver = min(found)
@@ -315,9 +320,10 @@ class _Owners:
         return bool(found)
 
     def _move_shared_slots_to(self, taker: Seat) -> None:
-        """Move slots from the most loaded nodes to ``taker``, up to its quota.
+        """Move slots from the most loaded nodes to ``taker``, until it has its target number.
 
-        A slot moves only if its other owners already share slots with ``taker``.
+        A slot moves only if each owner that keeps it already shares some slot with the node
+        ``taker``.
         """
         ring = Ring({taker: self.points[taker]}, len(self.rows))
         partners = self.partners[taker]
@@ -344,10 +350,10 @@ class _Owners:
                 self._move(slot, giver, taker)
 
     def relieve(self) -> None:
-        """Move slots away from nodes that are still above their load limit.
+        """Move slots away from overloaded nodes, until no node holds more slots than its limit.
 
-        If zones and machines allow no node below its limit to take a slot, a full node takes it and
-        gives another slot away. Afterwards no node is above its limit.
+        The rules that spread copies over zones and machines may forbid moving a slot to any node
+        that has room. The slot then moves to a full node, which passes another slot on.
         """
         for seat in self.zones:
             for slot in list(self.slots[seat])[self.limits[seat] :]:
@@ -369,12 +375,13 @@ class _Owners:
     def _path_to_room(self, start: Seat) -> list[tuple[int, Seat, Seat]]:
         """Find the shortest chain of slot moves from node ``start`` to a node below its load limit.
 
-        Each move is (slot, old owner, new owner). The chain is an augmenting path of matroid
-        partitioning (Edmonds, 1965). One exists for every node above its quota (its target number
-        of slots), because some placement gives each node exactly its quota. Because the path is a
-        shortest one, the limits per zone and per machine still hold after all its moves, even if
-        several moves affect the same slot.
+        Each move is (slot, old owner, new owner). After all moves, each slot's copies still respect
+        the limits per zone and per machine.
         """
+        # The chain is an augmenting path of matroid partitioning (Edmonds, 1965). One exists for
+        # every node above its quota, because some placement gives each node exactly its quota.
+        # Because the path is a shortest one, the limits per zone and per machine hold even if
+        # several moves affect the same slot.
         paths: dict[Seat, list[tuple[int, Seat, Seat]]] = {start: []}
         unreached = sorted((seat for seat in self.zones if seat != start), key=self._fullness)
         queue = deque([start])
@@ -391,12 +398,12 @@ class _Owners:
         raise AssertionError(f"the spread allows no placement within the limit of seat {start}")
 
     def part(self, left: int) -> None:
-        """Move copies so that no node shares slots with too many other nodes.
+        """Move at most ``left`` slot copies, so that no node shares slots with too many others.
 
-        The pairs of nodes that share the fewest slots are separated first, and at most ``left``
-        copies move. So a cluster placed by an earlier release, in which nearly all pairs share
-        slots, converges step by step as nodes join and leave.
+        Pairs of nodes that have the fewest slots in common are separated first.
         """
+        # In a cluster placed by an earlier release, nearly all pairs of nodes share slots. Because
+        # of the limit `left`, such a cluster converges step by step as nodes join and leave.
         before = 0
         while left and left != before:
             before = left
@@ -415,8 +422,8 @@ class _Owners:
     def _replace(self, slot: int, *givers: Seat) -> bool:
         """Move one copy of ``slot`` away from one of the nodes ``givers``; return whether it moved.
 
-        The new owner must share more slots with the slot's remaining owners than the old owner
-        does.
+        The aim is to concentrate shared slots on fewer pairs of nodes. So the copy moves only to a
+        node that has more slots in common with the slot's other owners than the giving node has.
         """
         found: list[tuple[int, float, Seat, Seat]] = []
         for giver in givers:
@@ -491,10 +498,13 @@ class _Primaries:
     ) -> list[tuple[int, Seat]]:
         """Find the shortest chain of primary changes that ends at a node that leads too few slots.
 
-        This is a breadth-first search. It starts at the nodes that are keys of ``reached_from``,
-        and records there the slot and the previous node through which it reached each further node.
+        Args:
+            reached_from: The state of the breadth-first search; initially its keys are the start
+                nodes. Each node that is reached is added, with the slot that it would take over
+                and that slot's current primary.
 
-        Returns (slot, new primary) pairs; empty if there is no such chain.
+        Returns:
+            (slot, new primary) pairs; empty if there is no such chain.
         """
         queue = deque(reached_from)
         while queue:
@@ -516,10 +526,9 @@ class _Primaries:
     def in_order(self, rows: Sequence[Sequence[Seat]]) -> list[tuple[Seat, ...]]:
         """Return the owners of every slot in failover order, with the primary first.
 
-        The second owner takes over when the primary dies. So the slots of one primary get different
-        second owners, preferably in the zone that is configured for primaries. A node that
-        temporarily replaces an absent owner comes last, so that `_Owners.reduce` drops it first
-        when the absent owner returns. A slot for which nothing has changed keeps its order.
+        The second owner takes over when the primary dies. To spread that load, the slots of one
+        primary get different second owners, preferably in the zone that is configured for
+        primaries. A slot for which nothing has changed keeps its order.
         """
         ordered: list[tuple[Seat, ...]] = []
         seconds: Counter[tuple[Seat, Seat]] = Counter()
@@ -533,6 +542,8 @@ class _Primaries:
                 second = min(
                     able or heirs, key=lambda s: seconds[primary, s] / max(self.quotas[s], 1)
                 )
+                # A node that temporarily replaces an absent owner comes last, so that
+                # `_Owners.reduce` drops it first when the absent owner returns.
                 others.sort(key=lambda seat: (seat != second, seat not in old))
             ordered.append((primary, *others))
             if others:

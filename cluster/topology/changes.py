@@ -211,11 +211,9 @@ def _enable_transactions(topology: Topology, change: EnableTransactions) -> Topo
 
 
 def _placement_inputs(topology: Topology) -> tuple[object, ...]:
-    """Return the topology's fields that, when changed, cause slots to be reassigned to nodes.
-
-    Node addresses are left out. When a machine's address changes, its nodes report the new address
-    one after the other, and meanwhile they seem to be on two machines.
-    """
+    """Return the topology's fields that, when changed, cause slots to be reassigned to nodes."""
+    # Node addresses are left out. When a machine's address changes, its nodes report the new
+    # address one after the other, and meanwhile they seem to be on two machines.
     return (
         topology.replicas,
         topology.primary_zone,
@@ -327,18 +325,22 @@ def _join(topology: Topology, join: Join) -> Topology:
 
 
 def _zone_of_machine(topology: Topology, machine: str) -> str:
-    """Return the zone that all nodes of a machine are in; empty in a cluster on one machine.
+    """Return the zone of the nodes on ``machine``, as the default for a node that joins there.
 
-    A node that joins without a zone inherits this zone. Otherwise it would count as another zone,
-    and get second copies of the slots that the machine holds already.
+    The result is empty if those nodes have no common zone, or if the cluster has no other machine.
     """
+    # Without this default, the new node would count as being in another zone, and would get second
+    # copies of slots that its machine already holds.
     zones = {node.zone for node in topology.nodes if node.machine == machine}
     has_others = any(node.machine != machine for node in topology.nodes)
     return zones.pop() if len(zones) == 1 and has_others else ""
 
 
 def _check_not_wiped(topology: Topology, node: Node) -> None:
-    """Refuse the join of an existing member whose disk was lost or predates its membership."""
+    """Refuse a joining node that is already listed as a member, but has lost its cluster data.
+
+    This happens if its disk was replaced, or was reset to a state from before it first joined.
+    """
     for twin in topology.nodes:
         if (twin.id, twin.name) == (node.id, node.name):
             raise TopologyError(
@@ -371,12 +373,13 @@ def _remove(topology: Topology, node: Node, *, force: bool) -> Topology:
 
 
 def _check_voters_allow_removal(topology: Topology, node: Node) -> None:
-    """Refuse to remove a node immediately if that would block all later topology changes.
+    """Refuse to remove a node immediately if it is one of only two voters.
 
-    Topology changes need a majority of the voters, the nodes that replicate the topology. With two
-    voters, that means both, so neither may be removed immediately. Nor is that necessary: the
-    removal itself needs both voters, so the node is alive and can leave gracefully.
+    Voters are the nodes that replicate the topology. Each topology change needs a majority of them,
+    so removing one of two would block all later changes.
     """
+    # An immediate removal is never necessary with two voters. The removal itself needs both, so the
+    # node is alive and can leave gracefully.
     deciding = voters(topology)
     if len(deciding) == 2 and node.id in deciding:
         raise TopologyError(

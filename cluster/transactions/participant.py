@@ -129,10 +129,14 @@ class Participant:
         return ctx.disks.refusal(slot, part, ctx.store) if ctx.disks.full else None  # R32
 
     def _propose_intent(self, locks: SlotLocks, id_: CoordinationId, part: Atomic) -> Failed | None:
-        """Check the conditions, then replicate the pending writes (the intent) and vote yes.
+        """Prepare ``part``, a transaction's conditions and writes in one slot, and vote on it.
 
-        If a condition fails, the vote is a conflict. Returns None in both cases. Returns an error
-        without voting if the node's intents would exceed their size limit.
+        If all conditions hold, replicate the pending writes (the intent) and vote yes. Otherwise
+        vote no, reporting the conflict.
+
+        Returns:
+            None if a vote will be sent. An error, and no vote is sent, if the pending writes of all
+            transactions on this node would exceed their size limit.
         """
         ctx = self._ctx
         slot = locks.slot

@@ -69,9 +69,10 @@ class SlotFile(msgspec.Struct, frozen=True, array_like=True):
     """The files with the content of its large values."""
 
     def with_rows(self, rows: list[Row]) -> SlotFile:
-        """Return a copy of this slot file's metadata, updated to include ``rows``.
+        """Return a copy of this metadata of a slot's backup file, updated to include ``rows``.
 
-        The key and byte counts grow, and the files of large values in ``rows`` are listed too.
+        The copy has higher key and byte counts. For each large value in ``rows``, it also lists the
+        separate file that holds the value's content.
 
         Raises:
             RecordError: a record is damaged.
@@ -169,22 +170,21 @@ def read_backup(folder: BackupFolder, name: str = "") -> Backup:
 
 
 def slot_file_name(slot: int, position: bytes, backup_format: int) -> str:
-    """Return the name of the file that holds a slot's data as of the log position ``position``.
-
-    After `kvstore accept-loss`, the name ends with the slot's era, a counter that this command
-    increases. This keeps new backups from reusing a file that an earlier release wrote without the
-    era in its name: such a file may refer to data that was appended to a large value and then lost.
-    """
+    """Return the name of the file that holds a slot's data as of the log position ``position``."""
+    # The era is a counter that `kvstore accept-loss` increases. Ending the name with it keeps new
+    # backups from reusing a file that an earlier release wrote without the era in its name: such a
+    # file may refer to data that was appended to a large value and then lost.
     era = era_of(position)
     subfolder = SLOTS if backup_format == 1 else INDEXES
     return f"{subfolder}{slot:04x}-{position.hex()}" + (f"-{era}" if era else "")
 
 
 def era_of_file(file: SlotFile) -> int:
-    """Return the slot's era (a counter that `kvstore accept-loss` increases) when it was copied.
+    """Return the era that a slot had when its backup file ``file`` was written.
 
-    The era is read from the log position in the file name, which earlier releases wrote too.
+    The era is a counter that increases when `kvstore accept-loss` forces the slot's recovery.
     """
+    # Use the log position in the name, because earlier releases did not append the era itself.
     return era_of(bytes.fromhex(file.name.split("-")[1]))
 
 
@@ -196,8 +196,9 @@ def value_file_name(content_id: bytes) -> str:
 def as_in_backup(record: bytes) -> bytes:
     """Convert a record from the cluster to the form that a backup stores.
 
-    Only a large value that was appended to after `kvstore accept-loss` changes: its version is
-    added to its upload id, so that its file name is unique.
+    Most records stay unchanged. The exception is a large value that was appended to after a forced
+    recovery (`kvstore accept-loss`). The id that names its content file in the backup gets the
+    record's version as a suffix, because the id alone may no longer be unique.
     """
     return _with_upload(record, add)
 
@@ -208,11 +209,11 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Return the record of a large value with its upload id rewritten by ``change``.
+    """Rewrite a large value's upload id, which names its content file in a backup.
 
-    ``change(upload_id, suffix)`` adds or removes a suffix made from the record's version. This
-    applies only to a large value that was appended to after `kvstore accept-loss`. Any other record
-    is returned unchanged.
+    Return ``record`` with the id replaced by ``change(upload_id, suffix)``, where the suffix is
+    made from the record's version. Only a large value that was appended to after a forced recovery
+    (`kvstore accept-loss`) is rewritten. Any other record is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -53,7 +53,10 @@ class Cutter:
         self._size = 0
 
     def add(self, page: list[Row]) -> list[list[Row]]:
-        """Add the next records, and return the pieces that are now complete."""
+        """Add a slot's next records, in key order, and return any pieces that they complete.
+
+        A piece is a run of consecutive records, about 2 MiB, that a backup stores as one file.
+        """
         # Beyond the minimum size, each byte ends the piece with the same probability.
         hashes_per_byte = (1 << 32) // (PIECE_BYTES_MEAN - PIECE_BYTES_MIN)
         pieces = []
@@ -85,7 +88,7 @@ class StoredPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def name(self) -> str:
-        """The name of the piece's file."""
+        """The name of the backup file that holds this piece (a run of a slot's records)."""
         return PIECES + self.digest.hex()
 
     def read(self, folder: BackupFolder) -> list[Row]:
@@ -94,7 +97,9 @@ class StoredPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return decode_rows(self.content(folder))
 
     def content(self, folder: BackupFolder) -> bytes:
-        """Read, decompress and verify the piece's file. Return the records, still encoded.
+        """Read, decompress and verify the backup file of this piece (a run of a slot's records).
+
+        Return the records, still encoded.
 
         Raises:
             CorruptValue: the file is damaged or missing.
@@ -143,21 +148,22 @@ class PieceWriter:
         self._pieces: list[StoredPiece] = []
 
     def add(self, rows: list[Row]) -> None:
-        """Write these rows as one file, unless the folder already has an intact copy of it.
-
-        An existing file is read first. Otherwise its damage would pass on to all later backups.
-        """
+        """Write ``rows`` as one backup file, unless the folder already has an intact copy of it."""
         content = encode_rows(rows)
         piece = StoredPiece(rows[0][0], sha256(content).digest())
         self._pieces.append(piece)
         if piece.name in self._existing:
+            # Verify the file before reusing it, or all later backups would inherit its damage.
             with suppress(CorruptValue):
                 piece.content(self._folder)
                 return
         self._write(piece.name, content)
 
     def finish(self) -> list[str]:
-        """Write the slot's index. Return its name and the names of all files that it lists."""
+        """Write the index file that lists the slot's backup files.
+
+        Return the name of the index file, followed by the names of the files that it lists.
+        """
         self._write(self._name, msgspec.msgpack.encode((self._name, self._pieces)))
         return [self._name, *(piece.name for piece in self._pieces)]
 

@@ -169,10 +169,11 @@ class Restoring:
                 threads.shutdown(wait=False, cancel_futures=True)
 
     def _store(self, portion: Sequence[SlotFile], pass_number: int) -> _Stored:
-        """Restore the small values of a group of slots. This is thread-safe.
+        """Restore the small values from the backup files in ``portion``. This is thread-safe.
 
-        Only keys that belong to the pass ``pass_number`` are written (see `pass_of`). The result
-        lists the large values, and the slots that have keys for later passes.
+        A restore reads the backup in several passes, and this call writes only the keys for which
+        `pass_of` returns ``pass_number``. The result lists the remaining work: the large values,
+        and the files that have keys for later passes.
         """
         prefix, into, replace = self._choice
         counts: Counter[str] = Counter()
@@ -236,8 +237,9 @@ class Restoring:
     def _undelete_model(self, key: bytes, value: bytes) -> bool:
         """Restore the revision list of a model that was deleted from the model registry.
 
-        Return False if ``key`` is not the record of a deleted model. Such a record still exists in
-        the cluster, but only to keep the model's last revision number.
+        Deleting a model leaves a tombstone record that keeps only its last revision number. If
+        ``key`` holds such a tombstone, fill it from the backed-up ``value`` and return True.
+        Otherwise return False.
         """
         tries = count(1)
         while True:
@@ -346,11 +348,11 @@ class Restoring:
 
 
 def pass_of(key: bytes) -> int:
-    """Return in which of the three passes over a backup a key is restored: 0, 1 or 2.
+    """Return in which of a restore's three passes over the backup a key is written: 0, 1 or 2.
 
-    Pass 1 restores the model registry's lists of files, and pass 2 the chunks of those files. All
-    other keys are in pass 0. Each key must be restored after the keys that refer to it, or the
-    registry's cleanup could delete it as unused.
+    The model registry's garbage collection deletes data that nothing refers to, so references must
+    be restored first. Pass 0 restores all ordinary keys, including the models. Pass 1 restores the
+    models' lists of files, and pass 2 the chunks of those files.
     """
     if not key.startswith(MODEL_FILES):
         return 0

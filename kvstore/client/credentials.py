@@ -63,25 +63,26 @@ class ClientCredentials:
         return self.tls or self.certs is not None
 
     def token_for(self, address: str) -> str:
-        """Return the token to send to ``host:port``; empty if it would cross a network unencrypted.
+        """Return the access token to send to the node at ``address`` (``host:port``).
 
-        This is checked for each connection, because addresses also come from the routing table. A
-        node without TLS needs no token. A token file is read again for each connection: revoking a
-        token closes its connections, and the client then reconnects with the new token from the
-        file.
+        The result is empty if the token would cross a network unencrypted; a node without TLS needs
+        no token. Call this for each new connection, because the client also learns addresses from
+        the cluster's routing table.
         """
         token = self.token
         if self.token_file is not None:
+            # Read the file each time. Revoking a token closes its connections, and the client must
+            # then reconnect with the new token from the file.
             with suppress(BadRequest):  # the file is being replaced
                 token = _read_token(self.token_file) or token
         is_safe = self.uses_tls or not token or is_loopback(split_address(address)[0])
         return token if is_safe else ""
 
     def certificate_problem(self) -> str:
-        """Explain a connection that a node closed right after the TLS handshake; empty if unknown.
+        """Return why a node may have rejected the certificate ``admin.crt``; empty if unknown.
 
-        A node that refuses ``admin.crt`` closes the connection without a reason, so the reason
-        comes from the files.
+        A node that rejects the certificate closes the connection right after the TLS handshake,
+        without giving a reason. So this inspects the local certificate files to find one.
         """
         if self.certs is None or not self.shows_admin_certificate:
             return ""

@@ -72,7 +72,7 @@ class Broken(NamedTuple):
 
     @property
     def is_denied(self) -> bool:
-        """Whether the node closed the connection because the caller may not send this frame."""
+        """Whether the node closed the connection because it does not permit the request."""
         return self.refused == "forbidden"
 
     def auth_error(self, message: str) -> AuthError:
@@ -164,10 +164,10 @@ class LinkLost(NamedTuple):
     def ended_by(cls, refused: Refused) -> LinkLost:
         """Build the `LinkLost` event for a watch connection that a node closed with `Refused`.
 
-        The reason "auth" is left out of the event. It can mean that the access token was revoked,
-        and the client may already have a new token. The handshake of the next connection decides
-        whether the client is really refused.
+        If the node's reason is "auth", the event has an empty reason, so that the watch reconnects.
         """
+        # "auth" can mean that the access token was revoked, and the client may already have a new
+        # token. The handshake of the next connection decides whether the client is really refused.
         return cls("" if refused.reason == "auth" else refused.reason, refused.detail)
 
 

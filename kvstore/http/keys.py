@@ -397,9 +397,10 @@ async def _write_matching(
     timeout: float,
     id_: OwnId | None,
 ) -> Outcome:
-    """Execute a write on condition that the key's version matches `If-Match`.
+    """Execute a write on condition that the key's version matches the `If-Match` header.
 
-    If the header lists several versions, each version that is tried is a separate operation.
+    A write can expect only one version. If the header lists several, the last is tried first. If
+    the conflict shows that the key has another listed version, a new write is sent for that one.
     """
     client = call.context.client
     if match.anything:

@@ -435,16 +435,13 @@ def _writing(folder: Path) -> Iterator[None]:
 def _write_pair(
     folder: Path, stem: str, chain: list[x509.Certificate], key: ec.EllipticCurvePrivateKey
 ) -> None:
-    """Write the private key, and then the certificate with its chain.
-
-    Without the authority's certificate in the same file, OpenSSL would look for it and check it
-    again for each connection, which is a quarter of a node's work for a handshake.
-
-    A node that loads the files between these two steps finds a pair that does not match. It keeps
-    its older pair, and loads the files again once the certificate has changed too.
-    """
+    """Write a private key to ``<stem>.key``, and then its certificate chain to ``<stem>.crt``."""
     pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    # A node that loads the files between the two writes finds a pair that does not match. It keeps
+    # its older pair, and loads the files again once the certificate has changed too.
     _replace(folder / f"{stem}.key", pem, 0o600)
+    # Without the authority's certificate in the same file, OpenSSL would look for it and check it
+    # again for each connection, which is a quarter of a node's work for a handshake.
     pems = [certificate.public_bytes(Encoding.PEM) for certificate in chain]
     _replace(folder / f"{stem}.crt", b"".join(pems), 0o644)
 

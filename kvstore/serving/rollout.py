@@ -89,9 +89,10 @@ def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s
 def _keeps_serving(record: ReplicaRecord, number: int, index_version: str) -> bool:
     """Return whether a replica serves model revision ``number`` and is not about to switch away.
 
-    ``index_version`` is the latest version of the model's registry entry (its index). A replica
-    that has not seen this version could still switch to a revision that was promoted earlier.
+    ``index_version`` is the latest version of the model's registry entry.
     """
+    # A replica that has not seen `index_version` could still switch to a revision that was promoted
+    # earlier.
     is_up_to_date = record.wanted == number and record.index_version == index_version
     return record.revision == number and (is_up_to_date or record.wanted is None)
 

@@ -161,10 +161,11 @@ def make_options(
 def records_options(cache: rocksdict.Cache, cache_bytes: int, disk_bytes: int) -> rocksdict.Options:
     """Return the options of the table (column family) that holds the key-value records.
 
-    This table is compacted soon after many deletions. The key logs (each slot's recent operations)
-    do not use that trigger, because every write deletes old log entries.
+    With these options, RocksDB compacts the table soon after many deletions.
     """
     options = make_options(cache, cache_bytes, disk_bytes, table="default")
+    # The table of key logs (each slot's recent operations) does not use this trigger, because every
+    # write deletes old log entries.
     options.add_compact_on_deletion_collector_factory(
         _DELETIONS_WINDOW, _DELETIONS_TRIGGER, _DELETIONS_RATIO
     )

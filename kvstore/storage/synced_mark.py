@@ -53,12 +53,12 @@ class SyncedMark:
         """The last result of `sizes`."""
 
     def sizes(self) -> dict[str, int]:
-        """Return the current size of each write-ahead log. A sync that starts now covers these.
+        """Return the current size of each write-ahead log, by file name.
 
-        Usually only the newest log has grown, so one `stat` is enough. The whole directory is read
-        only if that log has not grown, because doing so takes the GIL from the event loop many
-        times.
+        An fsync that starts after this call makes at least this many bytes of each log durable.
         """
+        # Usually only the newest log has grown, so one `stat` is enough. Listing the directory is
+        # the fallback, because it takes the GIL from the event loop many times.
         if self._sizes:
             newest = max(self._sizes)
             with suppress(OSError):
@@ -130,11 +130,10 @@ def shortfall(path: Path) -> str:
 
 
 def _is_readable(log: Path, synced: int) -> bool:
-    """Whether RocksDB can read a write-ahead log's first ``synced`` bytes without stopping early.
+    """Return whether RocksDB can read all of the first ``synced`` bytes of a write-ahead log.
 
-    RocksDB can mistake a record for the end of the log if the record overruns its block or has an
-    unexpected type. It then silently drops the rest. So this returns False if such a record starts
-    within the synced bytes.
+    The result is False if a malformed record starts within these bytes. RocksDB could mistake that
+    record for the end of the log, and silently drop everything after it.
     """
     with log.open("rb") as file:
         for begin in range(0, synced, BLOCK_BYTES):
@@ -143,6 +142,7 @@ def _is_readable(log: Path, synced: int) -> bool:
             size = len(block)
             while at + HEADER_BYTES <= size:
                 end = at + HEADER_BYTES + (block[at + 4] | block[at + 5] << 8)
+                # The record overruns its block, or has an unexpected type.
                 if end > size or block[at + 6] not in _RECORD_TYPES:
                     break
                 at = end

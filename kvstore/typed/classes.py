@@ -299,14 +299,14 @@ def _has_setter(cls: type, name: str) -> bool:
 def stored_fields(record: Any, *, warns: bool = False) -> Any:
     """Convert a dataclass or model instance to a dict of its fields, for serialization.
 
-    For some classes, the result is a list or a single value instead.
-
-    `msgspec.to_builtins` would drop the private fields of attrs classes, and would not name the
-    field that cannot be stored. With ``warns``, Pydantic warns of a field of the wrong type.
+    An ``array_like`` msgspec struct becomes a list instead, and a Pydantic root model becomes its
+    root value. If ``warns`` is set, Pydantic warns about fields whose values have the wrong type.
 
     Raises:
-        TypeError, ValueError: Pydantic cannot serialize it.
+        TypeError, ValueError: Pydantic cannot serialize ``record``.
     """
+    # `msgspec.to_builtins` is not used: it would drop the private fields of attrs classes, and its
+    # errors would not name the field that cannot be stored.
     cls: Any = type(record)
     fields: dict[str, Any]
     if is_pydantic(cls):

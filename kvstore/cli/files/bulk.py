@@ -177,10 +177,10 @@ class StoreResult(NamedTuple):
 
 
 def store_rows(client: Client, rows: Sequence[Row]) -> StoreResult:
-    """Store a batch of rows. If several rows have the same key, the last row wins.
+    """Store a batch of rows, which must be either all unconditional or all "only if absent".
 
-    Either all rows or none have the if-absent condition. With it, the first row wins, as it would
-    if the duplicates came in a later batch.
+    If several rows have the same key, the result is as if they were stored one by one: the last
+    unconditional row wins, or the first "only if absent" row.
 
     Raises:
         PartialFailure: The cluster did not store some rows. It is safe to store all of them again.

@@ -91,20 +91,19 @@ class Content:
         return found
 
     def _parts(self, numbers: range, deadline: float) -> Flow[list[memoryview]]:
-        """Fetch the parts with these numbers, and return their contents.
-
-        Parts never change, so any replica may answer. A part that is missing or damaged there is
-        read again from its slot's primary, which gets it from another replica or knows that it is
-        lost. Appended bytes are always read from primaries: under their key, a replica may still
-        have the bytes of another append that never committed.
-        """
+        """Fetch the large value's parts with these numbers, and return their contents."""
         deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
+        # Parts never change, so any replica may answer. Appended bytes are the exception and are
+        # read from primaries: under the same key, a replica may still have the bytes of another
+        # append that never committed.
         appended = self._manifest.appended
         eventual = appended is None or numbers[-1] < appended.from_part
         found = yield from self._read_records(numbers, deadline, eventual=eventual)
         parts = dict(zip(numbers, map(self._content_of, found, numbers), strict=True))
         missing = [number for number, part in parts.items() if part is None]
         if missing:
+            # Read missing or damaged parts again from the slot's primary, which gets them from
+            # another replica or knows that they are lost.
             found = yield from self._read_records(missing, deadline, eventual=False)
             for number, outcomes in zip(missing, found, strict=True):
                 parts[number] = self._content_of(outcomes, number)
@@ -139,14 +138,14 @@ class Content:
         return [list(islice(rest, len(of_part))) for of_part in of_parts]
 
     def _check_era(self, deadline: float) -> Flow[None]:
-        """Check that the key was not rewritten or removed after a `kvstore accept-loss` (R19).
+        """Check that recovery from data loss cannot have changed the value being read (R19).
 
-        Only a loss accepted after the write of the value being downloaded counts. Appends to the
-        value may have been lost then, and a later append may have stored different bytes under the
-        same part keys.
+        `kvstore accept-loss` forces such a recovery. It may lose appends to the value, and a later
+        append may then store different bytes under the same keys.
 
         Raises:
-            ValueReplaced: the key was written or removed after such a loss.
+            ValueReplaced: the key was written or removed after a recovery that is newer than the
+                value being downloaded.
         """
         core = self._core
         raw_key = check_key(self._key)
@@ -172,7 +171,11 @@ class Content:
         return part if len(part) == self._manifest.part_size(number) else None
 
     def _keep_parts_alive(self, deadline: float) -> Flow[None]:
-        """If the value was replaced, renew its upload record so that the nodes keep its parts."""
+        """If the key was overwritten during this download, delay the deletion of the old value.
+
+        Nodes delete the old value's parts once its upload record (the record that tracks these
+        parts) has not changed for a while. So this writes that record again.
+        """
         self._checked_at = self.now()
         if (yield from self._is_current(deadline)):
             return
@@ -254,12 +257,12 @@ class Reading:
 
 
 def fetch(core: ClientCore, key: Key, record: bytes, timeout_s: float) -> Flow[bytes]:
-    """Return all bytes of a large value.
+    """Download a large value, which is stored in parts, and return all its bytes.
 
     Args:
-        core: The client's core.
+        core: The client's sans-I/O core, which executes the reads.
         key: The key of the value.
-        record: The record of its manifest.
+        record: The record stored under ``key``. It holds the manifest that describes the parts.
         timeout_s: Seconds that may pass without progress.
 
     Raises:

@@ -152,13 +152,13 @@ class WatchSession:
         return frozenset(self._unstarted)
 
     def _begin_without_the_rest(self) -> bool:
-        """Start the watch without unreachable slots; return whether all slots have a position.
+        """Let the watch start although some slots are unreachable.
 
-        A position is the sequence number after which a slot's changes are delivered. Unreachable
-        slots get 0, because starting "from now" would miss writes between a slot's recovery and the
-        next attempt to subscribe. A slot whose subscription request is still unanswered gets no
-        position here: the caller has to wait for the answer.
+        Return whether every slot now has a starting sequence number. The result is False while a
+        node has yet to answer a subscription request that decides where a slot starts.
         """
+        # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
+        # slot's recovery and the next attempt to subscribe.
         for slot in self._waits:
             self._continue_after(slot, 0)
         return all(self._arrived[slot - self._first] != FROM_NOW for slot in self._unstarted)
@@ -174,11 +174,11 @@ class WatchSession:
         return SlotsMissing(f"{waiting} slots {why}; it lacks {missing}", self._unstarted)
 
     def next_item(self, deadline: float) -> WatchFlow[Item | None]:
-        """Return the next item, or None if none arrives before the deadline.
+        """Return the watch's next event, or None if none arrives before the deadline.
 
         Raises:
-            SlowWatcher, AuthError: a node ended the watch. All that had arrived was delivered
-                before.
+            SlowWatcher, AuthError: a node ended the watch. The error is raised only after all
+                events that arrived before it have been returned.
         """
         listened = False
         while (item := self.queue.deliver_next()) is None:
@@ -220,7 +220,10 @@ class WatchSession:
         self._listened_until = now
 
     def _listen(self, deadline: float) -> WatchFlow[None]:
-        """Send the due requests, then process the frames that arrive. Safe to cancel."""
+        """Send any subscription requests that are due, then process the frames that nodes send.
+
+        It is safe to cancel this while it waits.
+        """
         step = self._step(deadline)
         try:
             arrivals = yield step
@@ -353,8 +356,8 @@ class WatchSession:
     def _fetch(self, deadline: float) -> WatchFlow[None]:
         """Resynchronise slots whose changes were missed: queue one page of their current keys.
 
-        A slot whose scan fails is tried again later. The scanned records are at least as new as the
-        sequence number that the slot's node reported, after which the watch continues (R6).
+        A slot whose scan fails is tried again later. Once a slot is fully scanned, the watch
+        subscribes to its changes again.
         """
         if not self._window:
             slots = list(self._resets)[:WINDOW_SLOTS]
@@ -382,5 +385,7 @@ class WatchSession:
             if not page.more:
                 del self._window[slot]
                 sequence = self._resets.pop(slot)
+                # R6: the scanned records are at least as new as this sequence number, which the
+                # slot's node reported, so no change is missed.
                 self._continue_after(slot, sequence)
                 self._waits[slot] = now

@@ -85,7 +85,9 @@ class WatchEvent(Generic[V]):
 
     @property
     def token(self) -> str:
-        """A token for ``resume`` that continues after this event. Read it before the next event.
+        """A token to pass as ``resume`` to a new watch, which then continues after this event.
+
+        Read this property before you take the next event from the watch.
 
         Raises:
             BadRequest: a later event was taken, or the event came from another process.
@@ -229,12 +231,18 @@ class Watch(Generic[V]):
 
     @property
     def token(self) -> str:
-        """A token for ``resume``, in any client, that continues after the last event."""
+        """A token to pass as ``resume`` to a new watch, in this client or any other.
+
+        The new watch continues after the last event that this watch has returned.
+        """
         return self._session.token()
 
     @property
     def missing_slots(self) -> frozenset[int]:
-        """The slots that were skipped because of ``skip_stopped``, and are not watched yet."""
+        """The slots that are not watched yet, because they were unavailable when the watch began.
+
+        Only a watch that was created with ``skip_stopped=True`` begins without such slots.
+        """
         return self._session.missing_slots
 
     def close(self) -> None:
@@ -368,12 +376,18 @@ class AsyncWatch(Generic[V]):
 
     @property
     def token(self) -> str:
-        """A token for ``resume``, in any client, that continues after the last event."""
+        """A token to pass as ``resume`` to a new watch, in this client or any other.
+
+        The new watch continues after the last event that this watch has returned.
+        """
         return self._session.token()
 
     @property
     def missing_slots(self) -> frozenset[int]:
-        """The slots that were skipped because of ``skip_stopped``, and are not watched yet."""
+        """The slots that are not watched yet, because they were unavailable when the watch began.
+
+        Only a watch that was created with ``skip_stopped=True`` begins without such slots.
+        """
         return self._session.missing_slots
 
     def close(self) -> None:

@@ -67,9 +67,9 @@ class Trials:
         self._client.put(trial_key(self._name, number), True)
 
     def refuse(self, number: int, reason: str) -> None:
-        """Record why a revision failed to start on a replica.
+        """Record why model revision ``number`` failed to start on a replica.
 
-        Unless the revision has run on some replica, this marks it as refused, which stops its
+        If the revision has never run on any replica, it is also marked as refused, which stops its
         rollout.
         """
         result_key, note_key = self._keys(number)
@@ -94,9 +94,9 @@ class Trials:
         return next((number for number in numbers if results.get(number) is True), None)
 
     def served(self) -> set[int] | None:
-        """Return the revisions that replicas serve, or would return to after a failed start.
+        """Return the model revisions that replicas serve, or keep as a fallback for a failed start.
 
-        A caller that may not read the records of the replicas gets None.
+        Returns None if the client's access token may not read the replicas' status records.
         """
         numbers = set()
         try:

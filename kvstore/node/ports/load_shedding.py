@@ -45,7 +45,7 @@ _NO_LEADS: Final = _encoder.encode({})
 
 
 def head_of(body: bytes) -> RequestHead | None:
-    """Decode the head of a request; None if the body is not a request."""
+    """Decode a request frame, but leave its operations encoded; None if it is no valid request."""
     if len(body) <= _TAG_INDEX or body[_TAG_INDEX] != _REQUEST_TAG:
         return None
     try:

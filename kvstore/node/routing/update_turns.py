@@ -61,9 +61,10 @@ class UpdateTurns:
         """The current turn of each contended key."""
 
     def must_wait(self, ticket: Ticket, read: Get) -> bool:
-        """Queue the read and return True if another caller is updating its key.
+        """Return whether a `Client.update` read must wait while another caller updates its key.
 
-        Otherwise the read's caller becomes the key's current updater.
+        If so, the read is queued. If not, its caller is recorded as updating the key, and later
+        callers wait for it. ``ticket`` identifies the read within its client request.
         """
         turn = self.open.get(read.key)
         caller = _caller(ticket)
@@ -78,9 +79,10 @@ class UpdateTurns:
         return True
 
     def after(self, ops: Sequence[Operation], results: Sequence[Result]) -> list[Ticket]:
-        """Let the next queued `Client.update` caller read each key that ``ops`` have written.
+        """Unblock the next waiting `Client.update` caller of each key that ``ops`` have written.
 
-        Return the tickets of the reads that may now run.
+        Callers that update the same key take turns, and each waits in its initial read. Return the
+        tickets (request handles) of the reads that may now run.
         """
         following = []
         for op, result in zip(ops, results, strict=True):
@@ -94,26 +96,26 @@ class UpdateTurns:
         return following
 
     def _keys_of_home(self, op: Atomic) -> list[bytes]:
-        """Return the keys that a transaction writes in its coordinating slot (its lowest slot).
-
-        The `Client.update` callers queued on these keys may proceed once it commits. Those
-        queued on its other keys proceed when the slots of those keys finish the transaction.
-        """
+        """Return the keys that a transaction writes in its lowest slot, which coordinates it."""
+        # Callers queued on these keys may proceed once the transaction commits. Callers queued on
+        # its other keys proceed when the slots of those keys finish the transaction.
         keys = [write.key for write in op.writes]
         slots = slots_of(keys, self._slot_count)
         return [key for key, slot in zip(keys, slots, strict=True) if slot == slots[0]]
 
     def end(self, keys: Iterable[bytes]) -> list[Ticket]:
-        """Let the next queued `Client.update` caller read each of ``keys``.
+        """Unblock the next waiting `Client.update` caller of each of ``keys``.
 
-        Return the tickets of the reads that may now run.
+        Callers that update the same key take turns, and each waits in its initial read. Return the
+        tickets (request handles) of the reads that may now run.
         """
         return [ticket for key in keys if key in self.open for ticket in self._pass_turn(key)]
 
     def overdue(self) -> list[Ticket]:
-        """Skip each `Client.update` caller that has read a key but has not written it in time.
+        """Stop waiting for `Client.update` callers that read a key but did not write it in time.
 
-        Return the tickets of the reads that were queued next on those keys and may now run.
+        This unblocks the next caller that waits to read each such key. Return the tickets (request
+        handles) of the reads that may now run.
         """
         now_ms = self._now_ms()
         over = [key for key, turn in self.open.items() if turn.until_ms <= now_ms]

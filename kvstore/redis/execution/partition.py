@@ -197,11 +197,6 @@ class Partition:
     async def write(self, run: Callable[[Transaction], Any], names: Iterable[bytes]) -> Any:
         """Queue a command for group commit. Return its reply or `RedisError` after the commit.
 
-        A slow Lua script is taken out of its commit group, so that it delays no other command, and
-        is queued again when it has finished. If concurrent writes keep invalidating its result, the
-        script is instead run within its group, under a lock on the partition (the keys that share
-        its hash tag).
-
         Args:
             run: The command.
             names: The keys in the command's arguments.
@@ -209,6 +204,9 @@ class Partition:
         unit = Unit(run, names)
         began = time.monotonic()
         conflicts = 0
+        # A slow Lua script is taken out of its commit group, so that it delays no other command,
+        # and is queued again when it has finished. If concurrent writes keep invalidating its
+        # result, the script is instead run within its group, under a lock on the partition.
         while isinstance(answer := await self.write_unit(unit), ScriptPending):
             if unit.has_restarted:
                 conflicts += 1
@@ -319,9 +317,10 @@ class Partition:
             self._cleaner = asyncio.create_task(self._clean())
 
     async def _gather(self) -> None:
-        """After a slow commit, wait briefly for more commands, so that they share the next batch.
+        """If the last commit was slow, wait briefly for more commands to commit in the next batch.
 
-        The clients that were just answered usually send their next command at once.
+        Waiting pays off because clients usually send their next command as soon as they get a
+        reply.
         """
         if self._committer.batch_s > GATHER_S and len(self._queue) < self._expected:
             self._gathered.clear()

@@ -14,9 +14,10 @@ PAGES_AT_ONCE: Final = 500
 
 
 async def remove_pages(store: Store, tag: bytes, collection: bytes) -> None:
-    """Delete the pages (B+ tree nodes) in which a large Redis collection is stored.
+    """Delete the pages (B+ tree nodes) of the large Redis collection with the id `collection`.
 
-    Then delete its owner record, which maps the id `collection` to the name of the Redis key.
+    Then delete the record that maps this id to the name of the collection's Redis key. `tag` is the
+    key prefix under which these records are stored.
     """
     cursor: str | None = None
     while True:
@@ -31,11 +32,11 @@ async def remove_pages(store: Store, tag: bytes, collection: bytes) -> None:
 
 
 async def remove_draft(store: Store, tag: bytes, draft: bytes) -> None:
-    """Delete the records that an unfinished write of large Redis values has left behind.
+    """Delete the records that an uncommitted write of large Redis collections has left behind.
 
-    Such a write stores the values' pages (B+ tree nodes) before it commits, and lists the values in
-    a marker record with the key `draft`. This deletes the pages and then the marker. It does
-    nothing if the write was committed.
+    Before it commits, such a write stores the collections' pages (B+ tree nodes), and a marker
+    record that lists the collections. `draft` is the key of that marker. This function deletes the
+    pages and then the marker. It does nothing if the write was committed.
     """
     if collections := await claim(store, draft):
         for collection in collections:

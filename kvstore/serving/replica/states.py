@@ -211,47 +211,61 @@ class StateMachine:
 
     @property
     def has_other_revision(self) -> bool:
-        """Whether there is a last served revision to fall back to, other than the wanted one."""
+        """Whether this replica last served a model revision other than the one it should serve now.
+
+        If so, it has that earlier revision to fall back to.
+        """
         return self.last_served not in (0, self.wanted)
 
     @property
     def has_failed(self) -> bool:
-        """Whether an attempt at the wanted revision has failed since its promotion."""
+        """Whether this replica has failed to load the model revision that it should serve.
+
+        Only failures since that revision was last promoted or successfully started count.
+        """
         return self._failures_in_a_row > 0
 
     @property
     def needs_lock(self) -> bool:
-        """Whether the rollout lock is needed: the running engine must stop to free its memory."""
+        """Whether switching model revisions needs the rollout lock.
+
+        The lock lets only one replica at a time interrupt its service. It is needed if an inference
+        engine is running, and there is no memory for a second one.
+        """
         return self.room == 1 and bool(self.served)
 
     @property
     def keeps_lock(self) -> bool:
-        """Whether the rollout lock, if this replica holds it, must stay held in this state."""
+        """Whether this replica, if it holds the rollout lock, must keep it in the current state.
+
+        The lock lets only one replica at a time stop its inference engine to switch revisions.
+        """
         if self.state in (State.CHECKING, State.DOWNLOADING):
             return not self.served
         return self.state in (State.LOCKING, State.STARTING, State.RESTORING)
 
     @property
     def halts_rollout(self) -> bool:
-        """Whether a start failure on this replica must stop the rollout on the other replicas.
+        """Whether this replica's failure to start a revision must stop the rollout everywhere.
 
-        A replica that has no engine, and did not stop one for this rollout, may simply be on a
-        broken host. It must not block the other replicas, least of all in a rollback.
+        This is so only if the replica has a running inference engine, or stopped one for this
+        rollout. Otherwise the cause may be a broken host, which must not block the other replicas,
+        especially during a rollback.
         """
         if self.start_failure is None or not self.may_fall_back:
             return False
         return self.start_failure.has_cost_an_engine or bool(self.served)
 
     def is_affected_by(self, index: Index) -> bool:
-        """Return whether this version of the model's index changes which revision to serve.
+        """Return whether ``index``, the model's registry entry, changes which revision to serve.
 
-        If there is no revision to serve, a change of the reason for that also counts.
+        Also return True if there is still no revision to serve, but now for a different reason.
         """
         wanted, reason = self._wanted_by(index)
         return wanted != self.wanted or (not wanted and reason != self.reason)
 
     def on_index(self, index: Index) -> None:
-        """Update the wanted revision from a new version of the model's index."""
+        """Update which revision to serve from ``index``, the model's new registry entry."""
         if not self.is_affected_by(index):
             return
         self.wanted, self.reason = self._wanted_by(index)
@@ -262,7 +276,10 @@ class StateMachine:
         self._fire(Event.REVISION_WANTED if self.wanted else Event.NOTHING_WANTED)
 
     def forget_failures(self) -> None:
-        """Forget the failures of the wanted revision, because it was promoted or has started."""
+        """Reset the failure count and backoff of the revision that this replica should serve.
+
+        Call this when that revision was promoted, or has started successfully.
+        """
         self.start_failure = None
         self._failures_in_a_row = 0
         self._report_again_at = 0.0
@@ -290,17 +307,22 @@ class StateMachine:
             self._fire(Event.FALLBACK_ENGINE_DIED if is_fallback else Event.ENGINE_DIED)
 
     def on_already_served(self) -> None:
-        """Record that the running engine has the wanted revision, as after a rollback."""
+        """Record that the running inference engine already has the revision that should be served.
+
+        This happens after a rollback, for example.
+        """
         if self.may_fall_back:
             self.last_served = self.served
         self._fire(Event.ALREADY_SERVED)
 
     def on_checked(self, trial: Trial, peers: Mapping[str, ReplicaRecord], now: float) -> None:
-        """Decide whether the wanted revision may replace the running engine.
+        """Decide whether to go on switching to the revision that this replica should serve.
+
+        The switch is blocked by earlier failures to start that revision, here or on other replicas.
 
         Args:
-            trial: The recorded start failures of the wanted revision.
-            peers: The other replicas that follow the same alias, by name.
+            trial: The start failures of that revision, as recorded in the store.
+            peers: The other replicas that serve the same alias of the model, by name.
             now: The time in seconds, on any monotonic clock.
         """
         if self.start_failure and self.start_failure.is_noted and not trial.has_failure_note:
@@ -320,9 +342,9 @@ class StateMachine:
         self._fire(Event.DONE)
 
     def on_slow_download(self) -> None:
-        """Record that a download has left the replica without an engine for too long.
+        """Record that a download is taking too long while this replica serves no model.
 
-        The replica then tries to start a fallback revision.
+        The replica then tries to start an earlier revision as a fallback.
         """
         self._fire(Event.FALLBACK_NEEDED)
 
@@ -340,11 +362,12 @@ class StateMachine:
         self._fire(Event.FALLBACK_NEEDED if needs_fallback else Event.FAILED)
 
     def on_start_failed(self, error: str, trial: Trial | None, now: float) -> None:
-        """Record that an engine with the wanted revision did not start, or failed its tests.
+        """Record that the new revision's inference engine did not start, or failed its tests.
 
         Args:
             error: What went wrong.
-            trial: The revision's failures in the store, with this one; None if storing it failed.
+            trial: The revision's start failures as recorded in the store, including this failure.
+                None if this failure could not be recorded there.
             now: The time in seconds.
         """
         is_refused = trial is not None and bool(trial.refusal)
@@ -372,7 +395,7 @@ class StateMachine:
             self._fire(Event.FAILED)
 
     def on_restore_failed(self) -> None:
-        """Record that no fallback revision could be started."""
+        """Record that this replica could not start any earlier model revision as a fallback."""
         self._fire(Event.FAILED)
 
     def on_shut_down(self) -> None:
@@ -421,7 +444,11 @@ class StateMachine:
     def _may_retry(
         self, failure: StartFailure, peers: Mapping[str, ReplicaRecord], now: float
     ) -> bool:
-        """Return whether a retry is due, and some engine would still serve the model during it."""
+        """Return whether to try again to start a revision that has failed to start.
+
+        The retry must be due. If it requires stopping this replica's inference engine, another
+        replica must be serving the model.
+        """
         others_serve = any(peer.revision for peer in peers.values())
         return now >= failure.retry_at and (others_serve or not self.needs_lock)
 
@@ -433,12 +460,10 @@ class StateMachine:
         return None
 
     def _halt_at_failure(self, reason: str, now: float) -> None:
-        """Halt the rollout because the new revision failed to start; keep the running engine.
-
-        The replica's failure count is raised again after each backoff period, so that a
-        ``promote --wait`` command that starts later also notices the failure.
-        """
+        """Halt the rollout because the new revision failed to start; keep serving the old one."""
         self.reason = reason
+        # Count the failure again after each backoff period, so that a `promote --wait` command that
+        # starts later also notices it.
         if now >= self._report_again_at:
             self._count_failure(reason, is_reported=True)
             self._report_again_at = now + self.pause_s
