@@ -82,10 +82,10 @@ class LocalAddress(str, ABC):
 
     @abstractmethod
     def connect(self) -> socket.socket:
-        """Return a connected socket that does not block.
+        """Connect to a node on this machine, and return the socket in non-blocking mode.
 
         Raises:
-            OSError: there is no connection; `NoOwner` has a message for the user.
+            OSError: connecting failed. If it is a `NoOwner`, its message is meant for the user.
         """
 
 
@@ -117,10 +117,13 @@ class SharedAddress(LocalAddress):
         return type(self), (self.path, self.durability, self.disk_reserve_bytes)
 
     def connect(self, *, creates: bool = False) -> socket.socket:
-        """Connect to the owner process. If there is none, start it and raise `NoOwner` at once.
+        """Connect to the owner: the helper process that serves the store in this directory.
+
+        If no owner is running, start one and raise `NoOwner` without waiting for it to listen. The
+        caller should then retry.
 
         Args:
-            creates: Let a new owner make a store in an empty directory.
+            creates: Allow a newly started owner to create a store if the directory is empty.
         """
         self._check_directory(creates=creates)
         accepted = ("disk",) if self.durability == "disk" else DURABILITIES
@@ -172,9 +175,10 @@ _owner_pipes: Final[dict[str, int]] = {}
 
 
 def _pop_owner_error(path: str) -> str:
-    """Return the error message of the owner process that we started for `path`, if any.
+    """Return the error of the process that we spawned to serve the store at `path`, or "".
 
-    The message is the last line of the process's output. The pipe from the process is closed.
+    The error is the last line of the process's output. It can be read only once, because this
+    closes the pipe from the process.
     """
     output = _owner_pipes.pop(path, None)
     text = b""

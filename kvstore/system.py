@@ -303,9 +303,10 @@ def raise_open_files() -> int:
 
 
 def set_option(sock: socket.socket, level: int, name: int, value: int) -> None:
-    """Set an optional socket option, ignoring the error if the system does not support it.
+    """Set a socket option, ignoring the error if the system does not support the option.
 
-    macOS refuses all options once the other side has reset the connection. The next read says so.
+    The error is also ignored if the peer has already reset the connection, in which case macOS
+    refuses all options. The next read from the socket reports the reset.
     """
     try:
         sock.setsockopt(level, name, value)
@@ -538,9 +539,10 @@ def can_be_path(name: str) -> bool:
 
 
 def link_or_copy(file: Path, link: Path) -> None:
-    """Make a file or folder readable at `link`: by a symlink, else a hard link, else a copy.
+    """Create `link` as a symlink to `file`; if that fails, as a hard link; failing that, a copy.
 
-    On Windows only administrators make symbolic links, and no hard link leads to another disk.
+    `file` may be a folder. The fallbacks are for Windows, where symlinks need administrator rights
+    and hard links cannot cross disks.
     """
     for make in (link.symlink_to, link.hardlink_to):
         with suppress(OSError):

@@ -158,11 +158,10 @@ def readings(data: bytes) -> dict[str, str]:
 
 
 def _is_word(text: str) -> bool:
-    """Whether a decoded text looks like a real word.
+    """Whether `text` looks like a real word, rather than one decoded with the wrong code page.
 
-    It may have letters, punctuation and currency signs, but at most one European script and one of
-    `_PLAUSIBLE_SYMBOLS`. Words that are decoded with the wrong code page often come out as a
-    series of symbols.
+    Its non-ASCII characters must be letters, punctuation or currency signs, except for at most one
+    character from `_PLAUSIBLE_SYMBOLS`. It must not mix Latin, Greek and Cyrillic letters.
     """
     others = [char for char in text if not char.isascii() and char not in _PLAUSIBLE_SYMBOLS]
     kinds = {unicodedata.category(char) for char in others}

@@ -48,10 +48,11 @@ class Plan(msgspec.Struct, frozen=True):
     shares: list[Share]
 
     def seconds(self, slot_bytes: float, copy_bytes_per_s: int, unit_ms: float) -> float:
-        """Estimate the seconds that the planned slot moves take: the time of the slowest sender.
+        """Estimate how many seconds the planned slot moves take, which the slowest node determines.
 
-        A sending node is limited either by its copy rate or by the number of steps that it must
-        run. Each slot copy that it sends is one step, and so is each change of a slot's members.
+        Each node needs the longer of two times: the time to send its data at the copy rate limit,
+        and the time to run its steps. A step is sending one copy of a slot, or changing one slot's
+        set of replicas.
 
         Args:
             slot_bytes: Size of a slot.

@@ -97,7 +97,11 @@ class Outline(NamedTuple):
 
 
 def log_begin(sequence: int, long_begin: int = 0) -> int:
-    """Return the oldest sequence in the log of a slot whose last operation is ``sequence`` (R20).
+    """Return the sequence number of the oldest entry in a slot's key log (R20).
+
+    The key log lists the slot's latest operations, without their values; ``sequence`` is the number
+    of the newest. Normally the log has a fixed maximum length. If the primary has chosen to keep
+    more history, ``long_begin`` is nonzero and is the result.
 
     >>> log_begin(5), log_begin(320), log_begin(321), log_begin(321, long_begin=7)
     (1, 1, 65, 7)
@@ -109,15 +113,21 @@ def log_begin(sequence: int, long_begin: int = 0) -> int:
 
 
 def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
-    """Build the `Outline` of a key log from the fields of a message or a slot."""
+    """Summarize a key log (a slot's latest operations) by its ballots and sequence range.
+
+    Args:
+        runs: For each ballot (election round) in the log, the ballot and its first sequence number.
+        sequence: The sequence number of the newest entry.
+        long_begin: That of the oldest entry if the log keeps extra history, otherwise 0.
+    """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 
 
 def is_recent(slot: Slot, above: int) -> bool:
-    """Return whether all log entries after sequence ``above`` are recent ones.
+    """Return whether every replica retains the log entries after sequence number ``above``.
 
-    An entry is recent if it is among the newest `KEY_LOG_ENTRIES_MAX` or so (see `log_begin`).
-    Every replica of the slot keeps those, even if it keeps no longer history.
+    Every replica of a slot keeps about the newest `KEY_LOG_ENTRIES_MAX` entries (see `log_begin`).
+    Older entries exist only if the slot keeps extra history.
     """
     return above + 1 >= log_begin(slot.sequence)
 
@@ -125,10 +135,10 @@ def is_recent(slot: Slot, above: int) -> bool:
 def log_page(
     slot: Slot, above: int, store: Store, size: int | None = None
 ) -> list[tuple[int, bytes]]:
-    """Return the next page of key-log entries after the sequence ``above``.
+    """Return a page of the slot's key log (its latest operations), after sequence ``above``.
 
-    For recent entries (`is_recent`), the page is limited to ``size`` bytes. For older ones, the
-    limit is `LOG_PAGE_BYTES`.
+    The page is limited to ``size`` bytes if it starts within about the newest `KEY_LOG_ENTRIES_MAX`
+    entries (`is_recent`). If it starts earlier, the limit is `LOG_PAGE_BYTES`.
     """
     above = max(above, slot.log_begin - 1)
     if above >= slot.sequence:
@@ -137,10 +147,10 @@ def log_page(
 
 
 def add_run(log: Outline, ballot: Ballot) -> tuple[Run, ...]:
-    """Return the log's runs, with a run for the new ``ballot`` appended.
+    """Return ``log.runs`` extended by a new ``ballot`` (election round), which starts at the end.
 
-    A run is a pair (ballot, first sequence) that describes the consecutive entries of one ballot.
-    Old runs of which the log holds no entries are left out.
+    Each item of ``runs`` is a pair: a ballot, and the sequence number of the first log entry
+    written in that ballot. Earlier ballots whose entries have all left the log are dropped.
     """
     kept = [run for run in log.runs if run[1] <= log.sequence]
     while len(kept) > 1 and kept[1][1] <= log.begin:
@@ -149,7 +159,7 @@ def add_run(log: Outline, ballot: Ballot) -> tuple[Run, ...]:
 
 
 def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
-    """Return the (first, last) entry of each ballot that the log still holds."""
+    """Map each ballot (election round) to its first and last sequence number still in the log."""
     runs, begin, sequence = log
     ends = [*(first - 1 for _, first in runs[1:]), sequence][: len(runs)]
     return {
@@ -160,13 +170,16 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 
 
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
-    """Return the sequence after which an incremental state transfer starts (R11).
+    """Return the sequence number after which ``source`` must send changes to ``receiver`` (R11).
 
-    Normally this is the newest entry that both logs hold, or 0 if they have no entry in common but
-    both reach back to the first operation. If the receiver has removed old entries that the source
-    still holds, the transfer starts earlier, with the source's oldest entry.
+    The arguments summarize the operation logs of two replicas of a slot. The result is:
 
-    Returns None if the logs have no common point, so that a full copy is needed.
+    - normally, the newest entry that both logs hold;
+    - 0 if they share no entry, but both reach back to the slot's first operation;
+    - None otherwise: the receiver needs a full copy.
+
+    If no full copy is needed but the source's log reaches further back than the receiver's, the
+    result is lowered so that the transfer starts with the source's oldest entry.
     """
     ours = _spans(source)
     others = _spans(receiver)

@@ -186,7 +186,11 @@ class Transactions:
         return None if home is None else self.coordinator.why_waiting(home, ticket)
 
     def withdraw(self, slot: int, is_over: Callable[[Ticket], bool]) -> list[Ticket]:
-        """Remove the calls of a slot whose callers no longer wait; return their tickets."""
+        """Cancel a slot's waiting client requests whose callers have stopped waiting.
+
+        A ticket identifies the caller of a request. ``is_over`` tells from a ticket whether the
+        caller has stopped waiting. Return the tickets of the cancelled requests.
+        """
         withdrawn: list[Ticket] = []
         if (locks := self._ctx.locks.get(slot)) is not None:
             for waiter in list(locks.waiters):
@@ -208,16 +212,17 @@ class Transactions:
         self.pauses.resume(number)
 
     def peer_down(self, node: NodeId) -> None:
-        """End the write pauses that were requested by a node that is now unreachable."""
+        """Unblock the writes that ``node`` had paused for its reads, because it is unreachable."""
         for locks in self._ctx.locks.values():
             self.pauses.peer_down(locks, node)
 
     # -- the tick --------------------------------------------------------------------------------
 
     def on_leading(self, slot: Slot) -> None:
-        """Finish the earlier primary's committed transactions when this node starts serving.
+        """Complete the two-phase commits that the slot's previous primary left committed but open.
 
-        If the slot's transaction records could not be loaded, report the damage instead (R32).
+        Called when this node starts serving the slot as its primary. If the slot's transaction
+        records could not be loaded, report them as damaged instead (R32).
         """
         locks = self._ctx.locks.get(slot.number)
         home = self._ctx.coordinating.get(slot.number)
@@ -250,7 +255,10 @@ class Transactions:
                 self.on_leading(locks.slot)
 
     def end_tick(self) -> None:
-        """Resume the transactions that this tick unblocked, and deliver node-local messages."""
+        """Resume the transactions that no longer have to wait, at the end of a batch of events.
+
+        Also deliver the transaction messages that this node has sent to its own slots.
+        """
         self._resume_unblocked()
         while self.inbox:
             while self.inbox:
@@ -285,11 +293,11 @@ class Transactions:
         self.coordinator.is_draining = is_draining
 
     def unfinished(self) -> set[int]:
-        """Return the slots that have yet to acknowledge a commit that this node coordinates.
+        """Return the participant slots that have not acknowledged a commit coordinated here.
 
-        A two-phase commit counts as soon as its commit decision is proposed, even before a quorum
-        has stored the decision. It also counts if this node has become primary of the coordinating
-        slot but does not serve requests for it yet.
+        This covers every two-phase commit whose commit decision has been proposed, even if no
+        quorum has stored the decision yet. It includes the decisions of coordinator slots for which
+        this node is the new primary but does not serve requests yet.
         """
         homes = self._ctx.coordinating.values()
         return {n for home in homes for each in home.decisions.values() for n in each.awaited}
@@ -355,10 +363,10 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return the ballot (election round) that a message reveals for the slot it is sent to.
+    """Return a ballot (election round) that the message's destination slot has reached.
 
-    The slot is known to have reached this ballot, so a primary with a lower one has been deposed.
-    Return `NO_BALLOT` if the message reveals none.
+    If the receiving primary has a lower ballot, it has been replaced by a newer primary. Return
+    `NO_BALLOT` if the message contains no such ballot.
     """
     if type(body) is Inquire:
         return body.id.ballot

@@ -69,10 +69,10 @@ class Waiting:
         return None
 
     def release(self, locks: SlotLocks) -> Iterator[tuple[Waiter, Failed | None]]:
-        """Remove the requests that are done waiting for locks, and yield (request, error).
+        """Dequeue the requests whose lock wait has ended, and yield each as (request, error).
 
-        The error is None if the request can run now. The caller runs each request before it takes
-        the next, whose keys may be locked by then.
+        The error is None if the request can run now. The caller must run each request before it
+        advances the iterator, because a request may lock keys that the next one needs.
         """
         locks.must_resume = False
         for waiter in list(locks.waiters):

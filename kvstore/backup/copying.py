@@ -170,10 +170,11 @@ class _Copying:
         self._existing_files = data_files(self._folder)
 
     def _check_eras(self, earlier: Backup) -> None:
-        """Refuse to back up nodes that have missed a `kvstore accept-loss` (R19).
+        """Raise `BadRequest` if the nodes being backed up missed a `kvstore accept-loss` (R19).
 
-        The nodes have missed it if the backup ``earlier`` was taken after that command, but their
-        current snapshot has data from before the command.
+        That command lets a cluster continue without nodes that were declared lost. This check fails
+        if the backup ``earlier`` has data from after the command, while the nodes have data from
+        before it.
         """
         for slot, (file, holders) in enumerate(
             zip(earlier.slots, self._snapshot.holders, strict=False)
@@ -233,10 +234,13 @@ class _Copying:
         return file
 
     async def _reuse(self, name: str) -> SlotFile:
-        """Reuse the existing file of an unchanged slot, and copy its missing large values.
+        """Reuse the file ``name`` of an earlier backup, for a slot that has not changed since.
+
+        Large values are stored in separate files. Any that the slot needs and the backup folder
+        lacks are copied from the cluster.
 
         Raises:
-            CorruptValue: a file with its records is damaged or missing.
+            CorruptValue: a file with the slot's records is damaged or missing.
         """
         if name in self._known:
             needed = await asyncio.to_thread(files_of, self._folder, self._known[name])

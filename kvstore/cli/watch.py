@@ -104,12 +104,13 @@ class _Position:
         return time.monotonic() - self._saved_at >= SAVE_INTERVAL_S
 
     def save(self, latest: Watch | WatchEvent) -> None:
-        """Save the resume token of ``latest`` to the ``--resume`` file, if there is one.
+        """Save the position from which to resume the watch to the ``--resume`` file, if given.
 
-        The token of a `Watch` resumes after all events that the watch has returned so far.
+        For an event, the position is just after that event. For a `Watch`, it is after all events
+        that the watch has returned so far.
 
         Raises:
-            BadRequest: The watch has already returned a later event than this one.
+            BadRequest: ``latest`` is an event, but not the last one that the watch has returned.
             SetupError: The file cannot be written.
         """
         if self._path is None:

@@ -168,7 +168,11 @@ class RoutingTable:
         return Unavailable(f"{message}. {how_to_start(self.seeds)}")
 
     def warn_of_retry(self, attempt: int, failures: list[NotSent]) -> None:
-        """Warn in the log, once, that fetching the table takes long: the address may be wrong."""
+        """Log a warning if `attempt` shows that fetching the routing table keeps failing.
+
+        The warning is logged once, at attempt `QUIET_ATTEMPTS_MAX`. It helps the user to notice a
+        wrong cluster address.
+        """
         if attempt == QUIET_ATTEMPTS_MAX and not isinstance(self.seeds[0], LocalAddress):
             log.warning("%s; will retry", self.unusable(failures))
 
@@ -180,9 +184,9 @@ class RoutingTable:
     def load(self, routes: Routes, now: float, address: str = NOBODY) -> None:
         """Update the routing table from `routes`, which is a full table or a delta.
 
-        For each slot, the client keeps the newer of the known and the received position in the
-        slot's log. A table without slots is ignored, because the node that sent it is still waiting
-        for the cluster to be created.
+        The table also stores each slot's latest known log position, which never moves backwards. A
+        table without slots is ignored: the node that sent it is still waiting for the cluster to be
+        created.
         """
         self.room_bytes = routes.room_bytes
         self.uses_transactions |= routes.uses_transactions
@@ -273,10 +277,17 @@ class RoutingTable:
     def learn_primary(
         self, address: str, slots: list[int], results: list[Result], leads: dict[int, int]
     ) -> None:
-        """Record `address` as the primary of each slot for which that node served an operation.
+        """Update the routing table from the reply of the node at `address`.
 
-        `slots` and `results` have one item per operation of the request. Failed operations are
-        skipped, and so are the slots in `leads`, for which the node named another primary.
+        The node is recorded as the primary of each slot in which it executed an operation
+        successfully.
+
+        Args:
+            address: The node that replied.
+            slots: The slot of each operation in the request.
+            results: The result of each operation.
+            leads: The reply's hints (slot to node id) that name another primary. These slots are
+                skipped.
         """
         for slot, result in zip(slots, results, strict=False):
             if slot not in leads and type(result) is not Failed:
@@ -296,10 +307,11 @@ class RoutingTable:
     def note_unserved(
         self, address: str, slots: list[int], leads: dict[int, int], now: float
     ) -> None:
-        """Handle a request whose operations all failed: avoid the responsible nodes for a while.
+        """Avoid for a while the nodes that failed all operations of a request.
 
-        For a slot in `leads` (slot to primary's node id), the responsible node is the primary to
-        which the operation was forwarded. For other slots, it is the node at `address`.
+        The request was sent to `address`, for `slots`. If that node forwarded a slot's operation,
+        `leads` maps the slot to the id of its primary, and that primary is avoided. For any other
+        slot, `address` is avoided.
         """
         last_nodes = {
             self._address_of_node.get(leads[slot], address) if slot in leads else address
@@ -326,9 +338,9 @@ class RoutingTable:
     def at_near_nodes(self, groups: dict[str, list[int]]) -> dict[str, list[int]]:
         """Redirect eventually consistent reads from slow primaries to the lowest-latency node.
 
-        `groups` and the result map each node's address to the reads to send there. Reads are moved
-        only if their primary is much slower than the lowest-latency node. That node either holds a
-        replica of the slot or knows which node does.
+        `groups` maps each primary's address to the reads for it. The result has the same form, but
+        the reads of a much slower primary are moved to the lowest-latency node. That node can take
+        any read: it either holds a replica of the slot or knows which node does.
         """
         latencies = {
             address: least
@@ -347,9 +359,9 @@ class RoutingTable:
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
         """Return the address to send a slot's request to: its primary, unless that failed recently.
 
-        Only the first attempt of a request tests whether a failed primary is back. Retries go to
-        another node, because they would wait longer for an unresponsive primary and have less time
-        left until the deadline.
+        A first attempt goes to a failed primary again once its backoff has expired. A retry does
+        not, but goes to another node: a retry has less time left, and would wait longer for an
+        unresponsive primary.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.

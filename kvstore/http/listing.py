@@ -58,10 +58,12 @@ _TYPE_NAMES: Final = {
 async def list_keys(call: Call) -> Answer:
     """Respond with one page of keys, optionally with values, and the cursor of the next page.
 
-    With ``values=1`` an entry has its value. With ``values=about`` it has only the value's type,
-    size and first characters. With ``values=about`` or ``skip_stopped=1``, slots that do not answer
-    while a node is down are skipped and counted. Otherwise the page ends before such a slot, and
-    the next page retries it.
+    The query parameter ``values=1`` adds each key's value. ``values=about`` adds only the value's
+    type, size and first characters.
+
+    If a slot does not answer, the page normally ends before that slot, and the next page retries
+    it. While a node is down, ``skip_stopped=1`` or ``values=about`` skips such slots instead, and
+    the response says how many were skipped.
     """
     form = negotiate(call.request.headers)
     query = call.query

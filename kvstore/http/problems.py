@@ -181,8 +181,8 @@ def conflict(result: Conflict, what: str) -> ProblemError:
 def failure(outcome: Outcome) -> ProblemError:
     """Return the HTTP error for an operation that failed, or whose outcome is unknown.
 
-    A result whose type does not fit the operation is an error too: it means that a different
-    operation was executed with the same id.
+    Also call this for a successful result of the wrong type for the operation. Such a result means
+    that the client reused the ``Idempotency-Key`` of a different operation.
     """
     if isinstance(outcome, Unsettled):
         detail = outcome.detail.removesuffix("; nothing was written").rstrip(".")

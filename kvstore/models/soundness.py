@@ -146,10 +146,11 @@ def _numbered_shards(names: set[str]) -> dict[tuple[str, ...], set[str]]:
 def _shard_gaps(
     names: set[str], indexes: dict[str, set[str]], numbered: dict[tuple[str, ...], set[str]]
 ) -> Iterator[_Gap]:
-    """Yield a `_Gap` for each set of sharded model weights that lacks files.
+    """Yield a `_Gap` (a report of missing files) for each incomplete set of weight shards.
 
-    A name like ``*-00001-of-00003`` says how many shards to expect. That number is ignored if an
-    index file lists the shards and all its files exist, because model loaders follow the index.
+    The expected shards come from an index file, or from file names like ``*-00001-of-00003``. If
+    all files that an index lists exist, the count in their names is ignored, because model loaders
+    follow the index.
     """
     indexed = {shard for shards in indexes.values() if shards <= names for shard in shards}
     for name, shards in indexes.items():

@@ -155,9 +155,9 @@ class GarbageCollection:
         self._reclaimed_at = now()
 
     async def run(self) -> None:
-        """Collect garbage for ever.
+        """Delete the unused data of large values and reclaim its disk space, until cancelled.
 
-        If this task is cancelled while the engine reclaims space, `Engine.close` aborts that work.
+        Cancellation does not stop the storage engine from reclaiming space; `Engine.close` does.
         """
         count = self._table.slot_count - 1  # the system slot has no large values
         step = math.ceil(count / STEPS)
@@ -229,10 +229,11 @@ class GarbageCollection:
         self._parts_settled[slot.number] = _PartsCheck(position, at, count)
 
     async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> bool:
-        """Delete the unused uploads of large values among the upload records in ``rows``.
+        """Delete the large values in ``rows`` that are no longer in use.
 
-        Return True if there is nothing left to check: none of the uploads was garbage, and none is
-        unreferenced and may become garbage later.
+        Each row is an upload record, which tracks the chunks of one large value. Return True if the
+        rows need no further check: nothing had to be deleted, and no value is unreferenced and
+        awaiting deletion.
         """
         garbage = self._find_garbage(slot, rows)
         for key, upload, version in garbage:
@@ -286,10 +287,10 @@ class GarbageCollection:
             log.error("unreadable record of a large value", key=repr(key), error=str(error))
 
     async def _delete_orphans(self, keys: list[bytes]) -> bool:
-        """Delete the parts of large values whose upload record no longer exists.
+        """Delete the orphans among ``keys``, which are keys of parts (chunks) of large values.
 
-        ``keys`` are the keys of the parts to check. Return whether all of these parts are known to
-        be in use.
+        A part is an orphan if the record that tracks its value's upload no longer exists. Return
+        whether all of the given parts are known to be in use.
         """
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
         now = self._now()
@@ -328,7 +329,10 @@ class GarbageCollection:
         return files
 
     async def _remove_files(self, left_over: Collection[bytes] = ()) -> None:
-        """Delete unused content files, once the deletion of their database rows is durable."""
+        """Delete the files of large-value chunks that are no longer used, and those in `left_over`.
+
+        First wait until the deletion of the database rows that referred to the files is durable.
+        """
         files = [*self._store.pop_unused_files(), *left_over]
         if files:
             durable = asyncio.get_running_loop().create_future()

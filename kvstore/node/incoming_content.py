@@ -99,9 +99,10 @@ class IncomingContent:
         """
 
     def write_first(self, key: bytes, content: bytes, then: Callable[[bool], None]) -> bool:
-        """Start writing a part of a large value to a file, and call ``then`` afterwards.
+        """Start writing one part (chunk) of a large value to a file, before its put is replicated.
 
-        Return False, and do nothing, if the part needs no file.
+        When the write ends, ``then`` is called with whether the content is durable. Return False,
+        and do nothing, if the part is too small for a file or this node uses no such files.
         """
         if self._files is None or len(content) < FILE_BYTES_MIN:
             return False
@@ -126,10 +127,11 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Release the files of large-value parts that the replication core has not stored.
+        """Release the files that were written for parts (chunks) of large values but never used.
 
-        Each part is written to a file before the core sees its operation. Files are kept if they
-        belong to a state transfer that this node has not finished receiving.
+        Each incoming part is written to a file before the replication layer decides whether to
+        store it. A file is kept if its part belongs to a state transfer that this node is still
+        receiving.
         """
         for key, slot in list(self._offered.items()):
             if slot is None or not self._has_gathered(slot, key):

@@ -40,14 +40,14 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return a second cache key, for when the entry at `self.key` cannot be used for this call.
+        """Return an alternative cache key for this call of a cached function.
 
-        That happens if the entry was stored by a call that passed the same arguments differently,
-        for example by name instead of by position (see `spelling`).
+        Use it if the entry at `self.key` was stored by a call that passed the same arguments in a
+        different way, such as by name instead of by position (see `spelling`).
 
         Args:
-            version: The version of the entry at `self.key`. The second key is derived from it, so
-                the second key is no longer read once that entry is invalidated or has expired.
+            version: The version of the entry at `self.key`. It is hashed into the alternative key,
+                so that invalidation or expiry of that entry also invalidates the alternative.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")
@@ -78,15 +78,13 @@ class Keys:
         self._owner = getattr(function, "__qualname__", "").rpartition(".")[0]
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return the cache key for a call with these arguments.
-
-        The key is a hash of the arguments' contents. Some objects are opaque: their contents cannot
-        be inspected, so they cannot be hashed.
+        """Return the cache key for a call with these arguments: a hash of their contents.
 
         Raises:
-            BadRequest: an argument is opaque, or a field that its class declares is.
-            NoExactKeyError: another attribute of an argument is opaque, or the arguments are too
-                deeply nested or raise an exception when they are inspected.
+            BadRequest: the contents of an argument, or of a field that its class declares, cannot
+                be inspected.
+            NoExactKeyError: the contents of any other attribute of an argument cannot be
+                inspected, the arguments are nested too deeply, or inspecting them raises.
         """
         if self._key is not None:
             return Call(self.key(self._key(*args, **kwargs)), "")
@@ -94,7 +92,11 @@ class Keys:
         return Call(self.key(self._arguments(args, kwargs)), spelling)
 
     def key(self, arguments: object) -> str:
-        """Hash the values that a result depends on into a cache key. See `call` for the errors."""
+        """Hash `arguments`, the values that a cached function's result depends on, into a key.
+
+        Raises:
+            BadRequest, NoExactKeyError: the values cannot be hashed; `call` lists the cases.
+        """
         description = Description()
         try:
             text = self._identity + description.of(arguments)

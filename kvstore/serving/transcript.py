@@ -239,11 +239,13 @@ class Transcript:
     def read_end(self) -> bytes:
         """Finish parsing a stream of server-sent events; return the last bytes for the client.
 
-        The last event may lack the empty line that ends an event. Its text is then not recorded in
-        `texts` (the answer so far), because the client never receives it if the stream broke.
+        These are the final event, if it is complete except for its terminating empty line, and
+        ``[DONE]``, if the endpoint requires it and the engine has not sent it.
         """
         data = data_of(self._incomplete_event)
         texts = self.texts
+        # Do not record this event's text as part of the answer so far: if the stream broke, the
+        # client never receives the event.
         self.texts = None
         is_whole_event = data.strip() == b"[DONE]" or _part_of(data) is not None
         passed = self.read(b"\n\n") if is_whole_event else b""
@@ -317,9 +319,10 @@ class Transcript:
                 self._advance(Phase.FINISHED)
 
     def _note_named_event(self, event: bytes, part: _Part, subject: _Part) -> None:
-        """Process a named event, as in the streams of ``/v1/responses`` and ``/v1/messages``.
+        """Update the answer's state from a streamed event of ``/v1/responses`` or ``/v1/messages``.
 
-        ``subject`` is the response or message object in the event, if there is one.
+        ``event`` is the raw server-sent event, and ``part`` is its decoded data. ``subject`` is the
+        response or message object within that data, if there is one.
         """
         kind = str(part.type)
         if subject.error or kind in ("error", "response.failed"):
@@ -374,7 +377,10 @@ class Transcript:
         return text
 
     def _with_ids(self, text: bytes, part: _Part) -> bytes:
-        """Append the replica's name to the response ids in ``text``, for routing follow-ups."""
+        """Append the model replica's name to the ``/v1/responses`` ids in ``text``.
+
+        A later request that refers to such an id can then be routed to the same replica.
+        """
         if self._call.endpoint is RESPONSES:
             previous = "previous_response_id"
             for field, value in (("id", part.id), (previous, self._call.get(previous))):
@@ -441,9 +447,10 @@ def _status_of(error: object) -> int:
 
 @lru_cache(maxsize=256)
 def _spellings(field: str, value: str) -> tuple[bytes, ...]:
-    """Return the different ways in which engines write ``"field": "value"`` in JSON.
+    """Return the byte strings that an inference engine may write for ``"field": "value"``.
 
-    None of them can occur inside a JSON string, where the quotes would be escaped.
+    The variants differ in whitespace and in the escaping of non-ASCII characters. Searching a JSON
+    text for them cannot match inside a string value, because quotes are escaped there.
     """
     values = {json.dumps(value), json.dumps(value, ensure_ascii=False)}
     texts = (f'"{field}":{gap}{each}' for gap in ("", " ") for each in values)

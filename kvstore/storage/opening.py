@@ -99,10 +99,9 @@ def _open_on_disk(directory: DataDir, cache_bytes: int) -> Engine:
 
 @contextmanager
 def read_store(path: Path, *, even_lost: bool = False) -> Iterator[Engine]:
-    """Open the store of a stopped node for reading; nothing there is changed.
+    """Open the store of a stopped node read-only, for the duration of a ``with`` block.
 
-    `rocksdict` writes a small file beside the store even when it only reads. So it gets a directory
-    of links, which also works for disks that are mounted read-only.
+    No data is changed, so this also works on a disk that is mounted read-only.
 
     Args:
         path: The data directory.
@@ -128,6 +127,8 @@ def read_database(database: Path, *, even_lost: bool) -> Iterator[RocksEngine]:
     """
     from kvstore.storage.rocksdb import OpenMode, RocksEngine
 
+    # `rocksdict` writes a small file beside the store even when it only reads. So it gets a
+    # temporary directory with links to the files of the store.
     with TemporaryDirectory() as links:
         for file in database.iterdir():
             if file.name != "rocksdict-config.json":

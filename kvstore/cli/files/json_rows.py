@@ -46,15 +46,15 @@ _OBJECT_CHARS_MAX: Final = 8 * ROW_BYTES_MAX
 def read_json(
     text: io.TextIOWrapper, shape: Shape, note: Callable[[str], None], form: str
 ) -> Iterator[AnyRow]:
-    """Yield the rows of a JSON file.
+    """Parse a JSON or JSON Lines file, and yield the rows to import into the store.
 
     Args:
         text: The content of the file.
-        shape: How rows become keys and values.
-        note: Called with a remark about content that is not stored.
-        form: With "object", each member of an object is a key with its value. With "json", that
-            also applies to a file with a single object, unless the object looks like a row. With
-            "jsonl", a single object is a single row.
+        shape: Says which fields of a row become the key and the value.
+        note: Called with a message for the user about content that is not imported.
+        form: With "object", each member of a JSON object is imported as a key with its value.
+            With "json", the same happens if the file is a single object that does not look like
+            a row. With "jsonl", every object is a row, even if it is the only one.
     """
     number = 1
     try:
@@ -109,10 +109,11 @@ def _line_values(lines: Iterator[tuple[int, str | None]]) -> Values:
 
 
 def _rows_within(values: Values, shape: Shape, note: Callable[[str], None]) -> Values:
-    """Yield the rows from a file that is a single JSON object with one member that lists rows.
+    """Unwrap a web API response such as ``{"count": 2, "next": null, "results": [...]}``.
 
-    Web APIs respond in this form: ``{"count": 2, "next": null, "results": [...]}``. For any other
-    file, `values` is yielded unchanged.
+    `values` are the top-level JSON values of a file. If there is only one, and it is an object in
+    which exactly one member is a list of rows, yield those rows. Otherwise yield `values`
+    unchanged.
     """
     first = next(values, None)
     second = next(values, None)
@@ -141,10 +142,11 @@ def _is_row(value: Any, shape: Shape) -> bool:
 
 
 def _single_object(values: Values, shape: Shape, note: Callable[[str], None], form: str) -> Values:
-    """Treat a file with just one JSON object as a map: yield a key-value entry for each member.
+    """If a file is a single JSON object, yield each of its members as a key-value entry.
 
-    This does not apply if the object looks like a row, and is an error for the format "jsonl". Any
-    other input is passed through.
+    `values` are the file's top-level JSON values. They are yielded unchanged if the file has any
+    other content, or if the object itself looks like one entry (a few members, among them "key" or
+    "value"). If `form` is "jsonl", an error is yielded in place of the members.
     """
     first = next(values, None)
     second = next(values, None)

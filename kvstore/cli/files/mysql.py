@@ -108,7 +108,10 @@ class Export:
         return sum(map(self._fits_any_form, texts)), sum(map(self._is_enclosed_row, texts))
 
     def line_end(self, sample: list[Line]) -> str:
-        """Detect the row terminator. A value may contain a carriage return, even at its end."""
+        """Detect from sample lines whether the rows of a MySQL export end with LF, CRLF or CR.
+
+        A CR before an LF does not prove CRLF, because the CR may be the last character of a value.
+        """
         texts = [text for _, text in sample if text]
         if texts and not any(text.endswith("\n") for text in texts):
             return "\r"
@@ -163,9 +166,10 @@ class Export:
     def _encloses(
         self, lines: list[Line], line_end: str, note: Callable[[str], None], *, has_text: bool
     ) -> bool:
-        """Decide from sample lines whether the export used ``ENCLOSED BY``.
+        """Guess from sample lines whether a MySQL export quotes its cells (``ENCLOSED BY``).
 
-        ``has_text`` says that an earlier row had an unquoted text cell.
+        ``has_text`` is True if a row before the sample had text without quotes, which suggests that
+        it does not. If the guess is uncertain, ``note`` is called with a message for the user.
         """
         number = lines[0][0]
         sample = list(_records(lines, line_end))

@@ -44,15 +44,17 @@ def value_rows(
     begin_again: Callable[[], None],
     done: int = 0,
 ) -> Iterator[bytes]:
-    """Yield the encoded rows of a large value. If it is replaced meanwhile, yield the new value.
+    """Yield the rows that represent one large value in a dump file, one row for each chunk.
+
+    If the value is overwritten while it is read, start again with the new value.
 
     Args:
         values: The source from which to read the value.
-        form: The format of the rows.
-        key: The key.
-        entry: The entry with the `LargeValue`.
+        form: The format of the dump file.
+        key: The value's key.
+        entry: The key's entry, whose value is a `LargeValue`.
         begin_again: Called when the value was replaced or deleted, so earlier rows are obsolete.
-        done: How many bytes of the value the file has already.
+        done: How many bytes of the value are already in the dump file.
 
     Raises:
         BadRequest: The format cannot hold the value.
@@ -126,12 +128,13 @@ class Assembly:
         return bad
 
     def end(self, following: Row | Piece | None = None) -> list[BadRow]:
-        """Abort the upload in progress, if any, and return a `BadRow` for the incomplete value.
+        """Abort the upload of a large value whose rows in the dump file ended too early, if any.
+
+        Return a list with one `BadRow` that reports the incomplete value, or an empty list.
 
         Args:
-            following: The next row of the dump file being loaded. If it has the key of the aborted
-                upload, the value was overwritten while the dump was made. Then no data is
-                missing, and no `BadRow` is returned.
+            following: The next row of the dump file. If it has the same key, it holds a newer
+                value, written while the dump was made. Then the incomplete value is not reported.
         """
         if self._file is None:
             return []

@@ -168,16 +168,16 @@ def _given_names(columns: str, shape: Shape) -> list[str]:
 
 
 def has_header(lines: list[str], shape: Shape) -> bool:
-    """Whether a text begins with a table that has the wanted column."""
+    """Whether `lines` begin with a table whose header has the column ``shape.wanted``."""
     begin = lines[:_HEADER_LINES_MAX]
     return any(_find_header(begin, delimiter, shape.wanted) for delimiter in DELIMITERS)
 
 
 def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None:
-    """Find a table's header: the first row with the column ``wanted``.
+    """Find a table's header: the first row that has a cell named ``wanted``.
 
-    Return None if there is no such complete row, or if a row above it has at least as many
-    non-empty cells.
+    Rows above the header are taken as titles, and must have fewer non-empty cells than the header.
+    Return None if they do not, or if no complete row has that cell.
     """
     widest = 0
     begin = 0
@@ -212,7 +212,10 @@ def _match(wanted: str, names: list[str]) -> str | None:
 
 
 def _no_header(lines: list[str], delimiter: str | None, shape: Shape) -> str:
-    """Return the error message for a table without the key column, showing its first row."""
+    """Return the error message for a table that lacks the required column ``shape.wanted``.
+
+    The message quotes the table's first row, and suggests options that may help.
+    """
     first = next(line for line in lines if line.strip())
     likely = delimiter or max(DELIMITERS, key=first.count)
     names = [name.strip() for name in next(csv.reader([first], delimiter=likely))]
@@ -361,17 +364,16 @@ def _cells(
 ) -> Iterator[tuple[int, list[str] | str]]:
     """Yield each CSV row's line number with its cells, or with an error message.
 
-    An unclosed quote swallows the following lines, until a later quote causes a syntax error. Then
-    only the line with the unclosed quote is reported, and the swallowed lines are parsed again.
-    The last swallowed line may begin a multi-line row, but each of the others is parsed as a
-    single-line row. Otherwise a file full of unclosed quotes would take quadratic time.
+    If a line has an unclosed quote, only that line is reported; the following lines are still read.
     """
     is_noted = False
 
     def or_escaped(number: int, line: str | None, found: list[str] | str) -> list[str] | str:
-        """Parse a line again with MySQL's escapes, if the CSV result ``found`` is not a valid row.
+        """Return the cells of `line`, using MySQL's backslash escapes if plain CSV parsing failed.
 
-        Return the new cells if they match the header, or else ``found``.
+        ``found`` is the result of plain CSV parsing: cells or an error message. If it is an error
+        or has too many cells, the line is parsed again with the escapes. The new cells are returned
+        if there is one for each column; otherwise ``found`` is.
         """
         nonlocal is_noted
         if header.is_escaped or line is None or '\\"' not in line:
@@ -404,6 +406,9 @@ def _cells(
             if not others:
                 yield first, or_escaped(first, line, str(error))
                 continue
+            # An unclosed quote swallowed the following lines, until a later quote caused a syntax
+            # error. Parse those lines again. Only the last may begin a multi-line row: otherwise a
+            # file full of unclosed quotes would take quadratic time.
             last = others.pop()
             reason = f"its quote is still open in line {last[0]}: {error}"
             yield first, or_escaped(first, line, reason)

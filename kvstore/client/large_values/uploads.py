@@ -172,7 +172,10 @@ class Upload:
         return True
 
     def stored(self, first: int, deadline: float) -> Flow[list[bytes]]:
-        """Return up to `WINDOW_PARTS` of the parts stored so far, from number `first` on."""
+        """Read back the parts (chunks) of the value that this upload has already stored.
+
+        Return at most `WINDOW_PARTS` parts, starting with part number `first`.
+        """
         deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
         yield from self._renew(deadline)
         keys = [part_key(self._id, n) for n in range(first, self._parts)[:WINDOW_PARTS]]
@@ -334,15 +337,20 @@ class Upload:
         self._renewed_at = now
 
     def _record(self, state: State) -> Put:
-        """Build the put of the upload record, conditional on the version that was last written."""
+        """Build the `Put` that sets the record which tracks this upload to `state`.
+
+        The put succeeds only if nobody else has changed that record since this upload wrote it.
+        """
         value = msgspec.Raw(encode(UploadRecord(self._key, state)))
         return Put(upload_key(self._id), value, expect=self._record_version)
 
     def _check_record(self, deadline: float) -> Flow[None]:
-        """After a conflict in `publish`, check that the upload record is still unchanged.
+        """Check that the record which tracks this upload is still as this upload wrote it.
+
+        `publish` calls this after a version conflict, to find out which key caused the conflict.
 
         Raises:
-            Unavailable: the record is gone or has changed, as after the upload has expired.
+            Unavailable: the record is gone or has changed, for example because the upload expired.
         """
         found = yield from self._execute(Get(upload_key(self._id)), deadline)
         if type(found) is not Found or record_version(found.record) != self._record_version:

@@ -91,17 +91,20 @@ class Guard(Protocol):
     """
 
     def expected_version(self) -> bytes:
-        """Return the version that the guarded key, such as a lock's key, must have at the commit.
+        """Return the version that a lock's key must have for the transaction to commit.
+
+        Any other key that is made a commit condition works in the same way.
 
         Raises:
             KVError: the lock that this guard checks is no longer held.
         """
 
     def note_mismatch(self, expected: bytes) -> None:
-        """Handle a commit that failed because the guarded key lacked the `expected` version.
+        """Handle a commit that failed because a lock's key did not have the `expected` version.
 
-        If the key is a lock's key and our own renewal may have changed its version, return, so that
-        the transaction is retried. Otherwise the lock is lost: raise a `KVError`.
+        Renewing the lock also changes that version. If a renewal by this process may be the cause,
+        return normally, and the transaction is retried. Otherwise the lock is lost: raise a
+        `KVError`.
         """
 
 
@@ -197,9 +200,9 @@ class Attempt:
         """Record that a nested transaction, called without ``tx=``, is merged into this attempt.
 
         `inner` is the nested transaction's first attempt, which ran separately and did not commit.
-        Merging must not turn two transactions with one hash tag each into a transaction with two
-        hash tags. If either has used no key yet, this rule is checked later, when keys are added.
         """
+        # Merging must not turn two transactions with one hash tag each into a transaction with two
+        # hash tags. If either has used no key yet, that can only be checked as keys are added.
         if len(self._tags) + len(inner._tags) <= 1:
             self._keeps_one_tag = True
 
@@ -211,7 +214,10 @@ class Attempt:
         self.writes |= {write.key: self._with_kept_ttl(write) for write in writes}
 
     def note_implicit_writes(self, keys: set[bytes]) -> None:
-        """Record keys that a nested transaction has written after joining without ``tx=``."""
+        """Record the keys written by a nested transaction that was merged into this attempt.
+
+        This is only for nested transactions that were called without a ``tx=`` argument.
+        """
         self.implicit_keys |= keys
         self._is_read_current |= {key: False for key in keys if key in self._is_read_current}
 
@@ -285,7 +291,10 @@ class Attempt:
         self._core.running.discard(self)
 
     def is_outdated_by(self, present: Check) -> bool:
-        """Whether this attempt has read a key at a version other than the one in `present`."""
+        """Whether this attempt has read a stale version of the key ``present.key``.
+
+        ``present.expect`` is the key's current version.
+        """
         return present.key in self.reads and version_of(self.reads[present.key]) != present.expect
 
     def check_open(self) -> None:
@@ -298,9 +307,10 @@ class Attempt:
     def can_include(self, other: Attempt) -> bool:
         """Whether `other`, an attempt of a nested transaction, can be merged into this attempt.
 
-        If each attempt uses at most one hash tag, both together must also use at most one.
-        Otherwise, both together must use at most `TRANSACTION_KEYS_MAX` keys. This check is for
-        nested transactions that are called without ``tx=``; see `note_implicit_join`.
+        This applies to nested transactions called without ``tx=``. Merging is refused if it would
+        turn two transactions with one hash tag each into a transaction with two hash tags. If
+        either attempt already has several hash tags, merging is refused only if the total would
+        exceed `TRANSACTION_KEYS_MAX` keys.
         """
         if max(len(self._tags), len(other._tags)) <= 1:
             return len(self._tags | other._tags) <= 1
@@ -335,10 +345,11 @@ class Attempt:
     def _is_joined_across_tags(self) -> bool:
         """Whether this attempt has several hash tags and includes a merged nested transaction.
 
-        Only nested transactions that were called without ``tx=`` count. If a node rejects such an
-        attempt, the outer and the nested transaction may still succeed separately: a transaction
-        with several hash tags has lower limits, and nodes of earlier releases refuse it.
+        Only nested transactions that were called without ``tx=`` count.
         """
+        # If a node rejects such an attempt, the outer and the nested transaction may still succeed
+        # separately: a transaction with several hash tags has lower limits, and nodes of earlier
+        # releases refuse it.
         return self.has_implicit_join and len(self._tags) > 1
 
     def _write(self, key: Key, write: Put | Delete) -> None:

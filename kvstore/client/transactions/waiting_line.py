@@ -113,11 +113,12 @@ class WaitingLine:
                 self._readers.pop(key, None)
 
     def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
-        """Return the queued transaction that the one at `place` must wait for, or None.
+        """Return the queue entry that the transaction at `place` must wait for, or None.
 
-        A transaction waits for the earlier ones in the queue that read a key which it writes. This
-        returns the last of them that has not expired. It returns None if any of them has waited
-        ``stall_s`` for a response, because that suggests an outage.
+        The candidates are the earlier transactions that read a key which this transaction writes.
+        The result is the last candidate whose queue entry has not expired. If any candidate has
+        waited ``stall_s`` seconds for a node's response, the result is None, because an outage is
+        likely.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]

@@ -282,9 +282,9 @@ class SocketTransport:
         return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> SocketLinks:
-        """Create the set of connections for one watch. Closing the transport closes them.
+        """Create an object that manages the connections of one watch (a subscription to changes).
 
-        See `kvstore.client.exchange.Transport`.
+        Closing this transport also closes those connections.
         """
         links = SocketLinks(self._greet, self._connect_timeout, self._credentials.context)
         self._links.add(links)
@@ -381,7 +381,8 @@ class SocketTransport:
     ) -> Iterator[tuple[str, _Connection | NotSent]]:
         """Connect to nodes concurrently. Yield each address with its connection or its failure.
 
-        A slow connection attempt is left in the pool, for the next exchange to continue.
+        A connection attempt that takes too long is yielded as a failure, but is not aborted. It
+        stays in the node's pool, and a later request continues it.
         """
         begun = monotonic()
         in_progress: dict[str, Connecting] = {}
@@ -472,7 +473,8 @@ class SocketTransport:
     def _close_idle_connections(self, since: float) -> None:
         """Close the idle connections that have received nothing after the time `since`.
 
-        A network fault that broke one connection has often broken all of them.
+        Called when a connection is unresponsive: the same network fault has often broken the idle
+        connections too.
         """
         for pool in list(self._pools.values()):
             for _ in range(len(pool.idle)):
@@ -579,9 +581,10 @@ def _events(connection: _Connection) -> int:
 def _fail(
     connection: _Connection, replies: list[Reply | None], error: OSError | FrameError
 ) -> None:
-    """Store the failure of a broken connection for all requests that wait on it.
+    """Close a broken connection, and store a failure in `replies` for each of its requests.
 
-    If no byte was sent, the node cannot have seen the requests.
+    The failure is `NotSent` if no byte was sent, because then the node cannot have seen the
+    requests. Otherwise it is `Broken`.
     """
     reraise_signal_timeout(error)
     detail = f"{connection.address}: {reason_of(error)}"

@@ -43,9 +43,10 @@ class Cleaner:
         self._limit = limit
 
     def clean(self, limit: int | None) -> list[Path]:
-        """Evict copies of deleted revisions, then more copies until the cache fits in ``limit``.
+        """Clean the local model cache, and return the folders that were removed.
 
-        The least recently used copies go first. Returns the removed folders.
+        First remove the model revisions that were deleted from the store. Then, if ``limit`` is
+        given, evict the least recently used revisions until the cache has at most ``limit`` bytes.
         """
         copies = self._cache.copies()
         removed = [
@@ -73,9 +74,9 @@ class Cleaner:
     def make_room(self, size: int, revision: Revision) -> None:
         """Evict cached models until ``size`` more bytes fit on the disk and in the cache limit.
 
-        Cached copies of deleted revisions go first. A model's current revision, and revisions with
-        an alias, are never evicted: a program may be serving them without having marked them as in
-        use (`HeldCopy`).
+        Revisions that were deleted from the store are evicted first. Never evicted are ``revision``
+        itself, each model's current revision, and revisions with an alias. A program may be serving
+        the last two kinds without having marked them as in use (`HeldCopy`).
         """
         copies = self._cache.copies()
         free = self._cache.free_bytes()
@@ -94,9 +95,9 @@ class Cleaner:
         return sum([copy.size() for copy in copies])
 
     def _with_indexes(self, copies: list[CachedCopy]) -> list[tuple[CachedCopy, Index]]:
-        """Pair each cached copy with the index of its model.
+        """Pair each locally cached model revision with its model's `Index` record from the store.
 
-        Copies from other clusters, and copies whose index cannot be read, are left out.
+        Revisions downloaded from other clusters, or whose `Index` cannot be read, are left out.
         """
         ours = [copy for copy in copies if copy.cluster in ("", cluster_id_of(self._client))]
         indexes = {}

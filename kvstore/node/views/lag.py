@@ -41,7 +41,10 @@ class Lag:
         """A time and the sequence of each slot at that time, the oldest first."""
 
     def tick(self) -> None:
-        """Take a sample when it is time; called by the node's timer."""
+        """Record each slot's latest sequence number, at most once per `SAMPLE_MS`.
+
+        Called by the node's timer. The samples are used to measure replication lag in time.
+        """
         now_ms = self._now_ms()
         if not self._samples or now_ms - self._samples[-1][0] >= SAMPLE_MS:
             sequences = [0 if slot is None else slot.sequence for slot in self._slots]
@@ -64,6 +67,9 @@ class Lag:
         return found
 
     def has_new_primary(self, slot: Slot) -> bool:
-        """Return whether the primary is so new that the replicas may not have answered it yet."""
+        """Return whether this node became the slot's primary less than `LAG_MS_MAX` ago.
+
+        In that time, the other replicas may not have reported their progress yet.
+        """
         role = slot.role
         return type(role) is Primary and self._now_ms() - role.since_ms < LAG_MS_MAX

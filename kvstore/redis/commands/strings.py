@@ -260,9 +260,10 @@ def getrange(tx: Transaction, name: bytes, start: bytes, end: bytes) -> bytes:
 
 
 def text_bounds(start: bytes, end: bytes, length: int) -> tuple[int, int]:
-    """Convert inclusive Redis indices to slice bounds for a string.
+    """Convert inclusive Redis indices to Python slice bounds for a string of `length` bytes.
 
-    Unlike in a list, a negative end index that lies before the start of the string means index 0.
+    Negative indices count from the end. An `end` that points before the string is clamped to 0, so
+    the first byte can still be selected. Redis list ranges are empty in that case.
     """
     first = integer(start)
     last = integer(end)

@@ -54,13 +54,17 @@ class Attempts:
     def restart(self) -> None:
         """Forget the key versions read so far, before the keys are read again.
 
-        The versions are stale after this Redis gateway has waited for other gateways to write.
+        Call this after waiting for other Redis gateways to finish their writes, which may have
+        changed those keys.
         """
         self._fetches.clear()
         self._versions.clear()
 
     def is_fresh(self, names: set[bytes]) -> bool:
-        """Return whether a single read request since the last conflict covered all these keys."""
+        """Return whether all keys in `names` were fetched together, by one read request.
+
+        Requests from before the last detected write conflict do not count.
+        """
         return not names or any(names <= fetch.versions.keys() for fetch in self._fetches)
 
     def is_snapshot(self, names: set[bytes]) -> bool:
@@ -73,16 +77,16 @@ class Attempts:
     async def read(
         self, missing: Missing, tx: Transaction, *, repair: Repair | None = None
     ) -> bool:
-        """Load missing records into the cache, so that the commands can run again.
+        """Load the records that Redis commands missed in the cache, so that they can run again.
 
         Return False on a conflict: a key has changed since an earlier request read it.
 
         Args:
             missing: The records to read.
-            tx: The transaction of the commands' last run. The number of B+ tree pages that it read
-                decides how many pages are prefetched.
-            repair: How to make the records a consistent snapshot with further requests; None sends
-                none. See `PageCache.read`.
+            tx: The transaction in which the commands last ran. The more B+ tree pages it read,
+                the more pages are prefetched.
+            repair: Which records to read again if the first read was not a consistent snapshot.
+                With None, nothing is read again. See `PageCache.read`.
 
         Raises:
             TooManyConflicts: `ATTEMPTS_MAX` attempts have failed.

@@ -91,10 +91,10 @@ class Committer:
     async def _perform(
         self, protocol: CommitProtocol, group: Group, missing: Missing | None, attempts: Attempts
     ) -> bool:
-        """Perform the I/O that the state machine ``protocol`` needs in its current state.
+        """Perform the next I/O step in committing a batch of Redis commands (`group`).
 
-        For example, fetch records, take a lock or commit writes. Returns False on a conflict with
-        another writer.
+        ``protocol.state`` selects the step, such as fetching records, taking a lock or committing
+        writes. Return False on a conflict with another writer.
         """
         tx = group.tx
         match protocol.state:
@@ -168,9 +168,10 @@ def _result_of_run(group: Group, missing: Missing | None, attempts: Attempts) ->
 
 
 async def _read_after_wait(group: Group, missing: Missing | None, attempts: Attempts) -> None:
-    """Reload the records that a group of commands needed in its last attempt.
+    """Reload the records that a batch of Redis commands (`group`) needed when it last ran.
 
-    Called after waiting for other gateways, which may have changed those records meanwhile.
+    Call this after waiting for other gateways to finish their writes, which may have changed those
+    records.
     """
     tx = group.tx
     wanted = Missing(tx.read_set, absences=tx.absences)

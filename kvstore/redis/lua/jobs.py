@@ -73,9 +73,10 @@ class Needs(NamedTuple):
         self.channels.update(other.channels)
 
     def without(self, state: State) -> "Needs":
-        """Return a copy of this data request without the keys, pages and prefixes in `state`.
+        """Return the part of this Lua script's data request that `state` does not contain.
 
-        The copy requests no channels.
+        The result lists the missing keys, collection pages and key prefixes. Requests for the
+        subscriber counts of Pub/Sub channels are always left out.
         """
         return Needs(
             names={name for name in self.names if name not in state.heads},

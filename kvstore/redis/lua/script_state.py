@@ -109,9 +109,14 @@ class ScriptState:
         self.phase = TRANSITIONS[self.phase][event]
 
     def start(self, inputs: State, *, is_speculative: bool) -> bool:
-        """Record the start of a script run, and return whether it should wait on cache misses.
+        """Record that the Lua script starts a run; return whether it should block on cache misses.
 
-        If so, the script pauses at each record that is not cached while the gateway loads it.
+        If True, the script pauses at each uncached record until the gateway has loaded that record.
+
+        Args:
+            inputs: The data that the script gets at its start.
+            is_speculative: Whether `inputs` may be wrong, because records that were not loaded
+                are presented as absent.
         """
         self._apply(Event.START)
         self.inputs = inputs
@@ -125,11 +130,14 @@ class ScriptState:
         return self._waits
 
     def detach(self) -> None:
-        """Record that the script continues in the background, outside its transaction."""
+        """Record that a background task takes over the running Lua script from its transaction."""
         self._apply(Event.DETACH)
 
     def record_request(self, needs: Needs, found: State) -> None:
-        """Record a request of the running script, and the records that it gets in reply."""
+        """Record the data that the running Lua script requested (`needs`) and received (`found`).
+
+        If some of the data was not loaded, the run is marked speculative: its inputs may be wrong.
+        """
         self.needs.add(needs)
         self.inputs.add(found)
         missed = needs.without(found)
@@ -142,16 +150,16 @@ class ScriptState:
             self._mixes_snapshots = True  # these keys are from a later snapshot than the job
 
     def record_guess(self, names: set[bytes]) -> None:
-        """Record keys that the running script assumes to be absent, without asking."""
+        """Record keys that the Lua script treats as absent, without having requested them."""
         self.needs.names.update(names)
         self.missed.names.update(names)
 
     def finish(self, outcome: Outcome) -> None:
-        """Record the outcome of a script run, or discard the run if it lacked data.
+        """Record the outcome of a Lua script's run, or discard the run if it lacked data.
 
-        The run is discarded if it requested a page of a collection, or a listing of keys, that was
-        not loaded. A single key that was not loaded is no reason to discard the run: the key may
-        turn out to be absent, which validation will show.
+        The run is discarded if it needed part of a collection, or a listing of keys, that the
+        gateway had not loaded. If it lacked only individual keys, the outcome is kept: the script
+        treated those keys as absent, and that assumption is validated later.
         """
         if self.missed.pages or self.missed.prefixes:
             self.discard()
@@ -160,9 +168,11 @@ class ScriptState:
             self.outcome = outcome
 
     def lose_process(self, error: RedisError | None) -> None:
-        """Record that the Lua process has died, and either discard the run or fail the call.
+        """Handle the death of the Lua process: either run the script again, or fail with `error`.
 
-        `error` is None if the process had not begun to run the script.
+        The script runs again if the process had not begun to run it (`error` is None), or if its
+        inputs may have been wrong. If its inputs only came from different snapshots, it gets at
+        most `MIXED_RUNS_MAX` such runs.
         """
         if error is None or self.is_speculative:
             self.discard()
@@ -189,9 +199,10 @@ class ScriptState:
         self._apply(Event.INVALIDATE)
 
     def restart(self) -> None:
-        """Prepare to run the script again, because another writer changed data that it read.
+        """Prepare to run the Lua script again, because another writer changed data that it read.
 
-        The previous run has either finished or been discarded because of that conflict.
+        No run may be in progress: the previous run must have finished, or have been discarded
+        because of this conflict.
         """
         if self.has_conflict:
             self.has_conflict = False
@@ -200,15 +211,16 @@ class ScriptState:
             self.invalidate()
 
     def is_valid_for(self, current: State) -> bool:
-        """Return whether the latest run would have had the same inputs in the current state."""
+        """Return whether the data in `current` matches what the Lua script read in its last run."""
         old = self.inputs
         return current._replace(heads={}) == old._replace(heads={}) and all(
             head == old.heads.get(name) for name, head in current.heads.items()
         )
 
     def record_use(self) -> None:
-        """Record that a transaction has used the script's outcome.
+        """Record that a transaction has used the result of the Lua script.
 
-        This resets the count of runs that had cache misses.
+        This resets the count of runs with cache misses, which `start` uses to decide whether the
+        next run blocks on a miss.
         """
         self._incomplete_runs = 0

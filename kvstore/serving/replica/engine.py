@@ -160,10 +160,13 @@ class Engine:
         self._is_suspect.set()
 
     async def start(self, *, must_generate: bool = False) -> None:
-        """Start the engine, and return when it has passed a probe and the revision's checks.
+        """Start the inference engine, and wait until it answers correctly.
+
+        The engine must answer a test request, and pass the smoke tests that were published with the
+        model.
 
         Args:
-            must_generate: Reject a model that only embeds or ranks.
+            must_generate: Reject a model that cannot generate text, such as an embedding model.
 
         Raises:
             EngineFailed: the engine exited, timed out or gave a wrong answer. It has been stopped.
@@ -300,7 +303,10 @@ class Engine:
             await self._check(self._folder)
 
     async def _find_probe(self, probes: Sequence[str]) -> bool:
-        """Find a model name and a probe request that the engine accepts; False while it loads.
+        """Find a model name and an API path (one of `probes`) to use for health checks.
+
+        Store the first combination that the inference engine accepts, and return True. Return False
+        if the engine is still loading the model.
 
         Raises:
             EngineFailed: the engine rejects every combination.
