@@ -52,13 +52,14 @@ def next_ballot(slot: Slot, ctx: Context) -> Ballot:
 def ask(slot: Slot, ctx: Context) -> None:
     """Start an election with a pre-vote: ask whether a quorum would promise a new ballot (R9).
 
-    The pre-vote changes no state. The slot's preferred primary (the first of its members) skips the
-    pre-vote if every other member has announced that it does not lead the slot, as when a whole
-    cluster starts. No other member may skip it, or two candidates would depose each other for ever.
+    The pre-vote changes no durable state. The slot's preferred primary, which is its first member,
+    skips the pre-vote if all other members have announced that they do not lead the slot.
     """
     assert slot.holds_state
     assert slot.role is None
     members = slot.config.members
+    # This case occurs when a whole cluster starts. Only the first member may skip the pre-vote, or
+    # two candidates would depose each other for ever.
     if members[0] == ctx.me and ctx.leaders.is_free(slot.number, {*members[1:]}):
         prepare(slot, ctx)
         return
@@ -74,11 +75,13 @@ def ask(slot: Slot, ctx: Context) -> None:
 
 
 def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) -> bool:
-    """Return whether a full or incremental state transfer to this replica is making progress.
+    """Return whether this replica is catching up from another node, and data is still arriving.
 
-    If so, elections treat the sender as a reachable primary. The sender may need this replica to
-    catch up before it can establish its ballot, so the transfer must be allowed to finish even if
-    it takes longer than the usual timeouts. A transfer from the node ``not_from`` is ignored.
+    Both full and incremental state transfers count, except one from the node ``not_from``.
+
+    Elections treat the sender as a reachable primary, even if the transfer takes longer than the
+    usual timeouts. The sender may be a new primary that has no quorum until this replica has caught
+    up, so an election must not interrupt the transfer.
     """
     return any(
         pages is not None
@@ -112,7 +115,10 @@ def on_ask(slot: Slot, sender: NodeId, message: Ask, ctx: Context) -> None:
 
 
 def answer_delayed_ask(slot: Slot, ctx: Context) -> None:
-    """Answer the pre-vote request that was deferred while this node could reach the primary."""
+    """Handle the slot's postponed pre-vote request again, if there is one.
+
+    `on_ask` postpones a candidate's request while this node can still reach the slot's primary.
+    """
     asked = slot.delayed_ask
     slot.delayed_ask = None
     if asked is not None:
@@ -120,7 +126,10 @@ def answer_delayed_ask(slot: Slot, ctx: Context) -> None:
 
 
 def on_willing(slot: Slot, sender: NodeId, message: Willing, ctx: Context) -> None:
-    """Count a pre-vote; with a quorum, send `Prepare`, unless a state transfer has begun."""
+    """Count a granted pre-vote. Once a quorum has granted it, start the election (`prepare`).
+
+    The election is not started while this replica is receiving data from another node to catch up.
+    """
     candidate = slot.role
     if isinstance(candidate, Candidate) and candidate.asking and candidate.ballot == message.ballot:
         candidate.willing.add(sender)
@@ -145,9 +154,10 @@ def prepare(slot: Slot, ctx: Context) -> Candidate:
 
 
 def on_promise(slot: Slot, sender: NodeId, promise: Promise, ctx: Context) -> None:
-    """Collect a promise; with a quorum, adopt the newest state and establish the ballot (R9).
+    """Count a replica's promise (its vote) for this candidate, and proceed with a quorum (R9).
 
-    The quorum is counted in the config of the most up-to-date replica.
+    The quorum must be one of the slot's members as the most up-to-date of these replicas knows
+    them. The candidate then fetches that replica's data if it is behind, and becomes primary.
     """
     candidate = slot.role
     if not isinstance(candidate, Candidate) or candidate.ballot != promise.ballot:
@@ -178,13 +188,14 @@ def on_promise(slot: Slot, sender: NodeId, promise: Promise, ctx: Context) -> No
 
 
 def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
-    """Return the most up-to-date undamaged replica among those that have promised (R9).
+    """Return the most up-to-date undamaged replica among those that voted for a candidate (R9).
 
-    Replicas are compared by position: (established ballot, last sequence number). ``me`` wins ties.
+    Replicas are compared by the ballot (term of leadership) of their data, then by their last
+    sequence number. ``me`` wins ties. A damaged replica votes too, and reports how far it had come,
+    but is never chosen (R18).
 
-    A replica with damaged data promises with the last position that it reached, but is never chosen
-    (R18). Returns None if a damaged replica is ahead of all undamaged ones, and the undamaged ones
-    are not a quorum by themselves. The candidate must then wait for another undamaged replica.
+    Returns None if the candidate must wait for another undamaged replica. That is the case if a
+    damaged replica is ahead of all undamaged ones, and the undamaged ones alone are no quorum.
     """
     best = me
     position = promises[me].position
@@ -235,9 +246,10 @@ def on_pulled(slot: Slot, sender: NodeId, message: Pulled, ctx: Context) -> None
 
 
 def establish(slot: Slot, ctx: Context) -> None:
-    """Become primary under the candidate's ballot, and send `Establish` to the peers (R9).
+    """Make this node the slot's primary after it has won the election (R9).
 
-    The ballot starts from this replica's current data. `Establish` asks each peer to adopt it.
+    This replica's current data becomes the starting state of the new ballot (term of leadership).
+    Each peer is sent an `Establish` message, which asks it to adopt that state.
     """
     candidate = slot.role
     assert isinstance(candidate, Candidate)
@@ -266,7 +278,10 @@ def on_refuse(slot: Slot, sender: NodeId, refuse: Refuse, ctx: Context) -> None:
 
 
 def send_establish(slot: Slot, primary: Primary, peer: NodeId, ctx: Context) -> bool:
-    """Resend `Establish` to a lagging peer, so that it catches up; return whether it lags (R9)."""
+    """Send the primary's ballot and log position to a peer again, if that peer is behind (R9).
+
+    The message (`Establish`) makes the peer catch up. Returns whether it was sent.
+    """
     if primary.durable.get(peer, -1) >= slot.sequence:
         return False
     again = Establish(slot.number, primary.ballot, primary.base, slot.sequence)

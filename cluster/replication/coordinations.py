@@ -144,7 +144,10 @@ class Home:
         return [*filter(None, (each.call for each in self.open.values())), *self.queued]
 
     def check(self) -> None:
-        """Assert the invariants that hold between any two handlers."""
+        """Assert that the slot's tables of undecided and decided transactions are consistent.
+
+        This must be true whenever no message or timer is being handled.
+        """
         assert self.slot.role is self.primary
         assert {*self.coordinations.values()} == {*self.open.values(), *self.decisions.values()}
         assert all(each.phase in OPEN for each in self.open.values())

@@ -39,10 +39,11 @@ def is_worker_key(key: bytes) -> bool:
 
 
 def is_worker_write(write: Write, prefix: bytes, store: Store) -> bool:
-    """Return whether workers need this write to drain a job queue; full disks still accept it.
+    """Return whether the workers of a job queue need this write in order to finish jobs.
 
-    Such a write either stores a small value with a TTL, such as a job's lease, or stores the dead
-    letter of a job that exists.
+    Such writes are accepted even if the disk is full, so that the queue can be emptied. There are
+    two kinds: a small value with a TTL, such as a job's lease, and the dead-letter record of a job
+    that still exists.
     """
     if type(write) is not Put:
         return False

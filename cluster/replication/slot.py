@@ -281,9 +281,10 @@ class Slot:
 
     @property
     def position(self) -> Position:
-        """The state of this replica: the ballot that its data belongs to, and its last sequence.
+        """How up to date this replica is, as a pair of ballot and sequence number.
 
-        A ballot is a term of leadership, and a sequence is the number of an operation in the slot.
+        The ballot is the term of leadership whose data the replica holds. The sequence number is
+        that of the replica's last operation.
         """
         return Position(self.established, self.sequence)
 
@@ -294,7 +295,7 @@ class Slot:
 
     @property
     def log(self) -> Outline:
-        """A summary of the entries that the key log holds."""
+        """A summary of the slot's log of recent operations: which entries this replica holds."""
         return outline(self.runs, self.sequence, self.long_begin)
 
     @property
@@ -307,8 +308,9 @@ class Slot:
     def may_lead(self) -> bool:
         """Whether this replica may become primary.
 
-        It must be undamaged (R18), and must not predate a forced recovery that this node knows of
-        (R19).
+        It must hold the slot's data, undamaged (R18). If this node knows that an operator has
+        forced the slot's recovery after the loss of a quorum, the data must not be older than that
+        recovery (R19).
         """
         gap = max(self.promised.round, self.round_seen) - self.established.round
         return self.holds_state and not self.damaged and gap < ERA_ROUNDS // 2
@@ -329,12 +331,14 @@ class Slot:
         )
 
     def restore(self, row: SlotRow, prefix: bytes, sequence: int) -> None:
-        """Load the slot's durable state after a restart; it is then no primary or candidate (R12).
+        """Load the slot's durable state after a restart (R12).
+
+        A replica that was primary or candidate before the restart does not get that role back.
 
         Args:
             row: The slot's stored metadata.
             prefix: The prefix of the slot's keys in the store.
-            sequence: The sequence number of the newest key-log entry, 0 if there is none.
+            sequence: The number of the newest operation in the slot's log, 0 if there is none.
         """
         assert row.format == SLOT_ROW_FORMAT, "formats are checked when the store is opened"
         self.generation = row.generation

@@ -65,10 +65,10 @@ class Verdict(NamedTuple):
 def measure(
     store: Store, prefix: Prefix, begin: bytes, *, hidden: bool = False
 ) -> tuple[int, bytes, int]:
-    """Find the key range from ``begin`` that the replicas compare next by digest.
+    """Choose the next range of a slot's keys, starting at ``begin``, to check for damage.
 
-    Return its row count, its end key and its size in bytes. The end key is empty for the last
-    range.
+    The replicas each hash this range and compare the hashes. Returns the range's number of records,
+    its exclusive end key and its size in bytes. The end key is empty for the slot's last range.
 
     Raises:
         Damage: the range cannot be read.
@@ -80,11 +80,13 @@ def measure(
 
 
 def log_range(slot: Slot, above: int) -> bytes:
-    """Return the pseudo key that names the range of log entries after the sequence ``above``.
+    """Return an identifier for the range of a slot's log after the sequence number ``above``.
 
-    Replicas compare their key logs (the slot's recent operations) range by range, like their keys.
-    Return empty bytes if the entries are so recent that every replica keeps them: those are
-    compared together with the slot's last key range.
+    To find damage, replicas compare hashes of key ranges, and also of ranges of their logs of
+    recent operations. The identifier takes the place of a key range's first key.
+
+    Returns empty bytes if the entries are so recent that every replica keeps them. Such entries are
+    hashed together with the slot's last key range.
     """
     above = max(above, slot.log_begin - 1)
     return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
@@ -110,7 +112,11 @@ def _joined(entries: list[tuple[int, bytes]]) -> bytes:
 
 
 def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> RangeDigest:
-    """Digest the records in ``[begin, end)``; reads at most one row more than ``rows``."""
+    """Hash a slot's records in ``[begin, end)``, for comparison with the other replicas.
+
+    ``rows`` is the expected number of records; at most one more is read. If ``begin`` comes from
+    `log_range`, log entries are hashed instead. Damage is reported in the result.
+    """
     digest = blake2b(digest_size=_DIGEST_BYTES)
     try:
         if begin.startswith(LOG_RANGE) and slot.long_begin:

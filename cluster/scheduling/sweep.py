@@ -85,9 +85,10 @@ class Sweep:
         """Whether neither the last round nor this one, so far, has found anything to do."""
 
     def tick(self) -> None:
-        """Check the next group of slots, when it is due, for work whose messages were lost.
+        """Check some of the slots for work that has stalled because a message was lost.
 
-        The slots are divided into `SWEEP_PARTS` groups. A late tick checks several groups.
+        The slots are divided into `SWEEP_PARTS` groups, which are checked one after another at
+        regular intervals. If this method is called late, it checks several groups.
         """
         self._note(self._is_busy() or bool(self._ctx.disks.full))
         if self._laggards:
@@ -151,17 +152,19 @@ class Sweep:
         self._note(self._is_busy())
 
     def _expected_up_to_date(self) -> set[NodeId]:
-        """Return the peers that should be up to date: reachable, disk not full, not catching up.
-
-        If a peer that is catching up were sent `Establish` (the primary's log position) for all
-        slots at once, it would answer with hundreds of requests for missed writes (`Gap`). Both
-        nodes would then do nothing else for 0.2 s.
-        """
+        """Return the peers that should be up to date: reachable, disk not full, not catching up."""
         ctx = self._ctx
+        # If a peer that is catching up were sent `Establish` (the primary's log position) for all
+        # slots at once, it would answer with hundreds of requests for missed writes (`Gap`). Both
+        # nodes would then do nothing else for 0.2 s.
         return (ctx.reachable - ctx.disks.full).difference(self._catching_up.under_way)
 
     def _recheck_laggards(self) -> None:
-        """Resend `Establish` to lagging peers that have made no progress for a second."""
+        """Restart the catch-up of lagging replicas that have made no progress for a second.
+
+        Such a replica is sent the primary's log position (`Establish`), so that it asks for the
+        writes that it lacks. For a replica with a full disk, `_catch_up_full_peer` is used.
+        """
         now_ms = self._ctx.now_ms
         in_step = self._expected_up_to_date()
         full = self._ctx.disks.full
@@ -183,17 +186,18 @@ class Sweep:
                 self._note(found=True)
 
     def _catch_up_full_peer(self, slot: Slot, primary: Primary, peer: NodeId, at: int) -> bool:
-        """Send missed writes to a peer with a full disk if a commit needs it; else return False.
+        """Send missed writes to a peer with a full disk, if the slot cannot commit without it.
 
-        Such a peer does not ask for a state transfer. So the primary starts from the last position
-        that the peer acknowledged. If the peer has moved on since, it ignores the transfer (R11),
-        and its next acknowledgement tells its position.
+        Such a peer does not ask for missed writes by itself. ``at`` is the last sequence number
+        that it acknowledged, or -1 for none. Returns False if the peer is not needed.
         """
         ctx = self._ctx
         if primary.committed == slot.sequence or not ctx.disks.is_needed(slot, peer):
             return False
         if at < 0:  # the peer has not entered this ballot, so it does ask for content
             return send_establish(slot, primary, peer, ctx)
+        # Start from the last position that the peer acknowledged. If the peer has moved on since,
+        # it ignores the transfer (R11), and its next acknowledgement tells its position.
         position = Position(primary.ballot, at)
         with suppress(Damage):  # R18: the scrub finds it
             gap = Gap(

@@ -131,10 +131,10 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return the time until which this node leaves a takeover to more preferred members.
+        """Return the earliest time at which this node may try to become a slot's primary (R10).
 
-        The time is extended while those members take over other slots, because they may just be
-        slow (R10).
+        A slot's members are ordered by preference, and the earlier ones try first. If one of those
+        has recently taken over other slots, it may just be slow, so this node waits longer.
         """
         slot = self._slots[number]
         assert slot is not None
@@ -149,15 +149,17 @@ class Takeovers:
         self._last_takeover_ms[node] = self._ctx.now_ms
 
     def peer_leads(self, peer: NodeId, number: int, ballot: bytes) -> None:
-        """Note that a peer leads a slot in this ballot (`cluster.records.pack_ballot`).
+        """Handle a peer's announcement that it leads slot ``number`` in the encoded ``ballot``.
 
-        If this node still leads the slot in a lower ballot, for example after a process pause or a
-        network partition, it steps down. If this node has promised a higher ballot, it sends the
-        peer a `Refuse`. Without that message the outdated peer could keep the slot unusable,
-        because no node takes over a slot that has a leader.
+        A ballot is a term of leadership, encoded by `cluster.records.pack_ballot`. If this node
+        still leads the slot in a lower ballot, for example after a process pause or a network
+        partition, it steps down. If this node has promised a higher ballot, it sends the peer a
+        `Refuse`, which makes the peer step down.
         """
         slot = self._slots[number]
         if slot is not None and unpack_ballot(ballot) < slot.promised:
+            # Without this message the outdated peer could keep the slot unusable, because no node
+            # takes over a slot that has a leader.
             self._ctx.out.send[peer].append(Refuse(number, slot.promised))  # R4
         elif (
             slot is not None and isinstance(slot.role, Primary) and ballot > slot.role.ballot_bytes
@@ -179,7 +181,10 @@ class Takeovers:
     # -- takeovers -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Start the takeovers that are due, up to the concurrency limit; O(orphans)."""
+        """Start the elections that are due for slots without a leader, up to the concurrency limit.
+
+        The time taken is linear in the number of slots without a leader.
+        """
         now_ms = self._ctx.now_ms
         has_requests = now_ms - self._requested_ms < REQUESTED_MS
         most = CANDIDATES_UNDER_LOAD_MAX if has_requests else CANDIDATES_MAX
@@ -198,10 +203,11 @@ class Takeovers:
             self._take_over(number)
 
     def expect_requests(self) -> None:
-        """Lower the limit on concurrent slot takeovers for the next `REQUESTED_MS`.
+        """Run fewer elections at once for the next `REQUESTED_MS`, so that urgent ones are fast.
 
-        Called when a peer was lost or a request waits for a slot. Hundreds of takeovers by this
-        node would delay the urgent ones, including those that other nodes run for their requests.
+        An election is urgent if a request waits for its slot, on this node or another. Hundreds of
+        other elections would delay it. Called when a peer becomes unreachable, or a request waits
+        for a slot.
         """
         self._requested_ms = self._ctx.now_ms
 
@@ -230,7 +236,12 @@ class Takeovers:
             self.active.add(number)
 
     def _check_progress(self, number: int) -> None:
-        """End a takeover that is complete or has timed out, or resend its `Establish`."""
+        """Check this node's attempt to become primary of a slot, and handle a timeout.
+
+        An attempt that has ended is no longer tracked. An election that has timed out is given up,
+        and tried again later if the slot has no leader. If this node has won but is not serving
+        yet, a timeout makes it announce its ballot to the peers again (`Establish`).
+        """
         slot = self._slots[number]
         ctx = self._ctx
         assert slot is not None

@@ -96,10 +96,11 @@ class Waves:
         return max(min(slots_max, most, int(room)), 1)
 
     def begin(self, now_ms: int, *, urgent: bool = False) -> bool:
-        """Start the next batch of moves if the pause after the last is over; else return False.
+        """Start the next batch of slot moves; return False if it is too early for that.
 
-        Time that the last batch spent waiting for the throttle counts towards the pause. An urgent
-        batch, whose slots lack a replica, starts without a pause.
+        While users send requests, the node pauses between two batches. The pause is shortened by
+        the time that the previous batch waited for the rate limit on copies. If ``urgent`` is true,
+        because the slots are under-replicated, there is no pause.
         """
         if self._wave_ms is not None:
             took_ms = max(now_ms - self._wave_ms - self._waited_ms, 0)
@@ -124,19 +125,22 @@ class Waves:
     def count_move(self, copies: int) -> None:
         """Count a slot move that starts in the current batch and creates ``copies`` new replicas.
 
-        For the estimate of time per step, each replica is one step. Changing the slot's member set
-        counts as one more step, because it takes about as long as a copy.
+        The counts are used to estimate the duration and size of later moves.
         """
+        # Each new replica is one unit of work. Changing the slot's member set is one more, because
+        # it takes about as long as a copy.
         self._units += 1 + copies
         self._copies_total += copies
 
     def pass_time(self, now_ms: int, *, throttled: bool, moving: bool) -> None:
-        """Account for the time since the last call, to separate throttle waits from work.
+        """Record how the current batch of slot moves has spent the time since the last call.
+
+        Time spent waiting for the rate limit on copies is not counted as work.
 
         Args:
             now_ms: Monotonic time.
-            throttled: Copies waited for the throttle.
-            moving: Some slot was moving.
+            throttled: Whether copies of slots waited for the rate limit.
+            moving: Whether any slot was moving.
         """
         if throttled and self._at_ms:
             self._waited_ms += now_ms - self._at_ms

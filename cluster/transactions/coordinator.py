@@ -91,7 +91,10 @@ class Coordinator:
     # -- opening ---------------------------------------------------------------------------------
 
     def begin(self, slot: Slot, primary: Primary, call: Call) -> None:
-        """Start two-phase commit for a batch across slots, unless its result is known (R22).
+        """Start two-phase commit for a client's batch whose keys are in several slots (R22).
+
+        The call is answered at once if its result is already known, as for a retry of a committed
+        batch. It is queued if it cannot start yet.
 
         Raises:
             Damage: a record of the coordinating slot is damaged. Nothing was started.
@@ -192,14 +195,12 @@ class Coordinator:
             self._lock_next(coordination)
 
     def _on_conflict(self, coordination: Coordination, conflict: Conflict) -> None:
-        """Abort a transaction whose condition failed at a participant, and answer the client (R25).
-
-        An earlier attempt of the same call may have committed and so caused the conflict. So the
-        call's id is first looked up among the recorded results of recent operations.
-        """
+        """Abort a transaction whose condition failed at a participant; answer the client (R25)."""
         home = coordination.home
         call = self.abort(coordination)
         try:
+            # An earlier attempt of the same call may have committed, and so caused the conflict. So
+            # first look the call's id up among the recorded results of recent operations.
             if not self._answer_or_hold(home, call, coordination.parts[home.slot.number]):
                 self._answer_conflict(home, call, conflict, expired=[])
         except Damage as damage:  # R18
@@ -224,8 +225,9 @@ class Coordinator:
     def decide(self, coordination: Coordination) -> None:
         """Make the commit decision for a transaction whose participants all voted yes (R25).
 
-        The decision is postponed during a backup or a handover. The transaction is aborted if the
-        coordinating slot has no quorum or is damaged.
+        The decision is postponed during a backup, or while the coordinating slot is being handed
+        over to another primary. The transaction is aborted if that slot has no quorum or is
+        damaged.
         """
         ctx = self._ctx
         home = coordination.home
@@ -251,10 +253,10 @@ class Coordinator:
         return self.is_draining or self._ctx.holds_writes or home.slot.serving is None  # R30, R10
 
     def _write(self, coordination: Coordination, call: Call) -> None:
-        """Propose the coordinating slot's own writes together with the commit decision (R25).
+        """Replicate the commit decision together with the writes to the coordinating slot (R25).
 
-        As for any write, duplicates, disk space, locks and conditions are checked first, so the
-        transaction may still wait or abort.
+        These writes first pass the usual checks: for a duplicate request, disk space, locked keys
+        and failed conditions. So the transaction may still have to wait, or be aborted.
         """
         ctx = self._ctx
         home = coordination.home
@@ -310,9 +312,11 @@ class Coordinator:
         return call
 
     def withdraw(self, home: Home, is_over: Callable[[Ticket], bool]) -> list[Ticket]:
-        """Abort the undecided transactions whose callers no longer wait (R22).
+        """Abort the undecided transactions whose clients have stopped waiting (R22).
 
-        Queued calls of such callers are removed too. Returns the tickets of all removed calls.
+        A ticket identifies a client's call, and ``is_over`` tells whether that client has stopped
+        waiting. Such calls are also removed if they are still queued. Returns the tickets of all
+        aborted and removed calls.
         """
         withdrawn = [call for call in home.queued if is_over(call.ticket)]
         home.queued = [call for call in home.queued if call not in withdrawn]
@@ -343,7 +347,10 @@ class Coordinator:
                 self._send_locks(coordination)
 
     def resume(self) -> None:
-        """Resume the postponed commit decisions and queued calls that no longer have to wait."""
+        """Continue the transactions that were waiting, if they can proceed now.
+
+        This covers postponed commit decisions, and queued calls that have not started yet.
+        """
         postponed = self._postponed
         self._postponed = []
         for coordination in postponed:
@@ -370,10 +377,10 @@ class Coordinator:
     # -- the home's part, and answers ------------------------------------------------------------
 
     def _answer_or_hold(self, home: Home, call: Call, own: Atomic) -> bool:
-        """Answer or queue a call that is a duplicate or cannot run now, and return True (R5).
+        """Return True if a call must not be executed now, after answering or queueing it (R5).
 
-        For any other call, return False: its transaction must be executed. ``own`` is the part of
-        the transaction that the coordinating slot stores.
+        That is the case if the call duplicates an earlier one, or cannot run now. ``own`` is the
+        part of the transaction whose keys are in the coordinating slot.
         """
         retried = is_retried(home.primary, call)
         return answer_or_hold(home.slot, home.primary, call, own, self._ctx, retried=retried)
@@ -385,11 +392,11 @@ class Coordinator:
     def _answer_conflict(
         self, home: Home, call: Call, conflict: Result, expired: list[bytes]
     ) -> None:
-        """Answer a call whose condition has failed.
+        """Tell a client that a condition of its transaction, such as a key's version, has failed.
 
-        If the call is a retry, the conflict is first recorded in the key log, the slot's
-        replicated log of recent operations and their results (R5). If it is a first attempt, a
-        quorum must confirm this node's leadership before the answer, as for a read (R3).
+        The answer may be delayed. For a retried call, the conflict is first recorded in the slot's
+        replicated log of recent operations and their results (R5). For a first attempt, a quorum
+        first confirms that this node is still the primary, as for a read (R3).
         """
         self.conflicts_total += 1
         if reject(home.slot, home.primary, call, conflict, expired, self._ctx) is not None:

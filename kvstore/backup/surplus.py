@@ -144,8 +144,9 @@ class Surplus:
 
         A key that was written after `list_cluster` saw it is kept.
 
-        Keys are deleted in the order of a restore, so each goes before the keys that it refers to:
-        a model's record before its files, and the head of a Redis key before its pages.
+        A key is deleted before the keys that it refers to, so no reference is left dangling. For
+        example, a model's record is deleted before its files, and the main record of a Redis key
+        before the records that hold its items.
 
         Args:
             show: Called with the number of keys handled since the last call, and the progress.

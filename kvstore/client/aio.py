@@ -561,16 +561,17 @@ class AsyncClient:
     ) -> T | None:
         """Run a function as a serializable transaction over any keys.
 
-        Its writes are committed together when it returns, if no key that it read has changed.
-        Otherwise it runs again, so it should have no other effects. If it raises, none of its
-        writes is committed. Callers on a busy key are served in order. Keys with the same ``{tag}``
-        are faster, and have larger limits.
+        The function's writes are committed together when it returns, if no key that it read has
+        changed. Otherwise the function runs again, so it should have no other effects. If it
+        raises, none of its writes is committed. Transactions that compete for a key are served in
+        order. A transaction is faster, and may be larger, if all its keys have the same hash tag
+        (``{tag}``).
 
-        When called inside another transaction of this client, it joins the outer transaction if it
-        writes a key that the outer transaction has read. Otherwise it commits separately. The
-        outer function may turn out to need a joined transaction committed already, for example if
-        it then accesses one of that transaction's keys directly through the client. In that case
-        the outer function runs again, and this time the inner transaction commits separately.
+        Transactions of one client can be nested. Normally the inner one commits separately. If it
+        writes a key that the outer one has read, it commits as part of the outer one instead. If
+        the outer function then relies on that write being committed, for example by accessing the
+        key through the client, the outer function runs again, and this time the inner transaction
+        commits separately.
 
         Args:
             function: Receives the transaction, and reads and writes through it.
@@ -843,8 +844,9 @@ class AsyncClient:
     ) -> ScanPage[Any]:
         """Return one page of a scan, with a cursor that can continue the scan at any later time.
 
-        A page is a snapshot only if the prefix has a whole ``{tag}``, the keys and values are below
-        4 MiB, and fewer than 32 expired keys lie among them. Otherwise it may join several reads.
+        A page may be assembled from several reads, and is then not a snapshot. It is a snapshot
+        only if the prefix contains a complete hash tag (``{tag}``), the page's keys and values are
+        below 4 MiB, and its key range contains fewer than 32 expired keys.
 
         Args:
             prefix: What the keys begin with; the same for all pages of a scan.
@@ -900,9 +902,10 @@ class AsyncClient:
     ) -> AsyncWatch:
         """Watch the keys that begin with `prefix`, starting now or at a resume token.
 
-        You get every committed change once, through any failover, and the changes of a slot in
-        commit order. If changes of a slot are no longer available, a "reset" event says so, and the
-        present state of the slot follows. `WatchEvent` and docs/use/watch.md have the details.
+        You get every committed change once, even across a failover. Changes within one slot (a
+        shard of the keys) arrive in commit order. If the cluster no longer has the changes that you
+        missed in a slot, you get a "reset" event, followed by the current state of that slot.
+        `WatchEvent` and docs/use/watch.md have the details.
 
         Args:
             prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.

@@ -43,11 +43,9 @@ class ScanPlace(NamedTuple):
 
 
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
-    """Return `place` with the cluster's slot count added, or unchanged if that is unsafe.
+    """Add the cluster's slot count to a scan position, if older releases can still resume from it.
 
-    A cursor stores the slot count after the last scanned key. Older releases read both together as
-    the last key, and resume the scan after it. So the count is added only if that longer key is
-    within the key size limit and sorts before `next_key`; otherwise they could skip a key.
+    Otherwise `place` is returned unchanged.
 
     Args:
         place: A scan position without a slot count.
@@ -56,6 +54,9 @@ def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanP
     """
     named = place._replace(slot_count=slot_count)
     after = _key_with_suffix(named)
+    # A cursor stores the slot count after the last scanned key. Older releases read both together
+    # as the last key, and resume the scan after it. That longer key must be within the size limit
+    # and sort before `next_key`, or they could skip a key.
     return named if after < next_key and len(after) <= KEY_BYTES_MAX else place
 
 

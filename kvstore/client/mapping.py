@@ -36,28 +36,43 @@ class Store(Protocol):
     """The methods of `kvstore.Client` that a mapping uses."""
 
     def get(self, key: Key, default: Any = None) -> Any:
-        """See `kvstore.Client.get`."""
+        """Return the value of a key, or `default` if it does not exist.
+
+        See `kvstore.Client.get`.
+        """
 
     def get_entry(self, key: Key) -> Entry | None:
-        """See `kvstore.Client.get_entry`."""
+        """Return a key's value with its version, expiry and content type, or None.
+
+        See `kvstore.Client.get_entry`.
+        """
 
     def put(self, key: Key, value: Any, *, if_absent: bool = False) -> str:
-        """See `kvstore.Client.put`."""
+        """Store a value, and return the key's new version. See `kvstore.Client.put`."""
 
     def put_many(self, items: Mapping[Any, Any]) -> None:
-        """See `kvstore.Client.put_many`."""
+        """Store many independent keys. See `kvstore.Client.put_many`."""
 
     def delete(self, key: Key, *, if_version: str | None = None) -> bool:
-        """See `kvstore.Client.delete`."""
+        """Delete a key, and return whether it existed. See `kvstore.Client.delete`."""
 
     def delete_many(self, keys: Iterable[Key]) -> int:
-        """See `kvstore.Client.delete_many`."""
+        """Delete many independent keys, and return how many existed.
+
+        See `kvstore.Client.delete_many`.
+        """
 
     def scan(self, prefix: Key) -> Iterator[tuple[Any, Any]]:
-        """See `kvstore.Client.scan`."""
+        """Iterate over the keys that begin with `prefix`, with their values.
+
+        See `kvstore.Client.scan`.
+        """
 
     def scan_page(self, prefix: Key, *, limit: int, cursor: str | None, values: bool) -> ScanPage:
-        """See `kvstore.Client.scan_page`."""
+        """Return one page of a scan, with a cursor for the next page.
+
+        See `kvstore.Client.scan_page`.
+        """
 
 
 class KeyMapping(MutableMapping[str, V]):
@@ -124,7 +139,11 @@ class KeyMapping(MutableMapping[str, V]):
                     yield name, whole
 
     def _whole(self, key: str, value: Any) -> Any:
-        """Convert a value, first fetching it if it is large. Return `_MISSING` if it is gone."""
+        """Turn a value from a scan into the value that the mapping returns.
+
+        A scan gives only a placeholder for a large value, so its content is fetched first. Returns
+        `_MISSING` if the key has been deleted in the meantime.
+        """
         if isinstance(value, LargeValue):
             value = self._store.get(self._prefix + key, _MISSING)
         if self._convert is None or value is _MISSING:

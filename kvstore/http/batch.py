@@ -109,10 +109,11 @@ def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], bu
 
 
 def _check_id(id_: OwnId | None, ops: list[Operation]) -> None:
-    """Refuse a batch of several writes if its `Idempotency-Key` can deduplicate only one write.
+    """Refuse a batch of several writes whose `Idempotency-Key` is the id of a single write.
 
-    That is the case if the header holds the operation id of an earlier write whose outcome is
-    unknown. The batch's other writes could then be applied twice (R5).
+    After a write with an unknown outcome, a client may retry it by sending its operation id in this
+    header. The id protects only that one write from being applied twice, not the other writes of a
+    batch (R5).
     """
     writes = sum(not isinstance(op, Get) for op in ops)
     if id_ is not None and id_.settles and writes > 1:

@@ -52,9 +52,9 @@ def operation_id_of(key: str, content: bytes) -> OwnId:
 def next_id(own: OwnId) -> OwnId:
     """Derive the operation id of a request's next write from the id of its previous write.
 
-    A retry of the request derives the same id. The id is a hash and not the next number, which may
-    belong to the write of another client.
+    The result is deterministic, so a retry of the request uses the same ids.
     """
+    # Hash the id instead of incrementing it: the next number may belong to another client's write.
     return OwnId(_hashed(own.id.to_text(), b""), own.settles)
 
 

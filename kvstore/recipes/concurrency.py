@@ -128,9 +128,11 @@ def async_caller() -> object:
 async def uncancelled(work: Coroutine[Any, Any, T]) -> T:
     """Run `work` to completion even if this task is cancelled, then re-raise the cancellation.
 
-    A write that is cancelled may still take effect, and the caller would not learn the key's new
-    version. `work` must have a timeout. In the generated blocking recipes, a call of this function
-    is replaced by `work` itself.
+    Use it for writes: a cancelled write may still take effect, without the caller learning the
+    key's new version. `work` must have a timeout, because it cannot be interrupted.
+
+    The script that generates the blocking recipes from the asyncio ones replaces
+    ``uncancelled(work)`` by ``work``.
     """
     task = asyncio.ensure_future(work)
     try:

@@ -194,12 +194,13 @@ class GroupCommit:
             self._timer = self._loop.call_later(MARK_DELAY_S, self._request_mark)
 
     def _request_mark(self) -> None:
-        """Ask the fsync thread to also store how many bytes of each write-ahead log are durable.
+        """Ask the fsync thread to store how many bytes of each write-ahead log are durable.
 
-        A timer calls this method. Normally the thread stores these sizes with its next fsync. If it
-        has not done so when the timer fires again, it is woken for an extra fsync.
+        Called by a timer.
         """
         self._timer = None
+        # Normally the thread stores these sizes with its next fsync. If it has not done so when the
+        # timer fires again, wake it for an extra fsync.
         if self._is_mark_due:
             self._to_thread.ring()
         elif self._marked < self._durable:

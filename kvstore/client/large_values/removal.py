@@ -27,11 +27,13 @@ BATCH_OPERATIONS: Final = 100
 def delete_upload(
     core: ClientCore, deadline: float, upload_id: bytes, upload: Upload, version: bytes
 ) -> Flow[None]:
-    """Delete the record that tracks an unused upload of a large value, if it has this `version`.
+    """Delete the record that tracks the upload of a large value, unless the value is in use.
 
-    An unfinished upload can no longer be published (made the value of its key) once its record is
-    deleted. If the upload was already published, its record is deleted only if the key has since
-    been overwritten or deleted, because the key can then never refer to this upload again.
+    The value is in use if the upload is complete and its key still refers to it. Once the key has
+    been overwritten or deleted, it can never refer to this upload again. Deleting the record of an
+    unfinished upload prevents that upload from ever completing.
+
+    The record is deleted only if it still has this `version`.
     """
     if upload.state is State.PUBLISHED:
         found = yield from core.execute_one(Get(upload.key), upload.key, deadline)

@@ -46,10 +46,11 @@ class JoinedAttempt(Attempt):
         return self._parent.root
 
     def adopt(self, alone: Attempt) -> Flow[bool]:
-        """Take over the reads and writes of `alone`, so that its function need not run again.
+        """Reuse the reads and writes of an earlier run of this nested transaction's function.
 
-        `alone` is an uncommitted run of the nested function as a separate transaction. Return False
-        if that run had a conflict, or would have read other values in the enclosing transaction.
+        `alone` is that run: it began as a separate transaction, and was not committed. Returns
+        False if the function must run again, because `alone` had a conflict, or read values that
+        differ from those in the enclosing transaction.
         """
         self.root.note_implicit_join(alone)
         if alone.has_conflict:
@@ -95,7 +96,10 @@ class JoinedAttempt(Attempt):
         return parent is other or (isinstance(parent, JoinedAttempt) and parent.is_part_of(other))
 
     def is_current(self) -> bool:
-        """Whether the parent's buffered writes to the keys that this attempt read are unchanged."""
+        """Whether this nested transaction's reads are still valid in the enclosing transaction.
+
+        They are not if the enclosing transaction has since buffered a new write to one of the keys.
+        """
         return all(self._parent._pending(key) is seen for key, seen in self._seen.copy().items())
 
     def _pending(self, key: bytes) -> Put | Delete | None:
@@ -115,12 +119,14 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the innermost nested transaction that the current thread or task runs in `attempt`.
+    """Return the innermost transaction that this thread or task is running inside `attempt`.
 
-    Returns `attempt` itself if there is none. A nested function may write through the ``tx`` of an
-    enclosing function, and such writes must count as the nested function's own.
-    Otherwise they would conflict with its reads, and remain when it raises or runs again.
+    Only nested transactions that commit as part of `attempt` count. If there is none, returns
+    `attempt` itself.
     """
+    # A nested function may write through the `tx` of an enclosing function. Such writes must count
+    # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
+    # raises or runs again.
     for each in enclosing(attempt._core):
         if isinstance(each, JoinedAttempt) and each.is_part_of(attempt):
             return each
@@ -153,12 +159,12 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 
 
 def check_middle(parent: Attempt) -> None:
-    """Handle a call with ``tx=parent`` that is made inside another, separate transaction.
+    """Prevent a call with ``tx=parent`` from being applied twice when transactions are nested.
 
-    That other transaction is in the middle: it is nested in `parent`, but commits by itself. Its
-    retry would apply the call to `parent` twice. So it is aborted, and runs again as part of the
-    enclosing transaction. If that is impossible, a retry of the middle transaction will restart
-    `parent` too.
+    Suppose that transaction B runs inside `parent` but commits separately, and that B's function
+    makes a call with ``tx=parent``. A retry of B would repeat that call in `parent`. So B is
+    aborted, and runs again as part of its enclosing transaction. If B cannot become part of that
+    transaction, it is marked instead, so that a retry of B also restarts `parent`.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]
@@ -173,14 +179,15 @@ def check_middle(parent: Attempt) -> None:
 
 
 def check_commit(alone: Attempt, outers: list[Attempt]) -> None:
-    """Stop a nested transaction from making an enclosing transaction retry again and again.
+    """Check that a nested transaction does not make an enclosing one retry for ever.
 
-    `alone` is the nested transaction, about to commit separately; `outers` enclose it. Its commit
-    invalidates an enclosing transaction that has read a key which `alone` writes.
+    `alone` is a nested transaction that is about to commit separately, and `outers` are the
+    transactions that enclose it. If `alone` writes a key that one of them has read, that one has to
+    retry, and its retry runs the nested transaction again.
 
     Raises:
-        VersionConflict: that would happen now, and already happened with the same key in an earlier
-            run of the enclosing function. The enclosing attempt is aborted.
+        VersionConflict: the same key would force an enclosing transaction to retry for the second
+            time. The current attempt of that transaction is aborted.
     """
     for outer in outers:
         root = outer.root

@@ -188,12 +188,7 @@ class _Connection(asyncio.Protocol):
     def send(
         self, frame: Question, deadline: float, is_attempt: bool = True
     ) -> asyncio.Future[Reply]:
-        """Queue a frame for the next write; return a future for its reply, or for its timeout.
-
-        All requests of the connection share one timer, which is set for the earliest timeout. When
-        the timer fires, that request has usually long been answered, and the timer is just set
-        again for the next timeout.
-        """
+        """Queue a frame for sending, and return a future for its reply or its timeout."""
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self.lost or self._transport is None:
             future.set_result(NotSent(self.lost or "not connected"))
@@ -207,6 +202,9 @@ class _Connection(asyncio.Protocol):
         if is_attempt:
             limit = min(deadline, now + reply_timeout_s(frame, self._round_trip_allowance_s))
         self._waiting[frame.id] = _Waiting(future, now, limit, deadline)
+        # All requests of the connection share one timer, which is set for the earliest timeout.
+        # When the timer fires, that request has usually long been answered, and the timer is just
+        # set again for the next timeout.
         if limit < self._timer_at:
             self._set_timer(limit)
         if not self._out:
@@ -376,7 +374,7 @@ class StreamTransport:
         return make, ()
 
     async def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
-        """See `kvstore.client.exchange.AsyncTransport`."""
+        """Send the frames and return their replies in order. Failures are returned, not raised."""
         if self._free_permits:
             self._free_permits -= 1
         else:
@@ -433,7 +431,7 @@ class StreamTransport:
         return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> StreamLinks:
-        """See `kvstore.client.exchange.AsyncTransport`."""
+        """Create the set of connections for one watch. Closing the transport closes them."""
         links = StreamLinks(self.open, self._now)
         self._links.add(links)
         return links
@@ -447,7 +445,7 @@ class StreamTransport:
         return opened
 
     async def close(self) -> None:
-        """See `kvstore.client.exchange.AsyncTransport`."""
+        """Close all connections, including those of watches. Requests in flight may fail."""
         self._closed = True
         for links in list(self._links):
             links.close()
@@ -463,19 +461,16 @@ class StreamTransport:
     async def _acquire_permit(
         self, sends: list[Send], deadline: float
     ) -> tuple[list[Send], float] | None:
-        """Wait for a concurrency permit; return the requests and deadline, adjusted for the wait.
+        """Wait until the client's limit on concurrent calls allows these requests to be sent.
 
-        Return None on timeout.
-
-        `deadline` may apply to just one attempt of a call. No node is contacted during the wait,
-        so the returned deadline is extended by the time spent waiting.
-
-        The wait itself may last until the call's overall timeout (`timeout_ms` in the requests).
-        With a shorter wait, each retry would go to the back of the queue, and the call might never
-        get a permit.
+        Returns None on timeout. Otherwise returns the requests with their timeouts reduced by the
+        wait, and a new deadline for this attempt.
         """
         began = self._now()
         left_ms = [send.frame.timeout_ms for send in sends if isinstance(send.frame, Request)]
+        # `deadline` may apply to just one attempt, but the wait may last until the call's overall
+        # timeout (`timeout_ms`). With a shorter wait, each retry would go to the back of the queue,
+        # and the call might never get a permit.
         end = max(deadline, began + max(left_ms, default=0) / 1_000)
         permit = asyncio.get_running_loop().create_future()
         self._queue.append(permit)
@@ -489,6 +484,7 @@ class StreamTransport:
                 return None
             raise
         waited = self._now() - began
+        # No node was contacted during the wait, so the attempt's deadline is extended by it.
         return [_sent_later(send, waited) for send in sends], min(end, deadline + waited)
 
     def _deliver(self, send: Send, deadline: float) -> Awaitable[Reply]:

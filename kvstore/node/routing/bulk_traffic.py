@@ -128,7 +128,7 @@ class WriteWindow:
         self._small_until_ms = now_ms + SMALL_PRIORITY_MS
 
     def begin(self, ticket: Ticket, size: int) -> None:
-        """Add a write that was sent to a primary to the bytes in progress."""
+        """Record that a large write of ``size`` bytes is now in flight to a primary."""
         if ticket not in self._writes:
             self._writes[ticket] = self._now_ms(), size
             self._bytes += size
@@ -200,7 +200,11 @@ class BulkQueue:
         """The requests that have slices left to carry out."""
 
     def begin(self, pending: PendingRequest) -> None:
-        """Start a large request: run its first slice now if possible, and queue the rest."""
+        """Start a large request, which is executed in batches of operations.
+
+        The first batch runs now, unless other requests are queued or this one must wait for other
+        large writes. The rest is queued for `advance`.
+        """
         if not (self.waiting or self._is_blocked(pending)):
             if self._carry_out(pending):
                 return
@@ -209,10 +213,10 @@ class BulkQueue:
         self._wake()
 
     def advance(self) -> bool:
-        """Run the next slice (a limited batch of operations) of a queued large request.
+        """Execute one batch of operations of the next queued large request that can proceed.
 
-        Blocked requests are skipped. Returns False if no slice was run, either because no request
-        is ready or because `begin` has already run a slice in this event loop iteration.
+        Returns False if nothing was executed: either no request can proceed, or `begin` has already
+        executed a batch in this event loop iteration.
         """
         if self._has_run_slice:
             self._has_run_slice = False

@@ -177,10 +177,10 @@ class Router:
         return len(self.pending)
 
     def submit(self, requests: Sequence[PendingRequest]) -> None:
-        """Carry out requests that were validated and admitted, unless their callers go away.
+        """Start executing requests that have passed validation and admission control.
 
-        Small writes among them are given to the replication core together. A request may be
-        answered before this method returns.
+        A request may be answered before this method returns, and is abandoned if its caller goes
+        away. Small writes are passed to the replication code as one batch.
         """
         now_ms = self.now_ms
         shortest_ms = requests[0].request.timeout_ms
@@ -225,10 +225,11 @@ class Router:
             self._begin(others)
 
     def _begin(self, requests: Sequence[PendingRequest]) -> None:
-        """Start these requests. A single small put does not come here: `submit` carries it out.
+        """Start executing requests, except single small puts, which `submit` handles itself.
 
-        Large requests, requests with several operations, and reads beyond this call's budget of
-        `SLICE_BYTES` are carried out in batches, so that they do not block the event loop.
+        To avoid blocking the event loop, some requests are executed in small batches: large
+        requests, requests with several operations, and all further reads once this call has read
+        `SLICE_BYTES`.
         """
         reads = self._table.reads
         writes = []
@@ -257,10 +258,10 @@ class Router:
             self._route(writes)
 
     def _read(self, pending: PendingRequest) -> None:
-        """Route a request that consists of one read, unless the read has to queue.
+        """Route a request that consists of one read, or queue it behind other updates of its key.
 
-        A get that starts a read-modify-write (`Get.turn_ms`) waits at the key's primary while
-        another client has its turn to update that key.
+        Only a get that starts a read-modify-write (it sets `Get.turn_ms`) is queued. The key's
+        primary lets clients do such updates one at a time, so that they do not conflict.
         """
         op = pending.request.ops[0]
         ticket = (pending, 0)
@@ -316,9 +317,10 @@ class Router:
         return not left and pending.next >= len(ops)
 
     def _writes_content_first(self, ticket: Ticket, op: Operation) -> bool:
-        """Start writing a large value's part to a file, if this node leads the part's slot.
+        """If ``op`` stores a chunk of a large value, start writing that chunk to a file.
 
-        Return whether the write was started. The operation is routed once the file is durable.
+        This is done only if this node leads the chunk's slot. Returns whether the write was
+        started. If so, ``op`` is routed later, once the file is durable.
         """
         if type(op) is not Put or not op.key.startswith(PARTS):
             return False
@@ -414,7 +416,11 @@ class Router:
             self.outgoing[leader, call.retry, pending.deadline_ms].append(ticket)
 
     def end_tick(self) -> None:
-        """Forward the operations queued in this tick, batched by node and kind of request."""
+        """Finish one step of the node's loop: send the operations that are queued for other nodes.
+
+        They are batched by node and kind of request. The next batch of a waiting large request may
+        be executed too.
+        """
         if self.outgoing:
             self._forward_outgoing()
         may_run_slice = self._late_slices > 0 or not self._is_late
@@ -518,8 +524,9 @@ class Router:
     def peer_lost(self, node: NodeId) -> None:
         """Retry the operations that were forwarded to a node that is now unreachable (R5).
 
-        Operations that this tick was about to forward to it are routed again; they never left. All
-        waiting operations are tried again at once too: other nodes take over its slots (R10).
+        Operations that were queued for that node but not sent yet are routed again, and do not
+        count as retries. Operations that wait for a leader are retried at once too, because other
+        nodes take over the slots of the unreachable node (R10).
         """
         unsent = self._withdraw_outgoing_to(node)
         lost = [key for key, (leader, _) in self._forwarded.items() if leader == node]
@@ -557,7 +564,7 @@ class Router:
 
     @staticmethod
     def _mark_started(ticket: Ticket) -> None:
-        """Record that a primary may have received the operation, so it is now a retry (R5)."""
+        """Record that a primary may have received an operation, so any resend is a retry (R5)."""
         pending, index = ticket
         if pending.started is None:
             pending.started = set()
@@ -574,9 +581,10 @@ class Router:
             self._parked.add(ticket)
 
     def retry_waiting(self) -> None:
-        """Retry the operations that wait for a leader, or for a snapshot's write pause to end.
+        """Retry the operations that wait for a leader, or for writes to resume after a snapshot.
 
-        If an operation has to wait again, the later ones of its slot stay queued without a retry.
+        The operations of each slot are retried in order. If one still has to wait, the rest of that
+        slot's operations are not tried, and stay queued.
         """
         for number in self._parked.slots():
             tickets = self._parked.pop(number)
@@ -613,9 +621,11 @@ class Router:
             self._finish(done)
 
     def answer(self, ticket: Ticket, result: Result) -> None:
-        """Set the result of an operation.
+        """Set the result of one operation, and answer its request if that is now complete.
 
-        A refusal is not the final result if an earlier attempt may have succeeded (R5).
+        A write may be refused although an earlier attempt of it has succeeded (R5). If that is
+        possible, the refusal is not passed on: the write is retried later if the refusal is
+        temporary, and is otherwise reported as having an unknown outcome.
         """
         pending, index = ticket
         if pending.is_large:
@@ -681,9 +691,10 @@ class Router:
             pending.has_waited = True
 
     def on_finished(self, keys: Iterable[bytes]) -> None:
-        """Let the next read-modify-write that is queued for each of these keys proceed (R26).
+        """Let the next client that waits to update each of these keys proceed (R26).
 
-        Called when a cross-slot transaction, coordinated by another slot, has written the keys.
+        Clients queue for a read-modify-write of a contended key. This method is called when a
+        transaction across slots, coordinated by another slot, has written the keys.
         """
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))
@@ -725,11 +736,11 @@ class Router:
         return found
 
     def _fail_unfinished(self, over: Collection[PendingRequest]) -> None:
-        """Fail the unfinished operations of these requests, and answer the requests (R4).
+        """Fail all unfinished operations of the requests in ``over``, and answer them (R4).
 
-        A write fails as "unknown" if a primary may have received it; everything else fails as
-        "unavailable". Operations that still wait for a primary, here or in the replication core, or
-        that are about to be forwarded, are not carried out any more.
+        A write fails as "unknown" if a primary may have received it. Every other operation fails as
+        "unavailable". Operations that are still queued on this node, to wait for a primary or to be
+        forwarded, are removed and will never be executed.
         """
         slots: set[int] = set()
         for pending in over:

@@ -107,10 +107,11 @@ class AsyncHold:
         return version_from_text(version)
 
     def note_mismatch(self, expected: bytes) -> None:
-        """Handle a commit that failed because the key did not have the `expected` version.
+        """Handle a transaction that failed because the held key was not at version `expected`.
 
-        Raises `LeaseLost`, unless one of our own renewals may have changed the version. Implements
-        `kvstore.client.transactions.attempts.Guard`.
+        Each renewal of the key changes its version. If one of our own renewals may explain the
+        mismatch, nothing happens. Otherwise ownership is lost, and `LeaseLost` is raised.
+        Implements `kvstore.client.transactions.attempts.Guard`.
         """
         # In this order, because a renewal records its result before it clears `_is_renewing`.
         may_be_renewed = self._is_renewing or self._unsettled is not None

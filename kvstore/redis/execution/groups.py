@@ -83,17 +83,20 @@ class Group:
 
     @property
     def pending_script(self) -> ScriptPending | None:
-        """The unfinished Lua script that this commit group waits for, or None.
+        """The unfinished Lua script that delays the commit of this group of commands, or None.
 
-        A group waits for a script only if it holds the lock on its partition of the keyspace in
-        order to run a single command or MULTI block (`sole_unit`). Any other unfinished script
-        waits without holding up a group.
+        This can only happen if the group consists of one command or MULTI block (`sole_unit`) that
+        has locked its partition of the keyspace. In all other cases, the group commits without
+        waiting for the script.
         """
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None
 
     def run(self, now_ms: int) -> Missing | None:
-        """Run all commands on the cached records. Return the cache misses, if any."""
+        """Execute a group of queued commands against the gateway's cache, without committing.
+
+        Returns the records that the commands need and the cache lacks, or None if there are none.
+        """
         self.tx = Transaction(self._cache, now_ms)
         self._results = {}
         self._bytes = 0
@@ -116,12 +119,13 @@ class Group:
         return missing
 
     def _dequeue_units(self) -> Iterator[Unit]:
-        """Move units from the queue into this commit group while it has room, and yield each one.
+        """Take commands from the queue until this commit is full, and yield each as a `Unit`.
 
-        A `Unit` is one command, or several that commit together. When the group runs again after a
-        conflict or a cache miss, it takes at most as many units as before. It may take fewer,
-        because the size of a unit's writes is unknown until the unit runs without a cache miss.
+        A `Unit` is one command, or several that must commit together, such as a MULTI block.
         """
+        # When the group runs again after a conflict or a cache miss, it takes at most as many units
+        # as before. It may take fewer, because the size of a unit's writes is unknown until the
+        # unit runs without a cache miss.
         most = len(self._units) or len(self._queue)
         if self._units:
             self.reopen()
@@ -135,10 +139,9 @@ class Group:
             yield self._units[-1]
 
     def reopen(self) -> None:
-        """Move this commit group's commands back to the front of the command queue.
+        """Put the commands that were taken for this commit back at the front of the queue.
 
-        When the group runs again, it takes them again, and may also take commands that were queued
-        in the meantime.
+        The next `run` takes them again, and may add commands that were queued in the meantime.
         """
         self._queue.extendleft(reversed(self._units))
         for unit in self._units:
@@ -187,12 +190,11 @@ class Group:
     def _serve_blocked(self, filled_before: set[bytes]) -> Missing | None:
         """Retry the blocked commands, such as BRPOP, whose keys have received new items.
 
-        This covers the keys in `filled_before`, which received items earlier, and the keys to which
-        this commit group has added items. The command that has waited longest runs first. Once this
-        group has emptied a key, the other commands that wait for it are skipped.
+        These are the keys in `filled_before`, and the keys to which the commands of the current
+        commit have added items. The command that has waited longest runs first.
 
-        If a command needs records that are not cached, stop and return that cache miss. Otherwise
-        return None.
+        Stops at the first command that needs records that are not cached, and returns which records
+        those are. Otherwise returns None.
         """
         has_new_items = bool(filled_before or self.tx.filled)
         while has_new_items:
@@ -202,6 +204,7 @@ class Group:
                 names = [name for name in unit.waits_for if name in filled]
                 if not names:
                     continue
+                # Once this group has emptied a key, skip the other commands that wait for it.
                 if not unit.notices_deletion and all(map(self._has_deleted, names)):
                     continue
                 if unit.answer.done() or not unit.may_wait or self._has_reply(unit):
@@ -218,14 +221,15 @@ class Group:
         return None
 
     def _has_deleted(self, name: bytes) -> bool:
-        """Return whether this group has deleted the key, for example by popping its last item.
+        """Return whether a command of this commit has deleted a key, as by popping its last item.
 
-        A key that is only cached as absent does not count: another gateway may have filled it.
+        Returns False for a key that is merely cached as absent, because another gateway may have
+        created it since.
         """
         return self.tx.heads.get(name, UNKNOWN) is None
 
     def _has_reply(self, unit: Unit) -> bool:
-        """Return whether the group's last run produced a reply for this queued command."""
+        """Return whether a command has a reply from the latest `run`, and is no longer blocked."""
         return unit in self._results and not isinstance(self._results[unit], Wait)
 
     def settle(self) -> int:
@@ -271,13 +275,13 @@ _STILL_BLOCKED: Final = Wait(())
 
 
 def check_size(count: int, length: int, draft_length: int) -> None:
-    """Check that the read set and write set of one command or MULTI fit into an atomic batch.
+    """Check that one Redis command or MULTI block is small enough to be committed atomically.
 
     Args:
-        count: The number of records that the command or MULTI adds to the batch.
-        length: The size in bytes of the values that it writes in the batch.
+        count: The number of store records that it reads or writes in the commit.
+        length: The size in bytes of the values that it writes in the commit.
         draft_length: The size in bytes of the collections (such as lists or hashes) that it
-            creates. These have a separate limit, because they can be stored ahead of the batch.
+            creates. These have a separate limit, because they can be stored before the commit.
 
     Raises:
         RedisError: a limit is exceeded.

@@ -43,12 +43,10 @@ def _subscriber(name: str, *, patterns: bool) -> None:
 
 
 async def _listen(session: Session, channel: bytes) -> None:
-    """Start receiving the messages that other gateways publish to a channel.
-
-    A published message is stored in the partition (a group of Redis keys in one slot) that its
-    transaction uses. So if the database has many partitions, two are watched: the one that the
-    channel's name hashes to, and the one for a PUBLISH whose transaction has no keys.
-    """
+    """Start receiving the messages that other gateways publish to a channel."""
+    # A published message is stored in the partition (a group of Redis keys in one slot) that its
+    # transaction uses. So if the database has many partitions, watch two: the one that the
+    # channel's name hashes to, and the one for a PUBLISH whose transaction has no keys.
     await session.database.partition([channel]).listen()
     with suppress(AuthError):  # the token may be limited to the channel's partition
         await session.database.partition([]).listen()

@@ -111,10 +111,11 @@ class Continuation:
     check: TemplateCheck | None = None
 
     def edit(self, data: bytes) -> bytes:
-        """Rewrite a stream event of the continuing replica as if the original replica had sent it.
+        """Rewrite an event of a streamed answer that a second model replica is continuing.
 
-        Removes the ``role`` field and any text that the client has already received. Returns
-        ``b""`` if the event is empty after that.
+        The event must look as if the replica that began the answer had sent it. So the ``role``
+        field is removed, and so is any text that the client has already received. Returns ``b""``
+        if the event is empty after that.
         """
         try:
             event = json.loads(data)
