@@ -43,7 +43,7 @@ class Leaders:
         """Reachable nodes that have announced all slots that they lead."""
 
     def of(self, number: int) -> NodeId | None:
-        """Return the other node that leads a slot, if it is known and can be reached."""
+        """Return the peer that leads slot ``number``; None if it is unknown or unreachable."""
         leader = self.announced.get(number)
         return leader if leader in self._reachable else None
 
@@ -66,7 +66,7 @@ class Leaders:
         """Record a node's announcement of the slots that it leads.
 
         Announcements from different nodes may arrive in any order. If two nodes claim a slot, the
-        one with the higher ballot is the newer leader.
+        claim with the higher ballot (election round) wins.
 
         Args:
             node: The sender.
@@ -75,8 +75,8 @@ class Leaders:
             complete: Whether ``led`` lists all slots that the sender leads.
 
         Returns:
-            The slots of ``led`` that are now recorded as led by ``node``, and the slots that were
-            recorded as led by it and no longer are.
+            Two lists: the slots for which the sender's claim was accepted, and the slots for which
+            the sender was removed as leader.
         """
         positions = dict(led)
         if complete:

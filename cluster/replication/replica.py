@@ -31,14 +31,19 @@ if TYPE_CHECKING:
 def send_gap(
     slot: Slot, sender: NodeId, message: Accept | Establish | Compare | Condemn, ctx: Context
 ) -> None:
-    """Report this replica's position, so that the primary brings it up to date (R11)."""
+    """Tell the primary how far this replica's log goes, so that it sends what is missing (R11)."""
     position = slot.position if slot.holds_state and not slot.damaged else None  # R18
     gap = Gap(slot.number, message.ballot, position, slot.runs, slot.left_at, slot.long_begin)
     ctx.out.send[sender].append(gap)
 
 
 def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> None:
-    """Promise a higher ballot, and answer once the promise is durable (R9)."""
+    """Handle a candidate's request to become the slot's primary (Paxos phase 1, R9).
+
+    A ballot (election round) below the one already promised is refused. Otherwise this replica
+    promises to reject lower ballots, and replies once that promise is on disk. A node that holds no
+    state for the slot does not reply.
+    """
     ballot = prepare.ballot
     if not slot.holds_state:  # R9: a node without state never promises
         return
@@ -53,7 +58,11 @@ def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> No
 
 
 def promise_of(slot: Slot) -> Promise:
-    """Build the `Promise` that reports this replica's promised ballot and its state."""
+    """Build this replica's reply to a candidate for primary.
+
+    It reports the highest ballot (election round) that the replica has promised, and the state of
+    the replica's log.
+    """
     return Promise(
         slot=slot.number,
         ballot=slot.promised,
@@ -86,7 +95,7 @@ def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context)
 
 
 def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
-    """Become a follower of the primary that leads under ``ballot``, an election round (R9).
+    """Become a follower of the primary that was elected in round ``ballot`` (R9).
 
     This replica must already have the same data as that primary.
     """

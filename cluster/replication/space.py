@@ -141,11 +141,14 @@ class Disks:
         return not all(map(is_worker_key, stored))
 
     def refusal(self, slot: Slot, op: Write, store: Store) -> Failed | None:
-        """Return the error for a write that the primary refuses for lack of disk space, or None.
+        """Return the error if a slot's primary must refuse a write for lack of space, else None.
 
-        Deletes are always accepted. So are conditions (`Check`), because transactions use them to
-        read. The writes that workers make to drain a job queue may use a part of the disk space
-        that is kept in reserve. They are refused once any replica of the slot has used that part.
+        Space is lacking if this node's disk is full, or if no quorum of the slot's replicas has
+        room. Two kinds of operations are accepted even then:
+
+        - Deletes, and version checks (`Check`), which transactions need in order to read.
+        - Writes by workers that drain a job queue. These may use a part of the reserved disk space,
+          and are refused once any replica of the slot has used up that part.
         """
         if self._me in self.full:
             why = f"the disk of this node is full{self._detail}"
@@ -175,7 +178,10 @@ class Disks:
         return size <= self.spare_bytes
 
     def use(self, size: int) -> None:
-        """Subtract ``size`` bytes from the spare disk space, until the disk is checked again."""
+        """Subtract ``size`` bytes from the estimate of the disk space that new data may use.
+
+        The next measurement of the disk replaces the estimate.
+        """
         self.spare_bytes -= size
 
     def wait(self, number: int, needs_bytes: int, begun_ms: int, now_ms: int) -> None:
@@ -184,9 +190,10 @@ class Disks:
         self.waiting[number] = Waiting(needs_bytes, now_ms + pause_ms, now_ms)
 
     def must_keep_waiting(self, number: int, now_ms: int) -> bool:
-        """Return whether a slot's state transfer must keep waiting for disk space.
+        """Return whether the state transfer of slot ``number`` to this node still lacks disk space.
 
-        Also records that its source is still offering the transfer.
+        Call this when another node offers the transfer again: it records the time of the offer,
+        which keeps `forget_waiting` from dropping the transfer.
         """
         waiting = self.waiting.get(number)
         if waiting is None:
@@ -195,7 +202,10 @@ class Disks:
         return not self.has_room(waiting.needs_bytes) and now_ms < waiting.recount_ms
 
     def forget_waiting(self, now_ms: int) -> None:
-        """Forget the waiting state transfers that no source offers any more."""
+        """Drop the state transfers that wait for disk space but that their sender has abandoned.
+
+        A transfer counts as abandoned if it was last offered more than `WAITING_MS_MAX` ago.
+        """
         for number, waiting in list(self.waiting.items()):
             if now_ms - waiting.offered_ms > WAITING_MS_MAX:
                 del self.waiting[number]
@@ -203,8 +213,8 @@ class Disks:
     def is_needed(self, slot: Slot, peer: NodeId) -> bool:
         """Return whether a slot that this node leads needs ``peer``, whose disk is full.
 
-        That is the case if ``peer`` is a member of the slot, and the reachable members form a
-        quorum only when those with full disks are counted.
+        It does if ``peer`` is a replica of the slot, and the reachable replicas form a quorum, but
+        would not without the peers whose disks are full.
         """
         if peer not in slot.config.members or not is_quorum(self._reachable, slot.config):
             return False

@@ -61,7 +61,10 @@ def is_transaction_key(key: bytes) -> bool:
 
 
 def free_key(kind: bytes, used: Container[bytes]) -> bytes:
-    """Return the lowest unused key with the prefix ``kind``, which is `INTENTS` or `DECISIONS`."""
+    """Return the lowest key that has the prefix ``kind`` and is not in ``used``.
+
+    ``kind`` is `INTENTS` for a transaction's pending writes, or `DECISIONS` for a commit decision.
+    """
     keys = (kind + number.to_bytes(4, "big") for number in count())
     return next(key for key in keys if key not in used)
 
@@ -102,7 +105,10 @@ def _decode(record: bytes, decoder: msgspec.msgpack.Decoder[_Value]) -> _Value:
 
 
 def finished_changes(intent: Intent, version: bytes) -> list[Change]:
-    """Return a transaction's pending writes, with their records set to the commit version (R26)."""
+    """Return the changes to apply when a prepared transaction commits (R26).
+
+    These are its pending writes (``intent``), with ``version`` set as each record's version.
+    """
     return [
         (key, None if record is None else with_version(record, version))
         for key, record in intent.changes
@@ -110,8 +116,9 @@ def finished_changes(intent: Intent, version: bytes) -> list[Change]:
 
 
 def is_committed_by(decision: Decision, intent: Intent, slot: int, version: bytes) -> bool:
-    """Return whether the commit decision covers these pending writes of a participant.
+    """Return whether a two-phase commit's ``decision`` commits the pending writes ``intent``.
 
-    ``slot`` is the participant, and ``version`` is the version at which it stored them.
+    The decision must belong to the same transaction. It must also list ``slot``, which holds the
+    pending writes, with the ``version`` at which the slot stored them.
     """
     return decision.id == intent.id and (slot, version) in decision.versions

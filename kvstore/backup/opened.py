@@ -355,9 +355,10 @@ def _memory_of_pieces(pieces: Sequence[Piece]) -> int:
 
 
 def _in_whole_parts(record: bytes) -> bytes:
-    """Make the record of an appended large value look as if it had been uploaded at once.
+    """Remove the information about appends from the record (manifest) of a large value.
 
-    The backup stores the whole value in one file. Any other record is returned unchanged.
+    A backup stores a large value in one file, so the value must be read as if it had been uploaded
+    at once. Any other record is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -192,7 +192,7 @@ class WholeSlotWriter:
         return [self._name]
 
     def close(self) -> None:
-        """Delete the temporary files. Any that stay are deleted by a later backup."""
+        """Delete the temporary files, ignoring errors: a later backup deletes any that remain."""
         with suppress(OSError, KVError):
             while self._temporary:
                 self._folder.remove(self._temporary.pop())

@@ -99,9 +99,10 @@ class Served(NamedTuple):
 
 
 def served(db: Client, name: str) -> Served | None:
-    """Summarise which revisions a model's replicas serve, and why any revision is not served.
+    """Count the inference replicas that serve each revision of a model.
 
-    Return None if there are no replicas that the caller may see, and no refused revisions.
+    The result also has the reason for each revision that replicas have refused or do not serve yet.
+    Return None if there are no refused revisions, and no replicas that the caller may see.
     """
     from kvstore.models import Registry
     from kvstore.serving.rollout import replicas_of

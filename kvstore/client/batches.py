@@ -92,8 +92,8 @@ def too_many_keys(what: str) -> BadRequest:
 def version_text(batch: Atomic, done: Done) -> str:
     """Return the version string to report to the caller of a committed batch.
 
-    For a batch across slots, this is a placeholder version that no key ever has (R29). Each slot
-    numbers its versions independently, so the version from the slot that coordinated the commit
-    could wrongly match a later version of a key in another slot.
+    For a batch across slots, this is a placeholder version that no key ever has (R29).
     """
+    # Each slot numbers its versions independently, so the version from the slot that coordinated
+    # the commit could wrongly match a later version of a key in another slot.
     return version_to_text(VERSION_OF_NONE if batch.across_slots else done.version)

@@ -412,8 +412,8 @@ class Conflicts:
     def check_time(self, error: Unavailable) -> None:
         """Raise `DeadlineExceeded` if time has run out and an earlier attempt had a conflict.
 
-        `error` is the failure of the latest attempt. It becomes the cause of the new exception and
-        part of its message, because an outage, not the conflicts, may have used most of the time.
+        `error` is the failure of the latest attempt. The exception reports both `error` and the
+        conflicts, because either may have used up the time.
         """
         if self._count and not self._has_given_up and self._core.now() >= self._deadline:
             raise DeadlineExceeded(f"{error} (before that, {self._conflicts_text})") from error
@@ -433,10 +433,10 @@ def _try_update(
     turn_ms: int,
     convert: Converter | None,
 ) -> Flow[Any]:
-    """Read, change and conditionally write a value once; return it, or None after a conflict.
+    """Make one attempt at a read-modify-write; return the new value, or None on a conflict.
 
-    With ``turn_ms``, the read waits in the node's queue of contending writers until it is this
-    caller's turn (`cluster.operations.Get`).
+    If ``turn_ms`` is not 0, the read queues at the node behind other clients that are updating the
+    key, and then reserves the key for a short time (see `cluster.operations.Get`).
     """
     record = record_of((yield from _read(core, deadline, key, LINEARIZABLE, turn_ms)), key)
     entry = None if record is None else entry_of(record, key)
@@ -460,7 +460,10 @@ def _try_update(
 def _replace(
     core: ClientCore, deadline: float, key: Key, value: Any, entry: Entry | None, ttl: Ttl
 ) -> Flow[None]:
-    """Put the new value of an update if the key has not changed since it was read."""
+    """Write ``value`` only if the key has not changed since ``entry`` was read from it.
+
+    ``entry`` is None if the key was absent.
+    """
     put_new = partial(put, core, deadline, key, value, what="update")
     if entry is None:
         yield from put_new(ttl=None if ttl == KEEP else ttl, if_absent=True)
@@ -555,18 +558,17 @@ def _execute_one(
 def settle_many(
     core: ClientCore, deadline: float, key: bytes, operation_id: str, *, only_checks: bool = False
 ) -> Flow[Outcome | None]:
-    """Find out whether a multi-key write with an unknown outcome was applied.
+    """Find out whether a multi-key write with an unknown outcome was applied (R5).
 
     Returns the write's outcome, or None if it was not applied and never will be.
 
-    This sends a put of `key` whose condition always fails, under the write's `operation_id`. If the
-    id is in the slot's key log (its log of recent operations), the node returns the original
-    result. Otherwise the node records the failure under that id, so that a delayed attempt of the
-    original write cannot overwrite later writes (R5).
-
-    With `only_checks`, a bare condition (`Check`) is sent instead of the put, because the caller's
-    token may only be allowed to read the key.
+    `key` is the write's first key, and `operation_id` is its idempotency key. Pass `only_checks`
+    if the write only checked `key`: the caller's token may then be allowed only to read `key`.
     """
+    # Send an operation whose condition always fails, under the write's id. If the id is in the
+    # slot's key log (its log of recent operations), the node returns the original result. Otherwise
+    # it records the failure under that id, so that a delayed attempt of the original write cannot
+    # overwrite later writes.
     futile: Operation = Put(key, msgspec.Raw(pack_value(None)), expect=batches.VERSION_OF_NONE)
     if only_checks:
         futile = Atomic([Check(key, batches.VERSION_OF_NONE)])

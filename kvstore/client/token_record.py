@@ -107,10 +107,11 @@ async def open_token_record(url: str) -> AsyncIterator[TokenRecord]:
 async def _submit(
     transport: StreamTransport, seeds: list[str], reasons: dict[str, str], request: Request
 ) -> Response:
-    """Send a request to the first node that can be reached.
+    """Send a request to the first node in ``seeds`` that can be reached.
 
-    ``reasons`` says by address why a node could not be reached. It is kept between attempts,
-    because the last one may have too little time to find that out.
+    ``reasons`` maps the address of each unreachable node to its error, and is updated in place.
+    Pass the same dict on every retry: a retry close to the deadline may only time out, and the
+    earlier error is more useful.
     """
     for seed in seeds:
         deadline = monotonic() + request.timeout_ms / 1_000

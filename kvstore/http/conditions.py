@@ -80,7 +80,7 @@ class EntityTags:
 
 
 def etag_of(version: bytes, *, as_msgpack: bool = False) -> str:
-    """Return the strong ETag of a representation."""
+    """Return the strong ETag for a version of a value. A MessagePack response has its own ETag."""
     return f'"{version_to_text(version)}{MSGPACK_SUFFIX if as_msgpack else ""}"'
 
 

@@ -117,7 +117,10 @@ class Selection:
         return any(self.skips(str(each), is_named=True) for each in (path, *path.parents[:-1]))
 
     def warn_of_unmatched(self) -> None:
-        """Warn of patterns with a slash that matched nothing: they are easy to get wrong."""
+        """Log a warning for each include or exclude pattern with a slash that matched no path.
+
+        Patterns with a slash are easy to get wrong.
+        """
         for pattern in sorted((self._exclude | self._include) - self._matched):
             if len(PurePosixPath(pattern).parts) > 1:
                 log.warning(

@@ -44,10 +44,10 @@ class PeerLinks(Protocol):
         """Close the links to a node, and do not reconnect."""
 
     def send(self, node: NodeId, frame: Frame) -> bool:
-        """Send over the data link; False if the link is down."""
+        """Send a frame over the data (not gossip) connection to a node; False if it is down."""
 
     def is_up(self, node: NodeId) -> bool:
-        """Whether the data link is up."""
+        """Whether the data (not gossip) connection to a node is open."""
 
     def names(self) -> Mapping[NodeId, bool]:
         """Return the id of each peer, mapped to whether its data link is up."""
@@ -135,10 +135,9 @@ class Neighbours:
     # -- the list of nodes -----------------------------------------------------------------------
 
     def adopt(self, members: Collection[Member]) -> None:
-        """Follow a new topology: connect to new nodes, disconnect from removed ones.
+        """Apply a new list of cluster members: connect to new nodes, disconnect from removed ones.
 
-        A node with a new address is still the same node. Its link stays open if it works, and its
-        known state is kept, because the peer would not announce again which slots it leads.
+        If only a node's address has changed, a working connection to the node stays open.
         """
         former = self.members
         self.members = {member.id: member for member in members}
@@ -152,6 +151,7 @@ class Neighbours:
                 self._disconnect(other)
                 del former[other]
             elif now.address != before.address:
+                # Keep what is known about the peer: it would not announce its slots again.
                 self._links.redirect(other, now.address)
         for other in self._others():
             if other not in former:
@@ -193,15 +193,16 @@ class Neighbours:
     # -- reachability ----------------------------------------------------------------------------
 
     def link_up(self, other: NodeId, epoch: int) -> None:
-        """Handle a newly opened data link: tell the peer which slots this node leads.
+        """Handle a newly opened data connection: tell the peer which slots this node leads.
 
         Args:
             other: The peer.
-            epoch: 0 if the peer's topology lists this node, and otherwise that topology's epoch
-                (version). This node then sends its own topology, if newer. The peer may have nobody
-                to ask for it, if all the nodes that it knew were replaced while it was offline.
+            epoch: The epoch (version) of the peer's topology, or 0 if that topology lists this
+                node. If it is not 0 and this node has a newer topology, the peer is sent that too.
         """
         self._starting.discard(other)
+        # The peer may have no node to ask for the topology: all the nodes that it knew may have
+        # been replaced while it was offline.
         if epoch and (newer := self._newer_topology(epoch)) is not None:
             self._links.send(other, newer)
         self._links.send(other, pack_leads(self._table.led(), (), complete=True))
@@ -243,10 +244,11 @@ class Neighbours:
             self._router.peer_lost(other)  # the connections of a frozen node do not break
 
     def detour(self, slot: int) -> NodeId | None:
-        """Choose a node that may reach a slot's leader when this node cannot (R10).
+        """Choose a peer that can relay a request to a slot's unreachable leader (R10).
 
-        Return None if no leader is known, if this node can reach the leader itself, or if gossip
-        does not consider the leader alive either.
+        The reachable peers are chosen in rotation. Return None if there is no such peer, or if
+        relaying is pointless: the leader is unknown, is directly reachable, or is not alive
+        according to gossip.
         """
         leader = self._table.leaders.announced.get(slot)
         if leader is None or self._reachable.get(leader, True) or not self.knows(leader):

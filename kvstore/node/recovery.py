@@ -53,18 +53,16 @@ def stored_rows(engine: Engine) -> Iterator[tuple[int, SlotRow]]:
 
 
 def stored_slots(engine: Engine) -> Iterator[tuple[int, SlotRow, int]]:
-    """Yield each slot's number, metadata and last log sequence number, highest slot first.
-
-    The logs of all slots share one table, and a slot's last entry is found by a backward seek. If
-    the slot's log is empty, the seek steps over all deleted entries until it finds a live entry of
-    a lower slot. That also proves the logs of all slots in between empty, so in descending order
-    those slots need no seek of their own.
-    """
+    """Yield each slot's number, metadata and last log sequence number, highest slot first."""
     log = engine.cursor(Table.LOG)  # shared by all slots: making one takes longer than using it
     newest: bytes | None = None
     for number, row in stored_rows(engine):
         prefix = keyspace.log_prefix(number, row.generation)
         end = keyspace.prefix_end(prefix)
+        # The logs of all slots share one table, and a backward seek finds a slot's last entry. If
+        # the slot's log is empty, the seek steps over all deleted entries until it finds a live
+        # entry of a lower slot. The logs of the slots in between are then known to be empty, so in
+        # descending order they need no seek of their own.
         if newest is None or newest >= end:
             found = log.last_below(end)
             newest = found[0] if found is not None else b""

@@ -225,11 +225,18 @@ class Watching:
 
     @property
     def is_behind(self) -> bool:
-        """Whether any watch has unsent events, or slots that are not watched yet; O(watches)."""
+        """Whether any watch has unsent events, or a request to watch slots is still queued.
+
+        Takes time proportional to the number of watches.
+        """
         return bool(self.starting) or any(w.frames for w in self._watchers.values())
 
     def tick(self) -> None:
-        """Send heartbeats, and abort refused connections that have not read their error in time."""
+        """Send each watch its queued frames, or a heartbeat if one is due.
+
+        Also abort the connections of slow clients that were sent a final error and have not read it
+        in time.
+        """
         now_ms = self._now_ms()
         for watcher in self._watchers.values():
             if watcher.frames:

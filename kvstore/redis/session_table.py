@@ -47,9 +47,10 @@ SESSION_COMMANDS: Final[dict[str, SessionCommand]] = {}
 def session_command(
     name: str, arity: int, *, in_multi: str = "later", is_open: bool = False, many: bool = False
 ) -> Callable[[Callable[..., Awaitable[Any]]], Callable[..., Awaitable[Any]]]:
-    """Return a decorator that registers a session command (see `SessionCommand`).
+    """Return a decorator that registers a Redis command that runs outside of any transaction.
 
-    With `many`, the function returns a sequence of replies instead of a single reply.
+    With `many`, the decorated function returns a sequence of replies instead of a single reply. The
+    other arguments are described in `SessionCommand`.
     """
 
     def register(run: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:

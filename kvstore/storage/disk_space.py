@@ -93,15 +93,19 @@ class DiskSpace:
 
     @property
     def spare_bytes(self) -> int:
-        """Bytes that new data may still use: the free space minus half of `reserve_bytes`.
+        """Bytes that new data may still use, if it may also use half of the reserved space.
 
-        `reserve_bytes` is the space to keep free. Its other half is for deletes and compactions.
+        The reserved space (`reserve_bytes`) is normally kept free. Its other half always stays
+        available for deletes and compactions.
         """
         return 0 if self.spent else self.free_bytes - self.reserve_bytes // 2
 
     @property
     def room_bytes(self) -> int:
-        """Bytes that can be written before the disk counts as full (under `reserve_bytes` free)."""
+        """Bytes that can be written before the disk counts as full.
+
+        The disk counts as full when less than `reserve_bytes` is free.
+        """
         return max(0, self.free_bytes - self.reserve_bytes)
 
     def describe(self) -> str:

@@ -63,6 +63,9 @@ def has_store(path: Path) -> bool:
 
 
 def further_stores(data_dir: Path) -> dict[int, Path]:
-    """Return the directories of processes 1, 2 and so on that have a store, by their numbers."""
+    """Return the data directories of this machine's additional node processes, by number.
+
+    Process 0, and directories in which no store was created, are left out.
+    """
     folders = (file.parents[1] for file in data_dir.glob(f"[1-9]*/{_STORE}"))
     return dict(sorted((int(path.name), path) for path in folders if path.name.isdecimal()))

@@ -138,7 +138,8 @@ def check_none_dropped(data_dir: Path, count: int) -> None:
 def has_joined(data_dir: Path) -> bool:
     """Return whether the data directory shows that this machine has joined a cluster.
 
-    All processes of the previous start must have joined, and process 0 must still be a member.
+    A machine may run several node processes. Each process that was configured when the machine last
+    ran must have joined, and the first (number 0) must still be a cluster member.
     """
     record = read_record(data_dir)
     paths = [process_dir(data_dir, number) for number in range(record.count if record else 1)]
@@ -173,13 +174,14 @@ def process_name(name: str, number: int) -> str:
 def process_settings(
     machine: NodeSettings, number: int, count: int, first: Membership | None
 ) -> NodeSettings:
-    """Return the settings of one process.
+    """Derive the settings of one of a machine's node processes.
 
     Args:
-        machine: The settings as they were given.
+        machine: The settings that the user gave for the whole machine.
         number: The index of the process, from 0.
         count: The total number of processes.
-        first: The membership that process 0 has reported; None if it has not reported yet.
+        first: What process 0 has reported about its cluster membership, such as its zone and
+            weight, which the other processes copy. None if it has not reported yet.
     """
     key_log_bytes = machine.key_log_bytes
     if key_log_bytes is None:

@@ -97,10 +97,10 @@ class SlotOrder:
                 self._waiting_bytes += len(packed)
 
     def write(self, least_bytes: int = 1) -> None:
-        """Flush the buffered rows to the file, if there are at least ``least_bytes`` of them.
+        """Flush the buffered rows to the temporary file, if they total at least ``least_bytes``.
 
         Raises:
-            OSError: The disk is full. The rows stay in the buffer, so `parts` still returns all.
+            OSError: The disk is full. No rows are lost: they stay in the buffer.
         """
         if self._waiting_bytes < least_bytes:
             return
@@ -138,14 +138,15 @@ class SlotOrder:
             yield Part(rows, returned / total, self._first_slot(number + 1))
 
     def _first_slot(self, number: int) -> int:
-        """Return the slot at which range ``number`` begins, of `RANGES` consecutive slot ranges.
+        """Return the first slot of range ``number``, with the slots split into `RANGES` ranges.
 
-        With fewer slots than ranges, some ranges are empty and begin where the next one does.
+        If there are fewer slots than ranges, an empty range has the same first slot as the next
+        range.
         """
         return ceil(number * self._slot_count / RANGES)
 
     def _packed(self, number: int) -> Iterator[bytes]:
-        """Yield the serialized rows of one range: first from the file, then from the buffer."""
+        """Yield the serialized rows of slot range ``number``, from disk and then from memory."""
         for at in range(number, len(self._ends) - 1, RANGES):
             begin, end = self._ends[at : at + 2]
             self._file.seek(begin)

@@ -126,10 +126,10 @@ class ValueWriter(io.BufferedIOBase):
         return True
 
     def seekable(self) -> bool:
-        """Return whether nothing was written yet, although `seek` never works.
+        """Return True while the file is empty, although `seek` is never supported.
 
-        `io.TextIOWrapper` asks this once, and writes the byte order mark of UTF-16 and UTF-32 only
-        to files that are seekable and empty.
+        This is a workaround for `io.TextIOWrapper`, which writes the byte order mark of UTF-16 and
+        UTF-32 only if the file is seekable and empty when it is wrapped.
         """
         return self._writing.size == 0
 
@@ -228,7 +228,7 @@ ValueFile = ValueReader | ValueWriter
 def open_value(
     driver: Driver, key: Key, mode: str, timeout: float | None, options: Mapping[str, Any]
 ) -> ValueFile:
-    """Open a key as a file; see `Client.open`."""
+    """Open a key's value as a binary file, for reading or writing. Implements `Client.open`."""
     deadline = driver.deadline(timeout)
     timeout_s = deadline - driver.core.now()
     found = driver.run(opened(driver.core, key, mode, deadline, options))
@@ -249,7 +249,10 @@ def put_stream(
     timeout: float | None,
     **options: Any,
 ) -> str:
-    """Store the content of a file or an iterator; see `Client.put`."""
+    """Store the content of a file or an iterator as a key's value, and return its version.
+
+    Implements `Client.put` for such values.
+    """
     stream = stream_of(value)
     if not isinstance(stream, Iterator):
         raise BadRequest("an asynchronous iterator is for the client of connect_async")

@@ -128,7 +128,10 @@ class Attempts:
             yield from self._core.execute_one(Atomic([turn]), turn.key, until)
 
     def close(self) -> None:
-        """End the last attempt, and leave the client's transaction queue. This is idempotent."""
+        """End the transaction's last attempt. Calling this again does nothing.
+
+        Other transactions of this client that wait for this transaction can then continue.
+        """
         if self._place.attempt is not None:
             self._place.attempt.end()
         self._line.leave(self._place)
@@ -171,9 +174,10 @@ class Attempts:
             yield from self._acquire_turn(last, self._deadline)
 
     def _wait_in_line(self, attempt: Attempt) -> Flow[bool]:
-        """Wait for this client's earlier transactions that read a key which `attempt` writes.
+        """Delay a commit that would make earlier transactions of this client conflict.
 
-        Return whether a transaction that was waited for has written a key that `attempt` read.
+        Wait for the earlier transactions that have read a key which `attempt` writes. Return True
+        if any of them has changed a key that `attempt` read, so that `attempt` is outdated.
         """
         if self._is_nested:
             return False

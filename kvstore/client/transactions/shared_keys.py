@@ -45,7 +45,7 @@ class SharedKeys:
         return None
 
     def note_commit(self, keys: list[bytes]) -> None:
-        """Count a commit of a transaction that has read and written these keys."""
+        """Add one to the commit count of each key that a transaction has both read and written."""
         if len(self._commits) >= _KEYS_MAX:
             self._commits = {}
         for key in keys:

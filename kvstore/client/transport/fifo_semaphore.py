@@ -34,7 +34,8 @@ class FifoSemaphore:
     def acquire(self, ticket: object, seconds: float) -> bool:
         """Wait up to `seconds` for a permit, and return whether it was granted.
 
-        The ticket must be released in every case, also after False or an exception.
+        `ticket` is a unique object that identifies the caller. Always pass it to `release`
+        afterwards, even if this method returns False or raises.
         """
         self._queue.append(ticket)
         if len(self._queue) <= self._count:

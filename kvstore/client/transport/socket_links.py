@@ -133,7 +133,11 @@ class SocketLinks:
         self._closed = False
 
     def listen(self, step: Listen) -> list[Arrival]:
-        """See `kvstore.client.exchange.Links`."""
+        """Close the connections and send the frames listed in ``step``, then wait for frames.
+
+        Return the received frames and the connection failures. The list is empty if the deadline in
+        ``step`` passes, or after `close`.
+        """
         with self._lock:
             if self._closed:
                 return []
@@ -156,7 +160,7 @@ class SocketLinks:
                     self._release()
 
     def close(self) -> None:
-        """See `kvstore.client.exchange.Links`."""
+        """Close all connections and interrupt a pending `listen`. Any thread may call this."""
         if self._process != os.getpid():  # forked child: do not wake the parent's thread
             self._release()
             return

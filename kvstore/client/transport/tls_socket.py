@@ -23,15 +23,15 @@ class TlsSocket(ssl.SSLSocket):
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         """Receive up to ``buflen`` bytes.
 
-        TLS sockets cannot peek, so ``MSG_PEEK`` is ignored and the bytes are consumed. That is
-        harmless: the client only peeks at idle connections, and closes any that has data to read.
-
-        A TLS record of the maximum size is usually followed by more. After such a record, a
-        non-blocking socket also reads the further records that have already arrived.
+        ``MSG_PEEK`` is ignored and the bytes are consumed, because TLS sockets cannot peek.
         """
         received: list[bytes] = []
         try:
+            # Ignoring MSG_PEEK is harmless: the client only peeks at idle connections, and closes
+            # any that has data to read.
             received.append(super().recv(min(buflen, RECORD_BYTES), flags & ~socket.MSG_PEEK))
+            # A TLS record of the maximum size is usually followed by more, so a non-blocking socket
+            # also reads the further records that have already arrived.
             while len(received[-1]) == RECORD_BYTES and self.gettimeout() == 0:
                 if RECORD_BYTES * (len(received) + 1) > buflen:
                     break

@@ -141,7 +141,11 @@ class AsyncRegistry:
             return await self._add_revision(name, done, keep)
 
     async def _add_revision(self, name: str, revision: Revision, keep: int | None) -> Revision:
-        """Turn a complete upload into a revision, and remove the revisions beyond ``keep``."""
+        """Publish a complete upload as a new revision, and return that revision.
+
+        If ``keep`` is given, remove the revisions that are older than the newest ``keep``, except
+        those that are still needed, for example by inference replicas.
+        """
         spared = set() if keep is None else await self._needed_by_service(name)
         return await self._records.change(name, lambda index: index.publish(revision, keep, spared))
 
@@ -159,14 +163,16 @@ class AsyncRegistry:
     async def _served(self, name: str) -> set[int]:
         """Return the numbers of the model's revisions that inference replicas are serving.
 
-        If the client's access token may not read the replicas' status records, the result is an
-        estimate. It is empty if the current revision is known to have run on a replica. Otherwise
-        it contains the revisions whose deletion was deferred and, if the current revision has
-        failed to start, the revision that replicas fall back to.
+        The result is only an estimate if the client's access token may not read the replicas'
+        status.
         """
         trials = AsyncTrials(self._client, name)
         if (served := await trials.served()) is not None:
             return served
+        # The status records cannot be read, so estimate. If the current revision has run on a
+        # replica, assume that no other revision is served. Otherwise assume that replicas serve the
+        # revisions whose deletion was deferred and, if the current revision has failed to start,
+        # the fallback revision.
         index = await self._records.index(name)
         last_good = await self._last_good(name, index)
         if index.current in last_good:
@@ -181,7 +187,10 @@ class AsyncRegistry:
         return set() if number is None else {number}
 
     async def _delete_deferred(self, name: str) -> None:
-        """Carry out the deletions that were deferred, for revisions that no replica serves now."""
+        """Delete the revisions whose deletion was deferred because replicas were serving them.
+
+        Revisions that an inference replica still serves are kept.
+        """
         if (await self._records.index(name)).deferred:
             served = await self._served(name)
             await self._records.change(name, lambda index: index.delete_deferred(served))
@@ -285,7 +294,7 @@ class AsyncRegistry:
                 await self._client.delete(canary_key(name))
 
     async def refusals(self, name: Name) -> dict[int, str]:
-        """Return the revisions that the replicas of a service have refused, with the reasons."""
+        """Map each revision that inference replicas have refused to run to the reason."""
         return await self._refusals(*await self._read(name))
 
     async def _refusals(self, name: str, index: Index) -> dict[int, str]:
@@ -482,10 +491,10 @@ class AsyncRegistry:
         return text, await self._records.index(text)
 
     async def _stored_name(self, name: Name) -> str:
-        """Return the name under which a model is stored, allowing for data of older releases.
+        """Return the string under which the model ``name`` is stored.
 
-        Older releases converted some non-string names to a different string (`former_text`). The
-        old string is used if it has revisions and the new string has none.
+        For some names that are not strings, older releases used another string: ``"b'report'"`` for
+        ``b"report"``. That old string is returned if revisions are stored only under it.
         """
         text = name_text(name)
         former = former_text(name)
@@ -497,7 +506,7 @@ class AsyncRegistry:
         return text
 
     async def _all_names(self) -> list[tuple[str, bool]]:
-        """Return the names of all models, and whether they have revisions."""
+        """Return a pair for each model: its name, and whether it has revisions."""
         found = []
         async for key, index in self._client.scan(f"{INDEXES}{{"):
             name = str(key)[len(INDEXES) + 1 : -1]

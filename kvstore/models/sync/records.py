@@ -68,11 +68,15 @@ class Records:
         self._client = client
 
     def index(self, name: str) -> Index:
-        """Read the index of a model; it is empty if there is no such model."""
+        """Read a model's `Index` (its revisions and aliases); empty if there is no such model."""
         return decode_index(name, self._client.get(index_key(name)))
 
     def change(self, name: str, change: Callable[[Index], T]) -> T:
-        """Apply a function to a model's index atomically, and return the function's result."""
+        """Atomically update a model's `Index` (its revisions and aliases).
+
+        ``change`` modifies the index in place, and is called again after a conflict. The result of
+        its last call is returned.
+        """
         results = []
 
         def changed(stored: object) -> object:
@@ -112,17 +116,18 @@ class Records:
     def store_lists(self, files_id: str, infos: Iterable[FileInfo], layout: Layout) -> None:
         """Store an upload's metadata: its list of files, and the parts (chunks) of each file.
 
-        ``layout`` maps each file to its parts. It replaces the provisional list of parts that
-        `borrow` stored, so parts that the upload did not reuse can be garbage collected again.
+        ``files_id`` identifies the upload, and ``layout`` maps each file to its parts.
         """
+        # This replaces the provisional list of parts that `borrow` stored, so the parts that the
+        # upload did not reuse can be garbage collected again.
         self._client.put(_layout_key(files_id), msgspec.msgpack.encode(layout))
         self._client.put(files_key(files_id), encode_list(infos))
 
     def borrow(self, name: str, files_id: str) -> dict[str, Part]:
-        """Return the stored parts (chunks) of other revisions that an upload may reuse, by SHA-256.
+        """Return the parts (chunks) of a model's revisions that a new upload may reuse.
 
-        The parts are first recorded as used by the upload ``files_id``, which protects them from
-        garbage collection.
+        The result maps each part's SHA-256 digest to the part. So that garbage collection does not
+        delete these parts, they are recorded as used by the new upload, whose id is ``files_id``.
         """
         lent: Layout = {}
         for lender in (self.index(name)).lenders():
@@ -149,12 +154,13 @@ class Records:
         )
 
     def remove_garbage(self, name: str, *, always: bool = False) -> None:
-        """Remove files that belong to no revision and that no process reads or writes.
+        """Delete a model's stored files that belong to no revision and that no process is using.
 
         Args:
             name: The name of the model.
-            always: Look for parts to delete even if the index lists no garbage. Older releases
-                leave the parts behind when they remove a revision.
+            always: Scan for unreferenced parts (chunks) of files even if no files are waiting for
+                deletion. This finds the parts that older releases left behind when they removed a
+                revision.
         """
 
         def claim(index: Index) -> list[str]:
@@ -181,7 +187,10 @@ class Records:
             self.change(name, forget)
 
     def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
-        """Return ``ids`` (`Revision.files_id` values) without those of other models."""
+        """Filter upload ids (`Revision.files_id`): drop those of models other than ``name``.
+
+        An id that does not encode its model is kept only if no model uses it.
+        """
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}
         if unknown:
@@ -243,7 +252,7 @@ class Records:
 
 
 def index_key(name: str) -> str:
-    """Return the key of a model's index."""
+    """Return the store key of a model's `Index`, which lists its revisions and aliases."""
     check_name(name)
     return f"{INDEXES}{{{name}}}"
 

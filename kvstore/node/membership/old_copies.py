@@ -179,11 +179,11 @@ class OldCopies:
         raise OldCopy(self.reason)
 
     def check(self, welcome: Welcome) -> bool:
-        """Check against a peer's handshake that this node's data directory is not outdated.
+        """Return False if this node's data directory is an old copy, such as a restored snapshot.
 
-        The handshake (``welcome``) has the latest state of this node that the peer has seen. If the
-        local data is older than that, mark the directory as outdated on disk and return False.
-        Also return False if the directory was marked earlier.
+        ``welcome``, a peer's handshake reply, says how far this node had progressed when the peer
+        last saw it. If the local data is older, the directory is marked on disk as an old copy, and
+        later calls return False too.
         """
         if self.reason or welcome.remembered is None:
             return not self.reason
@@ -200,9 +200,11 @@ class OldCopies:
         return False
 
     def tick(self) -> None:
-        """Advance the stored progress counter by which peers recognise outdated data.
+        """Increment and store this node's progress counter, if an increment is due.
 
-        The counter advances often while the node writes, and rarely while it is idle.
+        Peers remember the counter. If this node later restarts with a lower value, its data
+        directory is an old copy. The counter advances often during writes, and rarely while the
+        node is idle.
         """
         now_ms = self._now_ms()
         if self.present is None:
@@ -221,7 +223,10 @@ class OldCopies:
             self._store(keyspace.STARTS, self._starts, lambda: self._mark_is_durable(newest))
 
     def store_remembered(self) -> None:
-        """Write each peer's latest known process start (`Start`) to disk, if any has changed."""
+        """Write to disk the latest `Start` (run of a node's process) known for each peer.
+
+        Does nothing if no entry has changed since the last write.
+        """
         if not self._is_stored:
             self._is_stored = True
             self._stored_ms = self._now_ms()
@@ -249,14 +254,14 @@ class OldCopies:
         ]
 
     def remembered(self, node: NodeId) -> Start | None:
-        """Return a peer's latest known process start, with its progress counter, or None."""
+        """Return the latest known run of a peer's process (`Start`), or None if none is known."""
         return self._remembered.get(node)
 
     def remember(self, node: NodeId, start: Start | None) -> None:
-        """Record a peer's latest process start, to detect later if its data is outdated.
+        """Record a run of a peer's process, to detect if the peer later restarts with older data.
 
-        ``start`` is ignored unless it has a higher start number than the one already recorded, or
-        the same number and a higher progress counter.
+        ``start`` has the run's number, and a counter that grows during the run. It is ignored
+        unless it is later than the recorded `Start`, compared by number and then by counter.
         """
         known = self._remembered.get(node)
         if start is None or (known and (start.number, start.marks) <= (known.number, known.marks)):
@@ -278,7 +283,10 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Forget the nodes that have left the topology, except those that were declared lost."""
+        """Drop the recorded process starts of the nodes that are not in ``members``.
+
+        Entries of nodes that an operator has declared permanently lost are kept.
+        """
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone
         kept = {

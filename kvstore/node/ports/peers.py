@@ -163,9 +163,9 @@ class PeerLink:
         return True
 
     def send_halves(self, messages: list[SlotMessage]) -> None:
-        """Split messages that exceed one frame, and send each half.
+        """Send a list of messages that is too large for one frame, by splitting it in two.
 
-        A single message that exceeds the limit is logged and dropped.
+        A single message that is too large for a frame is logged and dropped.
         """
         if len(messages) == 1:
             log.error("slot message over the frame limit", peer=self.name, kind=type(messages[0]))
@@ -200,7 +200,11 @@ class PeerLink:
             retries += 1
 
     def _note_end(self, *, is_stall: bool) -> None:
-        """Record how a connection ended, and use small TCP segments after repeated stalls."""
+        """Record whether a connection ended because it stalled: timed out soon after opening.
+
+        After `STALLS_MAX` stalls in a row, new connections to this peer use small TCP segments,
+        because the network may be dropping large packets.
+        """
         if self.role != "node":
             return
         self._stalls = self._stalls + 1 if is_stall else 0
@@ -449,7 +453,10 @@ class Peers:
         return link is not None and link.send(frame)
 
     def send_bytes(self, node: NodeId, data: bytes) -> bool:
-        """Send encoded slot messages; False if the link is down or the peer is behind."""
+        """Send encoded replication messages to a peer.
+
+        Drop them and return False if the link is down, or if its send buffer is over the limit.
+        """
         link = self._data.get(node)
         if link is None or not link.is_writable:
             return False
@@ -457,7 +464,11 @@ class Peers:
         return True
 
     def answer_over(self, connection: Connection) -> None:
-        """Send replies to a peer over the connection that it opened, unless that is congested."""
+        """Use a connection that a peer has opened for all further replies to that peer.
+
+        While its send buffer is over the limit, replies use this node's outgoing connection
+        instead.
+        """
         node = connection.node
 
         def on_behind(is_behind: bool) -> None:
@@ -470,9 +481,9 @@ class Peers:
         self._incoming[node] = connection
 
     def answer(self, node: NodeId, data: bytes) -> bool:
-        """Send an encoded reply over the peer's incoming connection, or else the outgoing link.
+        """Send an encoded reply to a peer, and return False if the reply was dropped.
 
-        Return False if the reply was dropped.
+        Use the connection that the peer opened if possible, and otherwise the one this node opened.
         """
         connection = self._incoming.get(node)
         if connection is None or not connection.is_open:
@@ -521,7 +532,7 @@ class Peers:
         return link.is_writable and link.send(request)
 
     def caught_up(self, link: PeerLink) -> None:
-        """Report that a peer that had fallen behind has caught up."""
+        """Report that a slow peer has read most of its backlog, so sending can resume."""
         log.info("peer reads again", peer=link.name)
         self._on_caught_up(link.node)
 

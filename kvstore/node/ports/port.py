@@ -121,7 +121,7 @@ class Port:
         self.traffic = Traffic()
 
     def hand_over(self, host: Host) -> None:
-        """Switch all connections, including the open ones, to a new `Host`."""
+        """Make ``host`` the handler of all connections, including those that are already open."""
         self._host = host
         for connection in self._connections:
             if connection.is_open and isinstance(connection.peer, Hello):
@@ -185,7 +185,7 @@ class Port:
         self._idle.start()
 
     async def adopt(self, sock: socket.socket) -> None:
-        """Serve a connection that was accepted elsewhere."""
+        """Serve an already connected socket as if this port had accepted it."""
         await self._loop.connect_accepted_socket(self._new_connection, sock)
 
     def _new_connection(self) -> Connection:
@@ -356,7 +356,10 @@ class Port:
 
 
 async def _listen(server: asyncio.Server) -> None:
-    """Start a server; raises an OSError also under uvloop, which only logs that it failed."""
+    """Start accepting connections, and raise `OSError` if listening fails.
+
+    uvloop would only log that failure, so this calls ``listen`` on the sockets itself.
+    """
     for bound in server.sockets:
         with bound.dup() as same:  # the event loop's own object has no `listen`
             same.listen(BACKLOG)

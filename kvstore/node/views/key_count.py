@@ -108,10 +108,11 @@ class KeyCount:
         return bool(self._queue) or self._pass_written_total != self._store.written_total
 
     def tick(self, *, is_idle: bool) -> None:
-        """Continue counting keys, as far as the CPU budget allows.
+        """Continue counting the keys of the slots that have changed, within a CPU time budget.
 
         Args:
-            is_idle: Whether no client uses the node. It may still store copies for other nodes.
+            is_idle: Whether no client is using this node. Counting is faster then, unless the node
+                is storing writes that other nodes replicate to it.
         """
         now_ms = self._now_ms()
         elapsed_ms = now_ms - self._ticked_ms
@@ -162,7 +163,7 @@ class KeyCount:
         return max(round(keys + added), 0), is_within_a_percent
 
     def _changes(self) -> dict[int, int]:
-        """Return the number of operations since the last count, for each slot that has changed."""
+        """Map each changed slot to the number of operations since its keys were last counted."""
         return {
             number: max(slot.sequence - sequence, 1)
             for number, (prefix, sequence, keys) in enumerate(self._counts)

@@ -128,11 +128,11 @@ class Cache:
             self._client.delete(key, timeout=self._timeout)
 
     def _wait(self, call: Call, caller: Caller, hold: Hold) -> Any:
-        """Poll the cache until a call's result is stored, and return the result.
+        """Poll the cache for the result of a call to a cached function.
 
-        Returns `_NO_RESULT` if this caller must run the function itself. If the stored result is
-        for the same arguments passed in another way (by position or by name), returns a `Call` with
-        the fallback key to look up instead.
+        Returns:
+            The cached result; or `_NO_RESULT` if this caller must run the function itself; or a
+            `Call` with another cache key, which the caller must look up instead.
         """
         begun = boot_time()
         while True:
@@ -141,6 +141,8 @@ class Cache:
             stored = _value(entry)
             if entry is not None and "result" in stored:
                 if call.spelling not in ("", stored.get("spelling", call.spelling)):
+                    # The stored result is for the same arguments passed in another way (by position
+                    # or by name), so this call uses a fallback key.
                     return call.fallback(entry.version)
                 with suppress(WrongType):  # of another release of the program: it is replaced
                     return self._results.load(stored, call.key)
@@ -174,13 +176,20 @@ class Cache:
             return None
 
     def _hand_over(self, hold: Hold, attempt: str) -> None:
-        """Release the claim on the cache key, so that a waiting caller runs the function."""
+        """Give up computing a result, so that a waiting caller runs the cached function instead.
+
+        This releases ``hold``, the lease on the cache key that makes the other callers wait.
+        """
         with suppress(KVError):  # it expires
             if version := hold.end():
                 self._replace(hold.key, version, {"follows": attempt}, self._hold_s)
 
     def _store(self, call: Call, hold: Hold, attempt: str, result: Any) -> None:
-        """Store a result, unless the key was invalidated or filled while the function ran."""
+        """Write the result of a cached function to the cache.
+
+        Nothing is written if, while the function ran, the cache key was invalidated or another
+        caller stored a result.
+        """
         try:
             stored = self._results.dump(result, call.key)
             if call.spelling:

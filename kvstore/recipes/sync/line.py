@@ -109,15 +109,17 @@ class Line(Generic[T]):
         timeout: float | None,
         first_attempt: Callable[[str], T | None] | None = None,
     ) -> T | None:
-        """Acquire the resource, waiting in line if it is busy or others wait; None on timeout.
+        """Acquire the resource (such as a lock) and return it; return None on timeout.
 
-        A process that was frozen may have lost the resource by the time it learns that it acquired
-        it. Then it tries again.
+        The caller queues if the resource is busy or others are waiting. If the resource has already
+        expired when it is obtained, for example because this process was frozen, acquiring starts
+        over.
 
         Args:
             timeout: Seconds to wait; None for ever.
-            first_attempt: Makes the first attempt in fewer round trips. It is called with the key
-                prefix of the waiters, and acquires the resource only if no key has that prefix.
+            first_attempt: An optional fast path that saves round trips. It is called with the
+                prefix of the waiters' keys, and must acquire the resource only if nobody waits,
+                that is, if no key has that prefix.
         """
         end = end_of(timeout)
         while True:
@@ -150,20 +152,22 @@ class Line(Generic[T]):
         return taken
 
     def _wait_for_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
-        """Wait in line until this caller acquires the resource; return None on timeout.
+        """Wait in the queue for a resource, and return it once acquired; None at the time ``end``.
 
-        The caller sleeps while at least `WATCHERS` waiters are ahead and the line moves. Otherwise
-        it watches the resource (`_watch_and_acquire`).
+        ``place`` is this caller's key in the queue. The keys of waiters that are presumed dead are
+        added to ``leaving``.
 
         Raises:
             Overloaded: the node is overloaded, for example by too many watches. Raised only on the
-                first try or at the timeout; in between, the caller keeps its place and retries.
+                first try or at the timeout; in between, the caller stays in the queue and retries.
         """
         stuck: list[Key] = []
         is_new = True
         while True:
             try:
                 before = self._waiters_ahead(place)
+                # Only the first `WATCHERS` waiters watch the resource. The others sleep, unless the
+                # queue has stopped moving.
                 if len(before) >= WATCHERS and before[:1] != stuck and left_until(end):
                     near = before
                     if len(before) >= LISTED_MAX:  # the list may end far ahead of this caller
@@ -186,13 +190,16 @@ class Line(Generic[T]):
     ) -> T | None:
         """Watch the resource (such as a lock), and try to acquire it when it becomes free.
 
-        The waiters ahead in the line (``before``) get a grace period to acquire it first. If this
-        caller still gets the resource, those waiters are presumed dead, and their keys are added to
-        ``leaving`` for deletion.
+        Args:
+            place: This caller's key in the queue of waiters.
+            before: The keys of the waiters ahead, which get a grace period to acquire it first.
+            leaving: The keys to delete later. If this caller acquires the resource, the waiters
+                still ahead are presumed dead and are added to this list.
+            end: The deadline.
 
         Returns:
-            The resource. None at the deadline ``end``, or if an attempt fails while at least
-            `WATCHERS` waiters are ahead, so that this caller need not keep watching.
+            The resource, or None at the deadline. Also None after a failed attempt with at least
+            `WATCHERS` waiters ahead: a caller that far back need not keep watching.
         """
         free: set[Key] = set()
         has_tried = False  # something may have become free before the watch began
@@ -237,13 +244,14 @@ class Line(Generic[T]):
             return changes.poll(min(SLEEP_S_MAX, timeout)) is not None
 
     def _enter(self) -> str:
-        """Join the end of the waiting line, and return the key that marks this caller's position.
+        """Join the end of the queue of waiters, and return the key that marks this caller's place.
 
-        The position is the sequence number that the store assigns to a write. These numbers only
-        grow, so the line needs no permanent counter key. If the caller has no permission to write
-        the line's keys, return "": the caller then acts as if nobody were ahead of it.
+        Return "" if the caller has no permission to write the queue's keys. Such a caller acts as
+        if it were first in the queue.
         """
         try:
+            # The position is the sequence number that the store assigns to this write. These
+            # numbers only grow, so the queue needs no permanent counter key.
             version = self._client.put(f"{self._prefix}last", True, ttl=1)
             place = self._place(sequence_of(version))
             self._client.put(place, this_process(), ttl=_PLACE_TTL_S)
@@ -255,14 +263,16 @@ class Line(Generic[T]):
         return f"{self._prefix}place:{number:0{_DIGITS}}"
 
     def _waiters_ahead(self, place: str, after: str = "", limit: int = LISTED_MAX) -> list[Key]:
-        """List the keys of up to `limit` waiters between `after` (or the front) and `place`."""
+        """List the keys of up to `limit` waiters that are ahead of the key `place` in the queue.
+
+        The list starts after the key `after`, or by default at the front of the queue.
+        """
         return [other for other in self._places(after, limit) if other < place]
 
     def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of the waiters directly ahead of the waiter whose key is `place`.
+        """Return the keys of at least `WATCHERS` waiters shortly ahead of `place` in the queue.
 
-        Search further and further back until at least `WATCHERS` are found. Return an empty list if
-        the search ends with fewer.
+        `place` is the key of a waiter. Return an empty list if the search finds fewer waiters.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX

@@ -61,7 +61,7 @@ class Database:
         await asyncio.gather(*(one.close() for one in self._partitions.values()))
 
     def partition(self, names: Sequence[bytes]) -> Partition:
-        """Return the partition of these keys.
+        """Return the partition (shard of this Redis database) that holds the keys ``names``.
 
         Raises:
             RedisError: the keys belong to different partitions (CROSSSLOT).
@@ -92,7 +92,10 @@ class Database:
         return sum([partition.waiting for partition in self._partitions.values()])
 
     async def all_names(self, prefix: bytes = b"") -> AsyncIterator[list[bytes]]:
-        """Yield all keys with a prefix, page by page. They are sorted if stored in one slot."""
+        """Yield all keys with a prefix, page by page.
+
+        The keys are sorted only if the database is stored in one slot, not spread over the cluster.
+        """
         cursor = b""
         while True:
             names, cursor = await self.page(cursor, PAGE_KEYS, prefix)

@@ -83,10 +83,10 @@ class Unit:
         """The reply once the wait has ended, unless the current group still finds an item."""
 
     def end_wait(self, answer: Any) -> None:
-        """End the wait of a blocked command, for example on a timeout, with the reply `answer`.
+        """Unblock a command such as BRPOP with the reply `answer`, for example on a timeout.
 
-        If the command is executing at this moment, `answer` is used only if that execution finds no
-        item either.
+        If the command is trying to pop an item right now, that attempt finishes first, and `answer`
+        is sent only if the attempt finds no item.
         """
         self.timeout_answer = answer
         if self.is_parked:

@@ -28,14 +28,15 @@ CREATED_KEYS_MAX: Final = 256
 
 
 async def watch(store: Store, tag: bytes, names: Sequence[bytes]) -> list[Watched] | None:
-    """Return the versions that WATCH saves for keys, or None if a concurrent write interfered.
+    """Return the current version of each key, for the Redis command WATCH.
 
-    An absent key has no version, so a marker (absence record) is stored and watched in its place.
+    An absent key has no version, so a marker record is stored for it, and the marker's version is
+    used. Return None if a concurrent write prevented storing the markers.
 
     Args:
         store: The cluster.
-        tag: The key prefix of the partition's records.
-        names: The keys.
+        tag: The prefix that is added to these Redis keys in the store.
+        names: The Redis keys.
     """
     records = await store.read([tag + HEAD + name for name in names])
     absent = {name for name, head in zip(names, records, strict=True) if head is None}
@@ -74,16 +75,18 @@ async def read(store: Store, tag: bytes, names: Iterable[bytes]) -> dict[bytes, 
 
 
 def writes_of(tx: Transaction, versions: Mapping[bytes, bytes], tag: bytes) -> list[Delete | Check]:
-    """Return the extra operations that a transaction's commit needs for WATCH on absent keys.
+    """Return the operations to add to a commit so that WATCH works on absent keys.
 
-    An absent key has no version, so WATCH stores a marker (absence record) and watches that
-    instead. The operations delete the marker of each key that `tx` creates, so that clients
-    watching the key notice. They also check that the markers watched by `tx` are unchanged.
+    An absent key has no version, so WATCH stores a marker (absence record) for it and watches the
+    marker. There are two kinds of operations:
+
+    - A `Delete` of the marker of each key that `tx` creates, so that its watchers see a change.
+    - A `Check` that each marker that `tx` itself watches is unchanged.
 
     Args:
         tx: The transaction.
         versions: The read set, with the version of each key.
-        tag: The prefix of all stored keys of the Redis partition in which `tx` runs.
+        tag: The prefix that is added to the transaction's Redis keys in the store.
     """
     created = [
         name for name, head in tx.heads.items() if head is not None and not versions.get(name)

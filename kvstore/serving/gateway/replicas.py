@@ -73,7 +73,11 @@ class KnownReplica:
         self._failures += 1
 
     def note_interruption(self) -> None:
-        """Count a stream that broke, where either the replica or the request may be the cause."""
+        """Count a response stream of this replica that broke off.
+
+        The request itself may be the cause, so only repeated interruptions take the replica out of
+        rotation.
+        """
         self._interruptions += 1
         if self._interruptions >= _INTERRUPTIONS_MAX:
             self.note_failure()
@@ -159,10 +163,11 @@ class Replicas:
         return sorted(name for name in self._names.get(model, ()) if self.model_of(name) == model)
 
     def model_of(self, name: str) -> str:
-        """Resolve the model name in a request, which may be a LoRA adapter's, to a model.
+        """Return the model that should handle a request which asks for the model ``name``.
 
-        If the engines of exactly one model list the name, that model is returned. Otherwise, or if
-        a model has this name itself, the name is returned unchanged.
+        ``name`` may be an additional name that a model's inference engines accept, such as a LoRA
+        adapter's. It is returned unchanged if it is itself a served model, or if it belongs to no
+        model or to several.
         """
         owners = self._owners.get(name, [])
         if len(owners) > 1:
@@ -225,7 +230,7 @@ class Replicas:
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
-    """Return the number of open requests at the replica that a key hashes to."""
+    """Return the number of open requests at the replica that consistent hashing picks for `key`."""
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())
     if len(loads) <= 1:  # no need to hash
@@ -234,6 +239,9 @@ def _calls(replicas: list[KnownReplica], key: str) -> int:
 
 
 def _fraction(conversation: str) -> float:
-    """Hash a conversation to a number from 0 to 1, which is compared with the canary's share."""
+    """Hash a conversation's id to a number from 0 to 1.
+
+    The number decides whether the conversation is in the share of traffic for the canary revision.
+    """
     digest = blake2b(conversation.encode("utf-8", "surrogatepass"), digest_size=8, person=b"canary")
     return int.from_bytes(digest.digest(), "big") / 2**64

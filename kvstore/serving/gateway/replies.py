@@ -235,7 +235,7 @@ class Attempt:
         return self._is_silent_since(self.replica.seen_at)
 
     def is_engine_quiet(self) -> bool:
-        """Return whether the engine has been silent for long enough to need `check_engine`."""
+        """Return whether the inference engine has been silent so long that it should be probed."""
         return self._is_silent_since(self._engine_checked_at)
 
     def _is_silent_since(self, checked_at: float) -> bool:
@@ -243,9 +243,10 @@ class Attempt:
         return not self._is_sending and time.monotonic() - heard_at >= self._limits.health_check
 
     async def check_health(self) -> None:
-        """Check that the replica's machine responds.
+        """Probe the replica with an HTTP request, to check that its machine still responds.
 
-        A refused connection passes: a replica that is shutting down finishes its open requests.
+        A refused connection counts as a response, because a replica that is shutting down closes
+        its port but still finishes its open requests.
 
         Raises:
             ReplicaFailed: the machine does not respond.
@@ -264,9 +265,10 @@ class Attempt:
             raise ReplicaFailed("it gives no sign of life", Failure.UNAVAILABLE)
 
     async def check_engine(self) -> None:
-        """Check that the engine still accepts connections.
+        """Check that the inference engine behind the replica still accepts connections.
 
-        After SIGTERM, llama.cpp closes its port and stops computing, but keeps its streams open.
+        An open response stream does not prove that the engine works: after SIGTERM, llama.cpp
+        closes its port and stops computing, but keeps its streams open.
 
         Raises:
             ReplicaFailed: the replica cannot reach its engine.
