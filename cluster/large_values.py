@@ -146,11 +146,11 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def content_id(self) -> bytes:
-        """A unique id of this large value's content, which changes with each append.
+        """An id of this large value's content, which changes with each append.
 
-        It is the id of the upload that created the value, plus the value's size if it was appended
-        to. An id can repeat after a forced recovery that lost writes (rule 19): a later append may
-        reach the same size as an append that was lost.
+        It is the id of the upload that created the value, plus the current size after any append.
+        It is unique, with one exception: if an operator forces a recovery that loses an append
+        (rule 19), a later append can produce the same size, and so the same id.
         """
         return self.upload if self.appended is None else b"%b-%x" % (self.upload, self.size)
 
@@ -198,11 +198,10 @@ def is_hidden(key: bytes) -> bool:
 def upload_id(key: bytes, slot: int, slot_count: int, unique: bytes) -> bytes:
     """Build the id for an upload of a large value to `key`.
 
-    The id begins with a hash tag, so that the record that tracks the upload is stored in the same
-    slot as `key`. It ends with a hash of `key`, so that no client can use the id for another key
-    (`kvstore.security.access`). ``unique`` must contain only letters, digits and dashes, and must
-    be different for every upload.
+    ``unique`` must contain only letters, digits and dashes, and must differ for every upload.
     """
+    # The hash tag puts the upload's record into the same slot as `key`. The hash of `key` at the
+    # end stops a client from using the id for another key (`kvstore.security.access`).
     return b"{%b}%b-%b" % (_tag_of(slot, slot_count), unique, _mark_of(key))
 
 

@@ -65,7 +65,10 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     """Number of refutations at ``refuted_ms``. It decays by one every `REFUTATION_MS`."""
 
     def is_flapping(self, now_ms: int) -> bool:
-        """Whether the member was wrongly accused several times: it is slow, or has a bad link."""
+        """Whether the member has recently refuted several reports that it had failed.
+
+        Such a member is alive, but is slow or has a bad network connection.
+        """
         return self._refutations(now_ms) > FLAPPING_REFUTATIONS
 
     def _refutations(self, now_ms: int) -> float:

@@ -80,7 +80,10 @@ class ProbeOrder:
         return chosen
 
     def next_in_rotation(self) -> NodeId | None:
-        """Return the next member in round-robin order; None stands for this node, once a round."""
+        """Return the next member in round-robin order.
+
+        Each round ends with None, which stands for this node itself.
+        """
         self._rotation = (self._rotation + 1) % (len(self._nodes) + 1)
         return self._nodes[self._rotation] if self._rotation < len(self._nodes) else None
 

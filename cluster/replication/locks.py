@@ -150,7 +150,10 @@ class SlotLocks:
         return [waiter.subject for waiter in self.waiters if type(waiter.subject) is Call]
 
     def is_locked(self, key: bytes) -> bool:
-        """Return whether a key has, or may have, a lock of any kind. Any thread may call this."""
+        """Return whether a key has a shared or exclusive lock. Any thread may call this.
+
+        If a damaged record makes it impossible to tell which keys are locked, all count as locked.
+        """
         return key in self.exclusive or key in self.shared or self.damage is not None
 
     def may_change(self, prefix: bytes) -> bool:
@@ -160,7 +163,8 @@ class SlotLocks:
     def obstacle(self, subject: Call | Lock | Coordination, op: Operation) -> Obstacle | None:
         """Return what blocks an operation, or None if it can run now.
 
-        That is either a lock, or a brief pause of the writes to keys that a transaction is reading.
+        An operation can be blocked by a transaction's lock. A write can also be blocked briefly
+        while a transaction reads a consistent snapshot of the same key.
 
         Raises:
             Damage: a damaged record makes it impossible to tell which keys are locked (R32).
@@ -214,10 +218,11 @@ class SlotLocks:
         return None
 
     def _waiter_ahead(self, lock: Lock) -> Obstacle | None:
-        """Return the obstacle of an earlier queued request that shares a key with ``lock`` (R23).
+        """Check whether the lock request ``lock`` must queue behind an earlier request (R23).
 
-        ``lock`` must queue behind such a request, which new transactions could otherwise starve.
-        Return None if there is no such request.
+        It must if a waiting request uses one of its keys; otherwise new transactions could starve
+        that request. Return the common key and the transaction that the earlier request waits for,
+        or None if ``lock`` need not queue.
         """
         keys = dict.fromkeys(write.key for write in lock.writes)
         for waiter in self.waiters:
@@ -236,7 +241,10 @@ class SlotLocks:
         return record is not None and is_expired(record, self._ctx.unix_ms)
 
     def check(self) -> None:
-        """Assert the invariants that hold between any two handlers."""
+        """Assert that the lock table is consistent with the slot's prepared transactions.
+
+        Call this only between the handling of two messages.
+        """
         assert self.slot.role is self.primary
         intents = [held.intent for held in self.intents.values()]
         changed = Counter(key for intent in intents for key, _ in intent.changes)

@@ -71,10 +71,10 @@ class Handovers:
             self._start()
 
     def consider(self, slot: Slot) -> None:
-        """Plan a leadership transfer for a slot that this node leads, if another should lead it.
+        """Plan to transfer the leadership of a slot from this node to its preferred leader.
 
-        Nothing is planned while the slot's membership is changing: this node completes the change
-        first, unless it is about to shut down (R14).
+        Nothing is planned if this node is the preferred leader. Nor is anything planned during a
+        change of the slot's members, unless this node is about to shut down (R14).
         """
         ctx = self._ctx
         if len(slot.config.sets) > 1 and ctx.me not in ctx.retiring:

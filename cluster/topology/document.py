@@ -93,7 +93,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     @property
     def machine(self) -> str:
-        """The machine that the node runs on (`topology.machines`)."""
+        """The machine that the node runs on: the host in its address, in normalised form."""
         return machine_of(self.address)
 
 
@@ -124,7 +124,7 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     @property
     def system_slot(self) -> int:
-        """Number of the slot that holds this document: the one after the data slots (rule 17)."""
+        """Number of the extra slot, after all data slots, that stores the topology (rule 17)."""
         return self.slot_count
 
     def node(self, node_id: NodeId) -> Node | None:

@@ -87,10 +87,11 @@ class Nodes:
     async def take_snapshot(self, say: Callable[[str], None]) -> Snapshot:
         """Ask the nodes to take a consistent snapshot of the cluster, retrying if necessary.
 
-        For a slot without a leader, the snapshot lists no node that holds its data.
+        The snapshot can be incomplete. It lists the nodes from which each slot can be read, and
+        that list is empty for a slot without a leader.
 
         Args:
-            say: Called with the reason as soon as the snapshot is delayed.
+            say: Called with a message for the user when there is a new reason for a delay.
 
         Raises:
             Unavailable: the nodes did not agree on a snapshot in time.
@@ -170,8 +171,8 @@ class Nodes:
         """Yield the content of a large value. Call this from a thread other than ``loop``'s.
 
         Raises:
-            SnapshotLost: the content was deleted, because a node was restarted and did not keep
-                the snapshot.
+            SnapshotLost: the content has been garbage-collected. The backup's snapshot normally
+                prevents that, but a node forgets the snapshot when it restarts.
         """
         content = Content(self._core, key, record)
         at = 0

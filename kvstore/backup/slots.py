@@ -29,7 +29,10 @@ class Piece(Protocol):
 
     @property
     def first_key(self) -> bytes:
-        """A key that is at most this piece's lowest key, and above all keys of earlier pieces."""
+        """The lower bound of the key range of this chunk of records.
+
+        No key in the chunk is below it, and all keys in the slot's earlier chunks are.
+        """
 
     def read(self, folder: BackupFolder) -> list[Row]:
         """Return the keys and records in order.
@@ -49,7 +52,7 @@ class SlotWriter(Protocol):
         """Write the file of the slot; return the names of all files that hold its records."""
 
     def close(self) -> None:
-        """Clean up, whether or not the slot was finished."""
+        """Release the writer's resources, whether or not `finish` was called."""
 
 
 def pieces_of(folder: BackupFolder, file: SlotFile) -> Sequence[Piece]:
@@ -73,10 +76,10 @@ def pieces_in(folder: BackupFolder, name: str) -> Sequence[Piece]:
 
 
 def files_of(folder: BackupFolder, file: SlotFile) -> list[str]:
-    """Return the names of all files that a slot needs.
+    """Return the names of all backup files that hold the data of one slot.
 
     Raises:
-        CorruptValue: its index is damaged or missing.
+        CorruptValue: the index file, which lists the slot's other files, is damaged or missing.
     """
     pieces = read_index(folder, file.name) if is_index(file.name) else []
     return [file.name, *file.values, *(piece.name for piece in pieces)]

@@ -208,10 +208,7 @@ class ClientCore:
         yield from self._fetch_table(deadline)
 
     def _fetch_table(self, deadline: float) -> Flow[list[NotSent]]:
-        """Fetch the routing table, trying one node after another.
-
-        Each node that does not respond raises the number of nodes asked in parallel by one, because
-        a whole zone may be down.
+        """Fetch the routing table, trying the nodes until one of them sends it.
 
         Returns:
             An empty list on success; otherwise the failure of each node that was asked.
@@ -227,6 +224,7 @@ class ClientCore:
             for address, reply in replies.items():
                 if has_time and _is_silence(reply):
                     table.note_failure(address, self.now(), silent=True)
+                    # A whole zone may be down, so ask one more node in parallel from now on.
                     at_once += 1
             for address, reply in replies.items():
                 if isinstance(reply, Routes):
@@ -271,13 +269,13 @@ class ClientCore:
     def execute_one(
         self, op: Operation, key: bytes, deadline: float, own: OwnId | None = None
     ) -> Flow[Outcome]:
-        """Execute one operation with retries, and return its outcome. See `execute`.
+        """Execute one operation with retries, and return its outcome.
 
         Args:
             op: The operation.
             key: The key that determines the slot.
             deadline: When to stop trying.
-            own: As for `execute`.
+            own: The id for deduplicating a write, if the caller supplies one.
         """
         if not self.table.known:
             if self.token_aware and type(op) is Get and not op.turn_ms and not self._has_asked_seed:
@@ -289,10 +287,10 @@ class ClientCore:
         return (yield from self.execute([op], slots, deadline, own=own))[0]
 
     def _ask_seed(self, op: Get, key: bytes, deadline: float) -> Flow[Outcome | None]:
-        """Send the client's first get to a seed node, without a routing table; None on failure.
+        """Send a get to the first seed node, before the client has a routing table.
 
-        Any node can answer a get, and the table is large: over a long distance, fetching it takes
-        longer than the get. The next call fetches the table.
+        Return the result, or None on failure. This speeds up a client's first call: any node can
+        answer a get, and over a long distance the large table takes longer to fetch than the get.
 
         Raises:
             AuthError: the node does not accept the client's credentials.
@@ -320,7 +318,7 @@ class ClientCore:
         return None
 
     def ask_paused_read(self, keys: list[bytes], slot: int, deadline: float) -> Flow[list[Result]]:
-        """Ask a slot's primary for a snapshot of keys, read while their writers are paused.
+        """Ask the primary of `slot` to read `keys` consistently, briefly delaying writes to them.
 
         The request is not retried. Return an empty list if no response came.
         """
@@ -371,7 +369,11 @@ class ClientCore:
         return FirstAttempt(address, request, now + left_ms / 1_000, slot, primary)
 
     def outcome_of(self, attempt: FirstAttempt, reply: Reply) -> Outcome | None:
-        """Return the result in the reply to a fast-path request; None if `go_on` must take over."""
+        """Return an operation's result from the reply to its first attempt.
+
+        Return None if the reply needs more handling, such as a retry. The caller must then pass the
+        reply to `go_on`.
+        """
         address = attempt.address
         if (
             type(reply) is not Response
@@ -539,7 +541,10 @@ class ClientCore:
         return Send(address, request, waits_for_turn, is_attempt=True)
 
     def _may_retry_elsewhere(self) -> bool:
-        """Whether the client may retry at another node: it routes by key and has retry budget."""
+        """Whether the client may retry at another node.
+
+        It may if it chooses nodes by key (token-aware routing) and its retry budget is not used up.
+        """
         return self.token_aware and self._budget.credits >= 1.0
 
     def _settle(self, run: Run, address: str, reply: Reply, outcomes: list[Outcome]) -> list[Run]:
@@ -684,10 +689,10 @@ class ClientCore:
         return parts
 
     def _learn_positions(self, slots: list[int], results: Sequence[Result]) -> None:
-        """Update the newest committed position that this client knows for each slot (R5).
+        """Record, for each slot, the newest committed version that appears in `results` (R5).
 
-        The version in a write's result is such a position in the slot's sequence of writes. Later
-        writes carry it as ``seen``, which tells the primary how far back to look for a duplicate.
+        A version is a position in the slot's log of writes. The client sends the newest one with
+        each later write, so that the primary knows how far back to search the log for a duplicate.
         """
         positions = self.table.positions
         for slot, result in zip(slots, results, strict=True):
@@ -724,7 +729,10 @@ def _is_silence(reply: Reply) -> bool:
 
 
 def _is_unserved(result: Result) -> bool:
-    """Whether the operation found no primary with a quorum, as on a partitioned node."""
+    """Whether an operation failed because the answering node reaches no primary with a quorum.
+
+    This happens, for example, when a network partition cuts that node off.
+    """
     return (
         type(result) is Failed
         and result.code in (Code.UNAVAILABLE, Code.UNKNOWN)
@@ -762,9 +770,9 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether a failure applies only to this attempt, and not to the operation as a whole.
+    """Whether a failure leaves open that an earlier attempt of the same write was applied.
 
-    If so, an earlier attempt of the same write may still have been applied. This is true of every
-    failure except `Code.WRONG_TYPE`, which is the final result of the operation (R3).
+    Most failures reject only the current attempt. The exception is `Code.WRONG_TYPE`, which is the
+    final result of the operation (R3).
     """
     return failed.code is not Code.WRONG_TYPE

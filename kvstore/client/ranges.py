@@ -36,7 +36,10 @@ class KeyRange(NamedTuple):
     reverse: bool = False
 
     def name_for_cursors(self, prefix: bytes) -> bytes:
-        """Return an id of this prefix and range, so that other scans reject its cursors."""
+        """Return bytes that identify a scan of this range under `prefix`.
+
+        The scan's cursors are tied to this id, so that a different scan can reject them.
+        """
         return prefix if self == UNBOUNDED else msgspec.msgpack.encode((prefix, *self))
 
 
@@ -47,7 +50,8 @@ def checked_range(prefix: Key, start: Key | None, stop: Key | None, reverse: boo
     """Validate the range arguments of a scan, and return them as a `KeyRange`.
 
     Raises:
-        BadRequest: there is a range, but the prefix has no tag, or a bound is no key with that tag.
+        BadRequest: `start`, `stop` or `reverse` is given, but `prefix` has no hash tag (``{...}``).
+            Or `start` or `stop` differs from `prefix` before the end of that tag.
     """
     within = KeyRange(_bound("start", start), _bound("stop", stop), bool(reverse))
     if within == UNBOUNDED:

@@ -72,7 +72,11 @@ class Run:
     refusals: dict[int, Failed] = field(default_factory=dict)
 
     def part(self, start: int, stop: int, refusals: dict[int, Failed]) -> Run:
-        """Return a `Run` of the operations from `start` to `stop`, keeping their ids."""
+        """Return a request with only the operations at offsets `start` to `stop` (exclusive).
+
+        The operations keep their ids, and the new request inherits the retry state, except that its
+        `refusals` are replaced by the argument.
+        """
         return Run(
             self.client,
             self.numbers[start:stop],
@@ -98,8 +102,9 @@ class Run:
         Args:
             client: The client id, which is the first part of each new operation id.
             numbers: The new operation numbers.
-            positions: Maps the offset of each operation to resend to its new ``seen`` value: the
-                newest committed position of its slot that the client knows (rule 5).
+            positions: One entry for each operation to resend. The key is the operation's index in
+                this request. The value is the newest committed log position that the client knows
+                for the operation's slot; the primary needs it to detect duplicates (rule 5).
         """
         indices = [self.indices[offset] for offset in positions]
         ops = [self.ops[offset] for offset in positions]
@@ -114,11 +119,13 @@ class Run:
 
 
 def own_numbers(ops: list[Operation], first: int) -> list[int]:
-    """Return the number part of each operation's id, when the caller supplies the first number.
+    """Number the operations of a request whose operation id was supplied by the caller.
 
-    Writes are numbered consecutively from `first`. A read uses up no number: it shares that of the
-    next write. This scheme must be the same on all nodes and in all releases, or a repeated request
-    would get other ids and its writes would be applied twice.
+    The numbers become part of the ids by which nodes detect repeated writes. Writes are numbered
+    consecutively from `first`. A read gets the same number as the next write.
+
+    Never change this scheme: a request that is repeated through another node or release must get
+    the same ids, or its writes would be applied twice.
     """
     numbers = []
     for op in ops:
@@ -164,12 +171,13 @@ def chunks(group: list[int], ops: list[Operation], size_bytes: int) -> list[list
 def operation_bytes(op: Operation | Check) -> int:
     """Return an operation's size in bytes, for deciding where to split requests.
 
-    This is the size of its keys and values. A read of a part of a large value counts as a whole
-    part, so that each part gets its own request. The node then sends one part while it reads the
-    next, and the client verifies it while the others arrive.
+    This is the size of its keys and values. For a read of one part (chunk) of a large value, it is
+    the expected size of the response.
     """
     match op:
         case Get(key=key) if key.startswith(PARTS):
+            # Give each part its own request. The node then sends one part while it reads the next,
+            # and the client verifies a part while the others arrive.
             return PART_BYTES
         case Scan():
             return len(op.prefix) + len(op.after) + len(op.start) + len(op.stop)

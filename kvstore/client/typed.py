@@ -76,7 +76,12 @@ class _Converter:
             ) from None
 
     def storable(self, value: Any, key: Key, *, must_fit: bool) -> Any:
-        """Convert a value to the form in which it is stored; see the function `storable`."""
+        """Convert a value to the plain data to store under ``key``.
+
+        Raises:
+            WrongType: ``must_fit`` is set, and the value is an instance of this converter's type,
+                but its stored form would fail validation when it is read.
+        """
         if isinstance(value, bytes | bytearray | memoryview):  # it may be a large value
             return value
         try:
@@ -95,7 +100,12 @@ class _Converter:
         return unpack_value(packed)
 
     def fitting(self, value: Any, what: str) -> Any:
-        """Check that a value fits this type, and return its stored form; see `fitting`."""
+        """Return the plain data to store for a value, after checking that it can be read back.
+
+        Raises:
+            WrongType: the data is not valid for this converter's type. The message calls the value
+                ``what``.
+        """
         stored = self.storable(value, what, must_fit=False)
         is_bytes = isinstance(stored, bytes | bytearray | memoryview)  # it may be a large value
         plain = bytes(stored) if is_bytes else unpack_value(pack_value(stored))
@@ -108,9 +118,10 @@ class _Converter:
         return stored
 
     def _as_field(self, value: Any) -> Any:
-        """Serialize a set, decimal or the like as a model's field would be, and return plain data.
+        """Convert a value that has no stored form of its own, such as a set, to plain data.
 
-        If converting that data to the target type does not reproduce ``value``, return ``value``.
+        It is serialized as if it were a field of a dataclass or Pydantic model. If reading the data
+        back as this converter's type would give a different value, return ``value`` unchanged.
         """
         with suppress(BadRequest, *MISFITS):
             packed = pack_field(value, of_model=names_pydantic(self._kind))
@@ -119,9 +130,10 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether `value` is of a subclass of the target type, and that subclass can decode it.
+        """Whether `value` is an instance of a subclass, and can be read back as that subclass.
 
-        `packed` is the serialized value.
+        The caller has established that `value` is an instance of this converter's type. `packed` is
+        the serialized value. A subclass that the type itself names, as in a union, does not count.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False
@@ -136,13 +148,15 @@ _converter = lru_cache(256)(_Converter)
 
 
 def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool = False) -> Any:
-    """Convert a value to its stored form, for a call with ``type=``.
+    """Convert a value to the plain data to store, for a client call with a ``type=`` argument.
 
-    With a type, sets, decimals and the like can be stored too, because the type can read them back.
+    ``convert`` is the converter for that type; if it is None, the value is returned unchanged.
+    Sets, decimals and similar values are accepted only with a type, which is needed to read them
+    back.
 
     Raises:
-        WrongType: with ``must_fit``, the value is an instance of the type but could not be read
-            back.
+        WrongType: ``must_fit`` is set, and the value is an instance of the type, but its stored
+            form would fail validation when it is read.
     """
     if isinstance(convert, _Converter):
         return convert.storable(value, key, must_fit=must_fit)

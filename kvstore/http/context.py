@@ -114,12 +114,11 @@ class Call(msgspec.Struct, frozen=True):
         return {"X-Request-Id": self.request_id} | CORS.headers(self.request.headers, origins)
 
     def idempotency(self, content: bytes = b"") -> OwnId | None:
-        """Return the operation id for the `Idempotency-Key`; None without the header.
+        """Derive a write's operation id from the `Idempotency-Key` header; None if it is absent.
 
-        Args:
-            content: The data to write. It is hashed into the id, like `ttl`, content type and
-                condition. Otherwise a different write with the same header would be dropped as a
-                duplicate, and reported as successful.
+        The id also depends on `content` (the data to write), the method, the key, `?ttl=`, the
+        content type and the conditional headers. Otherwise a different write that reuses the header
+        would be dropped as a duplicate, and reported as successful.
         """
         text = single_header(self.request, "Idempotency-Key")
         if text is None:

@@ -121,14 +121,16 @@ class Index(msgspec.Struct, kw_only=True):
     def served(self) -> list[Revision]:
         """Return the model's current revision and every revision that has an alias.
 
-        These are the revisions that model servers follow.
+        A model server is configured to serve the current revision or an alias, so it runs one of
+        these.
         """
         return [r for r in self.revisions if r.number in (self.current, *self.aliases.values())]
 
     def live(self) -> set[str]:
-        """Return the ids of the stored file sets that the model still needs.
+        """Return the `files_id` of each of the model's revisions and unfinished uploads.
 
-        Each revision and each unfinished upload has one such id, its `files_id`.
+        A `files_id` identifies a set of stored files. The model still needs the files with these
+        ids.
         """
         return {*self.uploads, *(revision.files_id for revision in self.revisions)}
 
@@ -146,7 +148,8 @@ class Index(msgspec.Struct, kw_only=True):
         ``keep`` is the number of newest revisions to retain after publishing; None retains all.
 
         Raises:
-            BadRequest: the index has exceeded its size limit, and ``keep`` is None.
+            BadRequest: the index is over its size limit, and publishing would remove no old
+                revisions because ``keep`` is None.
         """
         if keep is None and len(msgspec.msgpack.encode(self)) > INDEX_BYTES_MAX:
             raise BadRequest(
@@ -160,11 +163,12 @@ class Index(msgspec.Struct, kw_only=True):
     ) -> Revision:
         """Add a revision whose upload is complete, and return it with its number.
 
-        If ``keep`` is given, only that number of newest revisions is kept. The current revision,
-        its predecessor, revisions with an alias and those in ``spared`` stay too.
+        If ``keep`` is given, all but the newest ``keep`` revisions are removed. The current
+        revision, the one that was current before it, revisions with an alias and those whose
+        numbers are in ``spared`` are never removed.
 
         Raises:
-            LeaseLost: the upload's lease expired, and garbage collection has claimed the upload.
+            LeaseLost: the upload stalled for so long that garbage collection has aborted it.
         """
         if revision.files_id not in self.uploads:
             raise LeaseLost("the upload stood still for too long: publish again")
@@ -244,7 +248,10 @@ class Index(msgspec.Struct, kw_only=True):
         return True
 
     def delete_deferred(self, served: Collection[int]) -> None:
-        """Carry out the deferred deletions of revisions that are no longer served."""
+        """Remove the revisions whose deletion was postponed because replicas were serving them.
+
+        Those whose numbers are in ``served`` are still being served, and stay.
+        """
         self._remove(set(self.deferred) - set(served))
 
     def _cancel_deletion(self, number: int) -> None:
@@ -264,9 +271,9 @@ class Index(msgspec.Struct, kw_only=True):
         self._remove({revision.number for revision in self.revisions})
 
     def restore(self, saved: Index) -> None:
-        """Restore the revisions of a deleted model from the index in a backup.
+        """Restore the revisions of a deleted model from ``saved``, its index in a backup.
 
-        The counter of revision numbers (`last`) never decreases.
+        Revision numbers that were assigned after the backup are not reused.
         """
         self.last = max(self.last, saved.last)
         self.current = saved.current

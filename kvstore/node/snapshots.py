@@ -152,14 +152,14 @@ class _MergedReports(NamedTuple):
         return {slot for slot, nodes in enumerate(self.holders) if not nodes}
 
     def needs_drain(self, *, has_drained: bool) -> bool:
-        """Return whether to let open transactions finish (drain) and retry the snapshot (R30).
+        """Return whether to let cross-slot transactions finish, and then retry the snapshot (R30).
 
-        After a drain, fewer transactions are only partly in the snapshot. But a transaction may
-        never finish if one of its slots is doubtful: missing from the snapshot, or led by a primary
-        that no quorum has confirmed. The nodes do not report which slot coordinates a transaction,
-        so any doubtful slot could be blocking it. With doubtful slots, we therefore drain only
-        once.
+        This step, a drain, helps if the snapshot has only some of a transaction's writes.
+        ``has_drained`` says whether an earlier attempt has already done it.
         """
+        # A transaction may never finish if one of its slots is missing from the snapshot, or has a
+        # primary that no quorum has confirmed. The nodes do not report which slot coordinates a
+        # transaction, so any such slot could be blocking it. In that case, drain only once.
         doubtful = self.missing | self.unconfirmed
         return bool(self.unfinished - doubtful) and not (doubtful and has_drained)
 
@@ -227,7 +227,7 @@ class Snapshots:
 
     @property
     def needs_content(self) -> bool:
-        """Whether a backup may still read replaced large values, so their content must stay."""
+        """Whether garbage collection must keep overwritten large values for a backup to read."""
         return self._loop.time() < self._content_until
 
     async def answer(self, query: SnapshotQuery) -> SnapshotReply:
@@ -270,7 +270,10 @@ class Snapshots:
     # -- what one node does --------------------------------------------------------------------
 
     async def _drain(self, snapshot: int) -> None:
-        """Stop deciding transactions across slots, and wait for the decided ones to finish."""
+        """Pause new commit decisions of cross-slot transactions, to prepare for a snapshot.
+
+        Wait up to `DRAIN_WAIT_S` for the transactions that are already decided to finish.
+        """
         transactions = self._table.transactions
         if snapshot not in self._drains:
             self._drains[snapshot] = self._loop.call_later(DRAIN_S, self._end_drain, snapshot)
@@ -461,10 +464,10 @@ class Snapshots:
         )
 
     def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
-        """Return the reason to refuse a snapshot with unconfirmed primaries, or "" to accept it.
+        """Return why to refuse a snapshot that may be stale, or "" to accept it.
 
         Called when the snapshot has all slots, but for some of them too few replicas have answered
-        to prove that the primary is still current.
+        to prove that the slot's primary has not been replaced.
         """
         slots = len(found.unconfirmed)
         cause = f"too few nodes answer to confirm the leaders of {slots:,} slots"
@@ -482,10 +485,11 @@ class Snapshots:
         )
 
     def _refuses_unconfirmed(self) -> bool:
-        """Return whether to refuse a backup in which a quorum has not confirmed every primary.
+        """Return whether to refuse, for now, a snapshot that may be stale.
 
-        Such attempts are refused for `UNCONFIRMED_S` seconds. Then one is accepted, and the period
-        starts again with the next attempt.
+        A snapshot may be stale if too few replicas answered to prove that each primary is current.
+        After `UNCONFIRMED_S` of such refusals, one snapshot is accepted. The next backup has to
+        wait that long again.
         """
         now = self._loop.time()
         if now - self._last_refusal > UNCONFIRMED_S:
@@ -513,15 +517,19 @@ class Snapshots:
 
 
 def _copies_needed(config: SlotConfig, me: NodeId) -> int:
-    """Return how many copies, counting the primary's, are sure to include a quorum of members."""
+    """Return how many copies of a slot must answer so that they surely include a quorum.
+
+    The number includes the copy of the primary, ``me``.
+    """
     may_be_missing = min((len(members) - 1) // 2 for members in config.sets)
     return len({me, *config.members}) - may_be_missing
 
 
 def _is_deposed(position: bytes, copies: Mapping[int, bytes]) -> bool:
-    """Return whether the primary at ``position`` was replaced by a newer primary.
+    """Return whether a slot's primary, whose log is at ``position``, has been replaced.
 
-    That is so if the position of any replica in ``copies`` has a higher ballot (leadership term).
+    ``copies`` has the log positions of the slot's replicas. A position begins with a ballot
+    (leadership term), and a higher ballot proves that there is a newer primary.
     """
     return any(other[:BALLOT_BYTES] > position[:BALLOT_BYTES] for other in copies.values())
 
@@ -529,16 +537,8 @@ def _is_deposed(position: bytes, copies: Mapping[int, bytes]) -> bool:
 def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _MergedReports | str:
     """Combine the nodes' snapshot reports into one result, or return why there is no snapshot.
 
-    The result has, for each slot, its position (ballot and sequence) and the nodes that hold it.
-
-    The primary of a slot has every acknowledged write, unless a newer primary has replaced it. So
-    another replica is used only if it is at the primary's position, and none is used if no primary
-    has reported. A newer primary serves only after a quorum has entered its ballot. So if a quorum
-    is still in the reporting primary's ballot, that primary is confirmed as current.
-
-    `Kept.leads` has one byte per slot: 0 if the node does not lead the slot, otherwise the number
-    of replicas that confirm it (`_copies_needed`). Releases up to 0.5 send 1 instead of that
-    number, and read any nonzero byte as 1.
+    The result has, for each slot, the primary's log position and the nodes whose copies are at that
+    position. A slot whose current primary did not report has no such nodes.
     """
     if not kept:
         return "no node answered in time"
@@ -553,6 +553,9 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         uses_transactions |= answer.uses_transactions
         slots = unpack(f">{len(answer.leads)}H", answer.slots)
         ends = range(VERSION_BYTES, len(answer.positions) + 1, VERSION_BYTES)
+        # `leads` has one byte per slot: 0 if the node does not lead the slot, otherwise the number
+        # of copies needed to confirm it as primary (`_copies_needed`). Releases up to 0.5 send 1
+        # instead of that number, and read any nonzero byte as 1.
         for slot, end, needed in zip(slots, ends, answer.leads, strict=True):
             position = copies[slot][place] = answer.positions[end - VERSION_BYTES : end]
             if needed and (slot not in primaries or position > primaries[slot][0]):
@@ -564,7 +567,11 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         if _is_deposed(position, copies[slot]):  # R6
             continue
         positions[slot] = position
+        # The primary has every acknowledged write, unless a newer primary has replaced it. So
+        # another replica is used only if it is at the primary's position.
         holders[slot] = [place for place, other in copies[slot].items() if other == position]
+        # A newer primary serves only after a quorum has entered its ballot. So if a quorum is still
+        # in the reporting primary's ballot, that primary is confirmed as current.
         ballot = position[:BALLOT_BYTES]
         if sum(other.startswith(ballot) for other in copies[slot].values()) < needed:
             unconfirmed.add(slot)

@@ -172,7 +172,10 @@ class Script:
         return found
 
     def _use_outcome(self, tx: Transaction, depends: Sequence[bytes]) -> Any:
-        """Apply the finished script's read set and write set to `tx`, and return its reply."""
+        """Apply the finished script's read set and write set to `tx`, and return its reply.
+
+        If the script has read no key, the keys in `depends` are used as its read set.
+        """
         outcome = self.state.outcome
         with suppress(Missing):  # `Transaction.carry_out` raises it at the end
             tx.find_all(outcome.read or depends)
@@ -209,12 +212,13 @@ class Script:
         self._background.add_done_callback(lambda task: self._on_task_done(task, process))
 
     async def _serve(self, process: Process, tx: Transaction, *, loads: bool) -> None:
-        """Answer the requests of a script that runs in the background, until the script ends.
+        """Answer the requests of a slow Lua script in a background task, until the script ends.
 
         Args:
             process: The Lua process that runs the script.
-            tx: The transaction in which the script started, before it moved to the background.
-            loads: Whether to load requested records from the store if they are not in the cache.
+            tx: The transaction in which the script started.
+            loads: Whether to read records from the store if the script requests them and they are
+                not in the gateway's cache.
         """
         state = self.state
         try:
@@ -237,7 +241,10 @@ class Script:
             state.lose_process(self._processes.end(process))
 
     def _on_task_done(self, task: asyncio.Task[None], process: Process) -> None:
-        """Stop the run if its background task failed, or was cancelled by a client's disconnect."""
+        """Abort the Lua script if the background task that served it has ended before the script.
+
+        That happens if the task fails, or is cancelled because the client has disconnected.
+        """
         if task is self._background and self.state.phase is Phase.BACKGROUND:
             self._abandon(process)
 
@@ -251,7 +258,10 @@ class Script:
         tx: Transaction,
         message: Needs | Guess | CursorQuestion | Outcome | None,
     ) -> None:
-        """Handle a message of the running script without waiting for the store."""
+        """Handle a message from the Lua process that runs a script.
+
+        Requests for records are answered from memory only, so this never waits for the cluster.
+        """
         match message:
             case Outcome():
                 self._processes.release(process)
@@ -274,13 +284,11 @@ class Script:
         process.send(found)
 
     async def _load(self, tx: Transaction, needs: Needs) -> State:
-        """Return the records that a script requests, reading uncached ones from the store.
-
-        The loaded keys are not added to the shared cache. There they could change the data seen by
-        a group of commands that is being executed and committed together at the same time.
-        """
+        """Return the records that a script requests, reading uncached ones from the store."""
         found = self._look_up(tx, needs)
         lacks = needs.without(found)
+        # Keep the loaded keys out of the shared cache. There they could change the data seen by a
+        # group of commands that is being executed at the same time.
         cache = CacheView({}, tx.cache.pages)
         assert tx.cache.read is not None
         with suppress(KVError):  # the script misses the records, and its group gets the error

@@ -150,26 +150,27 @@ def _may_write(access: Access, key: bytes) -> bool:
 def _refusal_of_internal_key(access: Access, op: Operation | Check) -> Failed | None:
     """Return why a caller may not run an operation on an internal key, or None if it may.
 
-    These keys hold large values, which are stored in parts (`cluster.large_values`).
-
-    The key of a part does not say to which value the part belongs. Only a caller that may read the
-    value can learn the keys of its parts, so every caller that may read anything may read parts. A
-    part is written once and never replaced, and only the garbage collection deletes it. An upload
-    record names the key that the upload is for, and the caller must be allowed to write that key.
-    All callers share the disk space, so only a caller that may write every key may reserve space.
+    Internal keys hold the parts (chunks) of large values, and the records that track their uploads
+    and reserve disk space for them (`cluster.large_values`).
     """
+    # The key of a part does not say to which value the part belongs. Only a caller that may read
+    # the value can learn that key, so any caller with read access may read parts.
     if isinstance(op, Get) and access.read:
         return None
     if isinstance(op, Put) and access.write:
         if op.key == RESERVATIONS:
+            # All callers share the disk space, so only one that may write every key may reserve it.
             if b"" in access.write:
                 return None
             return _outside_prefixes(access, "write", b"reservations")
+        # A part is written once and never replaced, and only the garbage collection deletes it.
         if op.key.startswith(PARTS):
             with suppress(ValueError):
                 upload_of(op.key)
                 return None
         with suppress(DecodeError):
+            # An upload record names the key that the upload is for. The caller must be allowed to
+            # write that key.
             key = decode_upload(op.value).key
             if _may_write(access, key) and op.expect is not None and is_upload_of(op.key, key):
                 return None
@@ -219,9 +220,10 @@ class Gate:
         out."""
 
     def answer(self, response: Response) -> Response:
-        """Build the caller's response from the response to the filtered request (`self.admitted`).
+        """Build the response for the caller, with one result for each operation that it sent.
 
-        It has one result for each operation of the original request, including the refused ones.
+        ``response`` answers only the operations that passed the access check (`self.admitted`).
+        Each of the others gets its permission error.
         """
         rest = iter(response.results)
         results: list[Result] = []

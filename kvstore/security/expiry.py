@@ -43,7 +43,7 @@ class Expiry(NamedTuple):
 
     @property
     def earliest(self) -> datetime:
-        """The time from which the certificate is refused."""
+        """When the certificate stops being valid: its own expiry, or its CA's if earlier."""
         return min(self.certificate, self.authority or self.certificate)
 
     def warnings(self, whose: str) -> list[str]:
@@ -97,11 +97,10 @@ def utc_text(unix_s: float) -> str:
 
 
 def expiring_tokens(tokens: Iterable[Token], now_s: float) -> list[Token]:
-    """Return the access tokens that expire soon.
+    """Return the access tokens that expire soon enough to warn about.
 
-    That is in less than `WARNING_DAYS`, and in less than a third of the token's lifetime.
-
-    A token for a day or less is meant to expire, and is left out.
+    A token is included if it is in the last third of its lifetime and has less than `WARNING_DAYS`
+    left. Tokens that were issued for a day or less are meant to expire, and are never included.
     """
     expiring = []
     for token in tokens:

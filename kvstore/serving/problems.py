@@ -54,7 +54,10 @@ class Problem(Exception):
 
     @property
     def named_body(self) -> dict[str, Any]:
-        """The JSON body of the error for ``/v1/messages`` and for streams of ``/v1/responses``."""
+        """The JSON body of the error, with ``"type": "error"`` and the details at the top level.
+
+        The ``/v1/messages`` API and the streams of ``/v1/responses`` use this form.
+        """
         about = {"message": str(self), "param": self.param, "code": self.code}
         return {"type": "error", **about, **self.body}
 

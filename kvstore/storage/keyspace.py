@@ -174,26 +174,21 @@ def may_have_rows(engine: Engine, table: Table) -> bool:
 
 
 def drop_log(batch: Batch, prefix: bytes, first: int, end: int) -> None:
-    """Delete the entries with ``first <= sequence < end`` from a slot's log of recent writes.
-
-    Up to `DELETES_MAX` entries are removed with one delete each. A range delete would slow down the
-    next read, which has to sort all range tombstones in RocksDB's write buffer.
-
-    The table compares ways to drop old entries, by the microseconds for a write, a get, a read of a
-    whole slot, and the first read after a drop. It was measured on RocksDB with 16,384 slots and
-    6.5 million entries of 60 bytes. Each slot kept 256 entries, and dropped 64 at a time.
-
-    =====================  =======  ===  ==========  ============
-    dropped by             a write  get  whole slot  after a drop
-    =====================  =======  ===  ==========  ============
-    a range from zero        4.9    12      311          1,353
-    a range of 64            4.1     9      116            532
-    64 single deletes        3.7     4      254              2
-    one with each write      5.0     8      200              5
-    =====================  =======  ===  ==========  ============
-
-    A reader that begins at the oldest existing sequence steps over no tombstones.
-    """
+    """Delete the entries with ``first <= sequence < end`` from a slot's log of recent writes."""
+    # Up to `DELETES_MAX` entries are removed with one delete each. A range delete would slow down
+    # the next read, which has to sort all range tombstones in RocksDB's write buffer.
+    #
+    # The table compares ways to drop old entries, by the microseconds for a write, a get, a read of
+    # a whole slot, and the first read after a drop. It was measured on RocksDB with 16,384 slots
+    # and 6.5 million entries of 60 bytes. Each slot kept 256 entries, and dropped 64 at a time.
+    #
+    #   dropped by             a write  get  whole slot  after a drop
+    #   a range from zero        4.9    12      311          1,353
+    #   a range of 64            4.1     9      116            532
+    #   64 single deletes        3.7     4      254              2
+    #   one with each write      5.0     8      200              5
+    #
+    # A reader that begins at the oldest existing sequence steps over no tombstones.
     if end - first > DELETES_MAX:  # rare: a long log is replaced
         batch.delete_range(Table.LOG, log_key(prefix, first), log_key(prefix, end))
         return
@@ -206,9 +201,6 @@ def drop_log(batch: Batch, prefix: bytes, first: int, end: int) -> None:
 
 def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
     """Check the store's node id and format version; if the store is new, write both durably.
-
-    Stores of older releases contain no node id. If the cluster topology saved in such a store lists
-    `member`, the id and a format version are written to it, as for a new store.
 
     Args:
         engine: The store, just opened.
@@ -226,6 +218,7 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
             _refuse_unless_new(engine, fresh=fresh)
             _write_format_and_member(engine, member, FORMAT_WITHOUT_TRANSACTIONS)
         elif decode_topology(document).node(member) is not None:
+            # A store of an older release has no node id, but its saved topology lists this node.
             _write_format_and_member(engine, member, _FORMAT_UNMARKED)
         else:
             return  # removed from its cluster, or of another one: `membership.arrival` says so

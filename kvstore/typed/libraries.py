@@ -48,9 +48,10 @@ def pydantic_reader(kind: Any) -> Reader:
 
 
 def _init_aliases(model: Any) -> dict[str, str]:
-    """Map field names to aliases for a model with a custom ``__init__``.
+    """Map field names to aliases for a Pydantic model that has a custom ``__init__``.
 
-    Such a model ignores ``by_name``, so the stored fields must be renamed before validation.
+    Such a model ignores Pydantic's option to validate by field name (``by_name``). So stored fields
+    must be renamed to their aliases before validation.
     """
     aliases = {}
     for name, info in model.__pydantic_fields__.items():
@@ -101,7 +102,11 @@ def msgspec_reader(kind: Any) -> Reader:
 
 
 def _refuse_collections_with_fields(info: Any, seen: set[int]) -> None:
-    """Refuse a dataclass that is also a dict or a set: msgspec's instances of it crash Python."""
+    """Raise `TypeError` if a type contains a dataclass that also inherits from dict or set.
+
+    Python crashes on the instances that msgspec creates of such a class. ``info`` is msgspec's
+    description of the type, and ``seen`` has the ids of the descriptions already visited.
+    """
     if not isinstance(info, msgspec.Struct | tuple) or id(info) in seen:
         return
     seen.add(id(info))
@@ -134,8 +139,9 @@ _model_reader = lru_cache(CLASSES_CACHED)(pydantic_reader)
 def _custom(kind: Any, stored: Any) -> Any:
     """Convert stored data to a class that msgspec does not support; this is its ``dec_hook``.
 
-    Placeholders and Pydantic models are converted. For any other class the data is returned
-    unchanged, and msgspec then checks its type.
+    It handles Pydantic models, and the stand-in classes made by `placeholder`, which have their own
+    conversion function. For any other class the data is returned unchanged, and msgspec then checks
+    its type.
     """
     try:
         if isinstance(kind, _Placeholder):

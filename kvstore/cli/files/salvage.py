@@ -153,14 +153,15 @@ class StoppedNodes:
         self._opened.close()
 
     def _read_transactions(self, slot: int) -> None:
-        """Load a slot's pending transaction writes and transaction outcomes from its best copy.
+        """Load a slot's pending transaction writes and transaction outcomes.
 
-        If that fails, an identical copy is tried. An older copy is not safe: its pending write
-        could overwrite a write made after the transaction.
+        They are read from the slot's most up-to-date copy. If that fails, print a warning.
         """
         if not self._copies[slot]:
             return
         best, *others = self._copies[slot]
+        # Fall back only to an identical copy. A pending write in an older copy could overwrite a
+        # write that was made after the transaction.
         for copy in [best, *filter(best.is_equal_to, others)]:
             with suppress(EngineError, RecordError):
                 self._intents.add(slot, copy.transaction_rows())
@@ -243,7 +244,11 @@ class StoppedNodes:
             raise CorruptValue(failure)
 
     def _key_behind_damage(self, slot: int, above: bytes) -> bytes | None:
-        """Return the lowest key after ``above`` from which some copy is readable to its end."""
+        """Return the key at which to resume reading a slot after a damaged block, or None.
+
+        This is the lowest key above ``above`` such that one of the slot's copies is readable from
+        that key to the end of the slot.
+        """
         found = [
             first_key_behind_damage(
                 copy.disk.engine,

@@ -258,10 +258,10 @@ class LocalCluster:
             raise
 
     def start_node(self, node: LocalNode) -> None:
-        """Start a node for the first time or again.
+        """Start or restart the process of a node.
 
-        A node that has left the cluster joins it again. A node that has lost its data, although the
-        cluster still lists it, takes its old place.
+        A node that has left the cluster joins it again. A node that has lost its data but is still
+        listed as a member joins as the replacement for that member.
 
         Raises:
             SetupError: The log file cannot be written.

@@ -153,7 +153,10 @@ class AsyncValueWriter:
 
     @property
     def token(self) -> str:
-        """A token for ``resume``, to continue this upload later. Valid for five minutes."""
+        """A string with which an interrupted upload can be continued; valid for five minutes.
+
+        Pass it as the ``resume`` argument when you open the key again.
+        """
         return self._writing.token
 
     async def close(self) -> None:
@@ -206,11 +209,11 @@ class Opening(Coroutine[Any, Any, File]):
         return type(self._opening)
 
     def send(self, value: Any) -> Any:
-        """See `collections.abc.Coroutine`."""
+        """Send a value into the coroutine that opens the file, as `Coroutine.send` does."""
         return self._opening.send(value)
 
     def throw(self, *exception: Any) -> Any:
-        """See `collections.abc.Coroutine`."""
+        """Raise an exception in the coroutine that opens the file, as `Coroutine.throw` does."""
         return self._opening.throw(*exception)
 
     def close(self) -> None:

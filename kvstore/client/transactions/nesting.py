@@ -43,12 +43,13 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort an enclosing transaction if ``ops`` use a key with a nested, uncommitted write.
+    """Abort an enclosing transaction if ``ops`` would miss a write of a nested transaction.
 
-    ``ops`` come from a direct call on the client, so they cannot see buffered writes. A nested
-    transaction that was started without ``tx=`` buffers its writes in the enclosing transaction,
-    although its caller assumes that they are committed. When the aborted transaction is retried,
-    its nested transactions commit separately.
+    A transaction that is started inside another one, without ``tx=``, joins the outer one. Its
+    writes are then only buffered, although its caller assumes that they are committed. ``ops`` are
+    sent directly through the client, so they would not see those writes.
+
+    When the aborted transaction is retried, its nested transactions commit separately.
     """
     if is_own_request.get():
         return

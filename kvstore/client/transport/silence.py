@@ -51,6 +51,10 @@ def reply_timeout_s(question: Question, allowance_s: float) -> float:
 
 
 def unsent_bytes(sock: socket.socket) -> int:
-    """Return the size of the kernel's send queue; 0 if unknown or within `INITIAL_WINDOW_BYTES`."""
+    """Return the number of bytes in the socket's kernel send queue, or 0 if that is unknown.
+
+    Up to `INITIAL_WINDOW_BYTES` also count as 0, because TCP sends that much without waiting for an
+    acknowledgement.
+    """
     size = system.unsent_bytes(sock)
     return size if size > INITIAL_WINDOW_BYTES else 0

@@ -68,7 +68,7 @@ class LocalCall:
         return not self.response.done()
 
     def expect(self, count: int) -> None:
-        """Do nothing: there is one response."""
+        """Ignore the announced number of responses: a local call always gets exactly one."""
 
     def answer(self, responses: Sequence[Response]) -> None:
         """Complete the call, unless it was cancelled."""

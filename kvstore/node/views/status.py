@@ -146,12 +146,12 @@ class StatusBoard:
     def members(self) -> list[MemberStatus]:
         """Return the status of each node in the cluster, including its liveness from gossip.
 
-        ``slots_led``, the number of slots that a node leads, is based only on announcements from
-        other nodes, because checking every slot would take milliseconds. A dead node's slots count
-        as its own until another node leads them.
+        The number of slots that a node leads (``slots_led``) is approximate. For example, a dead
+        node is still counted as the leader of its slots until other nodes take them over.
         """
         topology = self._membership.topology
         now_ms = self._clock.now_ms()
+        # Count only the announcements from other nodes: checking every slot takes milliseconds.
         announced = self._table.leaders.announced
         led = Counter(announced.values())
         if topology.system_slot in announced:
@@ -221,10 +221,12 @@ class StatusBoard:
     def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve, or "" if it is ready.
 
-        The node stays ready if a slot has lost its quorum, or has copies only on other nodes.
-        Otherwise a load balancer would take all nodes out of service, although none of them can
-        help. It also stays ready if its link to a primary is cut, as long as requests reach that
-        primary through another node.
+        An unavailable slot does not make the node unready if the slot has lost its quorum, or if
+        this node has no copy of it. Taking nodes out of a load balancer would not help such a slot,
+        and could take out all of them.
+
+        A broken connection to a primary does not make the node unready either, as long as requests
+        reach that primary through another node.
         """
         reason = self._reason()
         self._is_ready = not reason
@@ -247,12 +249,13 @@ class StatusBoard:
     def _count_unled(self, topology: Topology) -> Unled:
         """Count the slots without a primary.
 
-        The result is exact when there are none. Otherwise it may be `COUNT_CACHE_MS` old: counting
-        takes milliseconds, and a caller that waits for the node to be ready asks often.
+        If all slots have a primary, the result is always current. Otherwise it may be cached for up
+        to `COUNT_CACHE_MS`.
         """
         table = self._table
         last = self._unled
         now_ms = self._clock.now_ms()
+        # Counting takes milliseconds, and a caller that waits for the node to be ready asks often.
         is_recent = last is not ALL_LED and now_ms - last.counted_ms < COUNT_CACHE_MS
         if is_recent and table.leader_of(last.slot) is None:
             return last
@@ -334,7 +337,11 @@ class StatusBoard:
         )
 
     def slots(self) -> HeldSlots:
-        """Return the slots that this node serves, and those that it holds but no node serves."""
+        """Return a report on the slots of which this node has a copy.
+
+        It says which of them this node leads with a quorum, which are waiting for a leader or a
+        quorum, and which have a damaged copy.
+        """
         table = self._table
         topology = self._membership.topology
         reachable = table.reachable

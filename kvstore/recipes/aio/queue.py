@@ -118,7 +118,10 @@ class AsyncQueue(Generic[V]):
             )
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle the queue without its search position, which depends on this machine's clock."""
+        """Return the state to pickle, without the position where the search for jobs resumes.
+
+        That position expires by this machine's clock, so it is not valid on another machine.
+        """
         return self.__dict__ | {"_after": "", "_front_at": 0.0}
 
     @property
@@ -218,16 +221,14 @@ class AsyncQueue(Generic[V]):
         return f"{self.prefix}{kind}:{number:0{DIGITS}}"
 
     async def _claim_first_free(self) -> AsyncJob[V] | None:
-        """Take the first free job; None if there is none.
-
-        Under contention, each worker picks one of the first free jobs at random. The more often it
-        collides with other workers, the more jobs it picks from.
-        """
+        """Take a free job from the front of the queue; None if there is none."""
         if self._former is not None:
             with suppress(AuthError):
                 if (older := await self._former._claim_first_free()) is not None:
                     return older
         while free := await self._free_jobs():
+            # Under contention, pick one of the first free jobs at random. The more often this
+            # worker collides with others, the more jobs it picks from.
             number, was_tried = random.choice(free[: self._crowd])
             job = AsyncJob(self, number)
             if await job.take(was_tried=was_tried):
@@ -238,13 +239,13 @@ class AsyncQueue(Generic[V]):
         return None
 
     async def _free_jobs(self) -> list[tuple[str, bool]]:
-        """Return the first available jobs, as pairs of job number and whether it was tried before.
+        """Return a few jobs that can be taken now, as pairs ``(job number, was tried before)``.
 
-        Scanning from the front of the queue is slow: taken and delayed jobs collect there, and so
-        do tombstones on nodes older than version 0.5. So the scan resumes where this worker last
-        found available jobs. It restarts at the front if it finds none, and also periodically, to
-        find jobs whose delay is over.
+        The search usually resumes where this worker last found such jobs.
         """
+        # Scanning from the front is slow: taken and delayed jobs collect there, and so do
+        # tombstones on nodes older than version 0.5. So restart at the front only periodically, to
+        # find jobs whose delay is over, and when there is no free job further back.
         if boot_time() >= self._front_at:
             self.begin_in_front()
         free = await self._free_jobs_after(self._after)

@@ -53,9 +53,13 @@ class Scan(NamedTuple):
         return cls(place, pattern, min(number, COUNT_MAX), kind and kind.lower())
 
     def position(self, form: bytes) -> bytes | None:
-        """Return the scan position without its format byte, or None at the start of a scan.
+        """Return where the scan continues, or None at the start of a scan.
 
-        Raises `RedisError` if the format byte is not `form` (`AFTER_NAME` or `IN_STORE`).
+        `form` is the kind of position that the command expects: `AFTER_NAME` for the last key or
+        field that was scanned, or `IN_STORE` for a cursor of the underlying store.
+
+        Raises:
+            RedisError: the client's cursor stands for the other kind of position.
         """
         if self.place and not self.place.startswith(form):
             raise unknown_cursor()
@@ -72,8 +76,8 @@ def of_kind(tx: Transaction, names: list[bytes], kind: bytes) -> list[bytes]:
 def scan(tx: Transaction, cursor: bytes, *rest: bytes) -> Any:
     """SCAN, inside a MULTI or script.
 
-    Each call has to list all keys with the pattern's prefix. So it ignores COUNT and advances by
-    `COUNT_MAX` keys.
+    COUNT is ignored, and each call examines up to `COUNT_MAX` keys. Smaller steps would save
+    nothing, because each call must first list all keys that have the pattern's prefix.
     """
     wanted = Scan.read(tx.cache.cursors, cursor, rest, typed=True)
     names = tx.names(literal_prefix(wanted.pattern))

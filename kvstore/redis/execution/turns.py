@@ -93,7 +93,10 @@ class Turns:
         self._contended_until = time.monotonic() + CONTENDED_S
 
     async def may_lock(self) -> bool:
-        """Return whether the access token has permission to take the partition's lock."""
+        """Return whether the access token may take the lock that blocks other gateways' writes.
+
+        The lock covers one partition (shard) of a Redis database.
+        """
         if self._may_lock is None:
             try:
                 await self._store.commit([Delete(self._lock_key, ABSENT)])  # never changes anything
@@ -103,24 +106,26 @@ class Turns:
         return self._may_lock
 
     async def take_turn(self, turn_ms: int | None = None) -> None:
-        """Wait in the primary's queue for a turn: a short advisory lease to write the partition.
+        """Wait until this gateway gets its turn to write to a partition of the Redis database.
 
-        The lease lasts `turn_ms`, by default `TURN_MS`.
+        A turn is an advisory lease that the primary grants to one gateway at a time. It lasts
+        `turn_ms`, by default `TURN_MS`.
         """
         turn_ms = turn_ms or TURN_MS
         await self._store.take_turn(self._turn_key, turn_ms)
         self._turn_until = time.monotonic() + turn_ms / 1_000
 
     async def take_lock(self, attempt_s: float) -> None:
-        """Acquire the partition's lock, and a long advisory write lease (a turn).
+        """Acquire the lock that stops other gateways from writing to this Redis partition.
 
-        If the store refuses to write the lock, take only the turn.
+        This also takes a turn: an advisory lease for which the other gateways queue at the primary.
+        If the store refuses to write the lock record, only the turn is taken.
 
         Args:
-            attempt_s: How long the last attempt to run the caller's Redis commands took. The
-                lock's lease is twice that, within limits, because a slow command blocks the event
-                loop, and the lease cannot be renewed meanwhile.
+            attempt_s: How long the last attempt to run the caller's Redis commands took. The lock
+                expires after twice that time, within limits.
         """
+        # A slow command blocks the event loop, and the lease cannot be renewed meanwhile.
         lease_s = min(max(2 * attempt_s, LEASE_S_MIN), LEASE_S_MAX)
         await self.release()
         while True:
@@ -137,10 +142,11 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit a batch that also releases our advisory write lease (turn) and partition lock.
+        """Commit a batch, and release our advisory write lease (turn) and partition lock with it.
 
-        Return the new version, or None if a condition failed or another gateway has the lock. The
-        lock condition and the releases are omitted if the access token does not permit them.
+        Return the new version, or None if a condition failed or another gateway has the lock. If
+        the access token may not check or release the lock and the lease, the batch is committed
+        without doing so.
         """
         if self._turn_until is None:
             return await self._commit_without_turn(writes)
@@ -205,25 +211,20 @@ class Turns:
             await self.take_turn(LOCK_TURN_MS)
 
     async def _wait_until_unlocked(self) -> None:
-        """Poll until no gateway holds the lock on this partition of the Redis database.
-
-        While it polls, this gateway keeps its turn, an advisory lease that only one gateway has at
-        a time. The other gateways wait for that lease, so this one gets the lock next.
-        """
+        """Poll until no gateway holds the lock on this partition of the Redis database."""
         with suppress(AuthError):
             while await self._store.read([self._lock_key]) != [None]:
                 await asyncio.sleep(random.uniform(0, 2 * POLL_S))
+                # The other gateways queue for the turn, so keeping it gets us the lock next.
                 await self._keep_turn()
 
     async def _store_lock(self, lease_s: float, expect: bytes) -> bytes | None:
-        """Write the lock record if its version is `expect`; return the new version, else None.
-
-        Gateways of release 0.5 ignore the lock. So the same batch also writes the *demand* record,
-        which makes them queue for an advisory lease (a turn) before they write.
-        """
+        """Write the lock record if its version is `expect`; return the new version, else None."""
         sent_at = time.monotonic()
         ttl_ms = int(1_000 * lease_s)
         lock = Put(self._lock_key, NOTHING, ttl_ms=ttl_ms, expect=expect)
+        # Gateways of release 0.5 ignore the lock. The demand record makes them queue for a turn
+        # before they write.
         demand = Put(self._demand_key, NOTHING, ttl_ms=ttl_ms)
         version = await self._store.commit([lock, demand])
         if version is not None:

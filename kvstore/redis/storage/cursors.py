@@ -65,7 +65,11 @@ class Cursors:
         self._used = BoundedCache[int](USED_CURSORS_MAX)
 
     def number_for(self, place: bytes) -> int:
-        """Return a new cursor for a scan position. It is random, so other gateways reject it."""
+        """Remember a scan position, and return a new cursor number that stands for it.
+
+        The number is random, so that another gateway does not mistake it for one of its own
+        cursors.
+        """
         number = 1 + secrets.randbelow(CURSOR_MAX)
         self._open.put(number, place)
         return number

@@ -43,19 +43,20 @@ def draft_of(tag: bytes, collections: set[bytes]) -> bytes:
 async def store_pages(
     store: Store, tag: bytes, writes: list[Write], collections: set[bytes]
 ) -> list[Write] | None:
-    """Write the contents of new Redis collections first, if a batch is too large to be atomic.
+    """Write the bulk of an oversized batch in advance, so that the rest can commit atomically.
 
-    The contents are stored in records called pages. A *draft* record marks the pages as
-    uncommitted, until the caller commits the rest of the batch, which deletes the draft record.
+    The bulk is the B+ tree pages of the Redis collections that the batch creates. A *draft* record
+    marks these pages as uncommitted. The caller then commits the returned writes, one of which
+    deletes the draft record.
 
     Args:
         store: The cluster.
-        tag: The key prefix of the partition's records.
+        tag: The prefix of all keys that store this partition of the Redis database.
         writes: The whole batch, including the pages.
         collections: The ids of the collections that the batch creates.
 
     Returns:
-        The rest of the batch; None if another gateway has removed the draft meanwhile.
+        The rest of the batch; None if another gateway has aborted the write meanwhile.
     """
     draft = draft_of(tag, collections)
     ids = msgspec.Raw(encode(sorted(collections)))
@@ -83,10 +84,11 @@ def _parts(pages: Iterable[Write]) -> Iterator[list[Write]]:
 
 
 async def claim(store: Store, draft: bytes) -> list[bytes]:
-    """Abort an unfinished large write (a draft), and return the ids of its collections.
+    """Abort an unfinished large write, and return the ids of the Redis collections it created.
 
-    Afterwards the draft can never be committed, so its pages can be removed. Return an empty list
-    if the draft was committed, or another gateway claims it concurrently.
+    ``draft`` is the key of the record that marks the write as uncommitted. Afterwards the write can
+    never commit, so the data of those collections can be deleted. Return an empty list if the write
+    has already committed, or if another gateway aborts it at the same time.
     """
     (record,) = await store.read([draft])
     if record is None:

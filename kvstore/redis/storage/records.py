@@ -83,9 +83,10 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The bytes of all keys and values in this B+ tree node; 0 for a leaf with several entries.
+        """The size in bytes of this B+ tree node if it could be oversized, and otherwise 0.
 
-        Such a leaf is never oversized, so its size is not computed. An empty leaf also gives 0.
+        Only an inner node or a leaf with exactly one entry can be oversized. The size is that of
+        all keys and values.
         """
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 
@@ -177,7 +178,9 @@ def partition_of(name: bytes) -> int:
 
 
 def tag_of(database: int, partition: int | None = None) -> bytes:
-    """Return the key prefix of a partition; `partition` is None for a database in one slot.
+    """Return the prefix of the keys that store one partition (shard) of a Redis database.
+
+    `partition` is None for a database that is not partitioned, and so is stored in a single slot.
 
     >>> tag_of(0), tag_of(1, 10)
     (b'{redis:0}', b'{redis:1:000a}')

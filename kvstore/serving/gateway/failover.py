@@ -79,7 +79,11 @@ class Failover:
 
     @property
     def may_retry(self) -> bool:
-        """Whether the whole request may be sent to a replica, as a first try or a retry."""
+        """Whether the request may be sent to a replica from the beginning.
+
+        This is true before the first attempt. It is true again after an attempt that failed before
+        any output, unless `ENGINE_FAILURES_MAX` engines have failed on this request.
+        """
         return self.state is State.ROUTING and self.engine_failures < ENGINE_FAILURES_MAX
 
     def on_attempt(self) -> None:
@@ -112,9 +116,13 @@ class Failover:
             self.engine_failures += 1
 
     def assign_blame(self) -> None:
-        """Take the replicas that failed out of rotation, unless the request may be at fault.
+        """Take the replicas that failed this request out of rotation, if they were at fault.
 
-        The module's docstring has the rules. Call this once, however the request has ended.
+        They were if another replica then answered the request. The request is blamed instead if an
+        engine rejected it or several replicas failed. If only one replica was tried, a timeout
+        takes it out of rotation, and a broken stream counts against it.
+
+        Call this once, however the request has ended.
         """
         is_undecided = len(self._suspects) == 1 and self.state is not State.REFUSED
         was_interrupted = self.state in (State.INTERRUPTED, State.CONTINUING, State.ABANDONED)

@@ -117,10 +117,11 @@ class EngineProcess:
 
 
 def without_credentials(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return an environment that names the same cluster, but has no token and no certificates.
+    """Return a copy of the environment variables without the cluster's token and certificates.
 
-    An engine parses what callers send, and may run code of a model, so it must not have the
-    replica's rights. A malformed address is left out, because any part of it could be a token.
+    The copy is for the inference engine. It parses untrusted requests and may run a model's code,
+    so it must not have this process's permissions. ``KVSTORE_URL`` still names the cluster, but is
+    dropped if it is malformed, because any part of it could then be a token.
     """
     kept = dict(environment)
     kept.pop("KVSTORE_TOKEN", None)
