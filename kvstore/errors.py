@@ -224,9 +224,9 @@ def is_certificate_error(error: Exception) -> bool:
 
 
 def system_reason(error: OSError) -> str:
-    """Return a readable reason for a socket error. asyncio's own message only names the address.
+    """Return a readable reason for a socket, DNS or TLS error.
 
-    For an unknown host name and for errors of TLS, `errno` is missing or has another meaning.
+    Use this instead of ``str(error)``: asyncio's message names only the address, not the cause.
     """
     tls_reason = getattr(error, "reason", None)
     if tls_reason in _NO_TLS:
@@ -240,6 +240,8 @@ def system_reason(error: OSError) -> str:
         return error.strerror or str(error)
     if isinstance(error, TimeoutError) and not error.args:  # of `asyncio.timeout`
         return "no answer in time"
+    # For an unknown host name, as for the TLS errors above, `errno` is missing or has another
+    # meaning.
     number = error.errno or 0
     if number in errorcode and not getattr(error, "winerror", None):
         return error_text(number)

@@ -66,16 +66,20 @@ class Difference:
 
     @property
     def size_bytes(self) -> int:
-        """The estimated memory use of the pages."""
+        """The estimated memory use of the records and log entries received so far."""
         return self.content_bytes + ROW_BYTES * (len(self.entries) + len(self.records))
 
     @property
     def disk_bytes(self) -> int:
-        """The disk space needed to store the pages."""
+        """The disk space needed to store the records and log entries received so far."""
         return DISK_FACTOR * self.content_bytes
 
     def is_continued_by(self, page: Content) -> bool:
-        """Return whether ``page`` directly follows the received pages and is no older than them."""
+        """Return whether ``page`` is the next page of this transfer.
+
+        It must start where the previous page ended, and must not come from an older state of the
+        slot.
+        """
         end = self.entries[-1][0] if self.entries else None
         return page.after == end and page.position.sequence >= self.read_at
 
@@ -92,22 +96,26 @@ class Difference:
 def stored_bytes(
     changes: list[tuple[bytes, bytes | None]], entries: list[tuple[int, bytes]]
 ) -> int:
-    """Return the size of records and key-log entries."""
+    """Return the total size in bytes of changed keys, their records, and log ``entries``."""
     records = sum([len(key) + len(record or b"") for key, record in changes])
     return records + sum([len(raw) for _, raw in entries])
 
 
 def is_too_long(entries: int) -> bool:
-    """Return whether this many key-log entries are too many for an incremental state transfer."""
+    """Return whether a replica that lacks this many log entries needs a full copy to catch up.
+
+    An incremental transfer is held in memory, so its size is limited.
+    """
     return entries * ROW_BYTES > DIFFERENCE_BYTES_MAX
 
 
 def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) -> Content | None:
-    """Collect a page of an incremental state transfer; return all pages merged, once complete.
+    """Collect one page of the changes that a lagging replica needs to catch up (R11).
 
-    Returns None until then (R11).
+    The caller must have checked that the transfer starts from this replica's current position.
 
-    The caller has checked that the page is meant for this replica's position.
+    Returns:
+        All pages merged into one if the transfer is now complete, otherwise None.
     """
     page = message.content
     differences = ctx.differences
@@ -151,15 +159,15 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 
 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
-    """Return whether an incremental state transfer fits on the disk.
+    """Return whether the disk has room for the changes that a lagging slot is receiving.
 
-    If it is the oldest transfer in progress, the others are dropped when that is needed to make
-    room.
+    Several slots may be receiving changes at once. If they do not all fit, the transfer that began
+    first has priority: a call for its slot discards the other transfers.
 
     Args:
-        slot: The receiver.
-        size: The disk space that the pages received so far need.
-        whole_bytes: An estimate of the space for all pages. If ``size`` does not fit, the slot
+        slot: The slot that is catching up.
+        size: The disk space needed for the changes received so far.
+        whole_bytes: The estimated space for the whole transfer. If ``size`` does not fit, the slot
             waits until this much is free.
         ctx: The node's shared state, with all incomplete transfers.
     """
@@ -179,7 +187,11 @@ def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
 
 
 def _has_memory(slot: Slot, ctx: Context) -> bool:
-    """Return whether there is memory for another page. If not, the source retries later."""
+    """Return whether a lagging slot may buffer another page of the changes that it is missing.
+
+    All slots share one memory limit, which only the oldest transfer may exceed. After a refusal,
+    the sending node retries later.
+    """
     used_bytes = sum(known.size_bytes for known in ctx.differences.values())
     return used_bytes <= DIFFERENCE_BYTES_MAX or next(iter(ctx.differences)) == slot.number
 

@@ -213,7 +213,10 @@ def expired_keys(op: Write, prefix: bytes, ctx: Context) -> list[bytes]:
 
 
 def meets(expect: bytes, old: bytes | None) -> bool:
-    """Return whether the present record meets a condition (see `cluster.operations`)."""
+    """Return whether the record ``old`` (None if absent) satisfies the condition of a write.
+
+    ``expect`` is `ABSENT`, `PRESENT`, or the version that the record must have.
+    """
     if expect == ABSENT:
         return old is None
     if expect == PRESENT:

@@ -74,10 +74,13 @@ def write(slot: Slot, primary: Primary, call: Call, ctx: Context) -> Result | Ob
     """Execute a write at most once, however often it is sent (R1, R5).
 
     Returns:
-        One of three things. A `Result` is a refusal that depends on the stored data, such as a
-        conflict; the caller must confirm leadership before sending it, as for a read (R3). An
-        `Obstacle` means that the call must wait, because a transaction has locked or paused one
-        of its keys (R23). None means that the answer is already sent or queued.
+        None if the caller has nothing more to do: the reply is already sent or queued.
+
+        A `Result` if the write is refused because of the stored data, such as a version conflict.
+        Before sending it, the caller must have a quorum confirm that this node still leads (R3).
+
+        An `Obstacle` if the write must wait, because a transaction has locked one of its keys or
+        has paused writes to that key (R23).
     """
     op = call.operation
     client = call.client
@@ -103,27 +106,30 @@ def write(slot: Slot, primary: Primary, call: Call, ctx: Context) -> Result | Ob
 
 
 def next_version(slot: Slot, primary: Primary) -> bytes:
-    """Return the version of the next operation. `write` has this inline, to save a call."""
+    """Return the version that the slot's next write will get."""
+    # `write` has a copy of this calculation, to save a function call.
     return pack_version(primary.ballot, slot.sequence + 1)
 
 
 def is_retried(primary: Primary, call: Call) -> bool:
-    """Return whether the call is a retry, or was overtaken by its own retry (R5).
+    """Return whether the call is a retry, or an original request that arrived after its retry.
 
-    The primary remembers the operation ids of the retries that it has seen in its current ballot.
-    `write` inlines this check for speed.
+    To recognise the second case, the primary remembers the operation ids of all retries that it has
+    received since it was elected (R5).
     """
+    # `write` has a copy of this check, to save a function call.
     return call.retry or (call.client, call.number) in primary.retried_ids
 
 
 def reject(
     slot: Slot, primary: Primary, call: Call, result: Result, expired: list[bytes], ctx: Context
 ) -> Result | None:
-    """Reject a write whose condition has failed, and delete the expired keys that it found (R7).
+    """Reject a write whose condition has failed, and delete the ``expired`` keys (R7).
 
     Returns:
-        ``result``, if the caller must send it after confirming leadership, as for a read (R3).
-        None for a retried write: its rejection is logged, and is sent once that is committed.
+        ``result``, which the caller must send once a quorum confirms that this node leads (R3).
+        None if the client has retried this write. The rejection is then replicated like a write,
+        and is sent automatically once it is committed.
     """
     if is_retried(primary, call):
         # R5: log the result even without a change, so that no other attempt can still succeed
@@ -139,9 +145,10 @@ def reject(
 def answer_or_hold(
     slot: Slot, primary: Primary, call: Call, op: Write, ctx: Context, *, retried: bool
 ) -> bool:
-    """Handle a write that is a duplicate or cannot run now, by answering or queuing it.
+    """Answer or queue a write that must not be executed now; return False if it may be executed.
 
-    Returns True if the write was handled here, and False if the caller must execute it. ``op`` is
+    A duplicate gets the result of its earlier attempt. A write is refused if the slot is overloaded
+    or a disk is full, and is queued if the check for duplicates has to wait for an index. ``op`` is
     the part of the call's operation that this slot stores.
     """
     if len(primary.waiting) >= SLOT_OPERATIONS_IN_FLIGHT_MAX:
@@ -171,21 +178,24 @@ def answer_or_hold(
 
 
 def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
-    """Return where to search the key log for an earlier attempt of this call (R5).
+    """Return the bounds for finding an earlier attempt of ``call`` in the slot's log (R5).
 
-    The result is two sequence numbers: the newest that the client had seen (``call.seen``), and the
-    one after which the search starts. For a first attempt, only recent entries are searched. It is
-    cheaper to let the client start again with a newer ``seen`` than to search a long log.
+    Returns:
+        Two sequence numbers: the newest that the client knew when it began the operation (from
+        ``call.seen``), and the one after which the search starts.
     """
     seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
+    # For a first attempt, only recent entries are searched. Letting the client start again with a
+    # newer `seen` is cheaper than searching the whole log.
     begin = key_log.log_begin(slot.sequence) if call.seen and not call.retry else slot.log_begin
     return seen, max(seen, begin - 1)
 
 
 def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool:
-    """Return whether the key log can be searched for an earlier attempt of this call now.
+    """Return whether ``call`` can be checked now for being a duplicate of a logged write.
 
-    Returns False while the search has to wait for the index of operation ids to be built.
+    Searching old log entries needs an index of their operation ids. The result is False while that
+    index is being built, or while earlier writes still wait for it.
     """
     if not slot.long_begin:
         return True
@@ -200,11 +210,11 @@ def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool
 
 
 def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int, Result] | None:
-    """Look for an earlier attempt of this operation in the key log (R5).
+    """Search the slot's log of recent writes for an earlier attempt of ``call`` (R5).
 
     Returns:
-        The recorded (sequence, result), or sequence 0 and the reason why the log cannot tell. None
-        if the operation must be executed.
+        None if the write must be executed. If an earlier attempt is found, its sequence number and
+        result. If the log no longer goes back far enough to decide, 0 and the error to reply with.
     """
     seen, above = _search_range(slot, call)
     index = None if is_recent(slot, above) else primary.id_index
@@ -227,7 +237,8 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
 
 
 def logged_result(entry: LogEntry, sequence: int) -> Result:
-    """Return the answer of a logged operation; its version is the entry's ballot and sequence."""
+    """Rebuild the reply to a write from its log entry, to answer a retry of that write."""
+    # The entry stores no version, because the ballot and the sequence number determine it.
     version = entry.ballot_round.to_bytes(4, "big") + entry.ballot_node.to_bytes(8, "big")
     version += sequence.to_bytes(8, "big")
     match entry.result:
@@ -244,10 +255,10 @@ def logged_result(entry: LogEntry, sequence: int) -> Result:
 
 
 def must_renew(primary: Primary) -> bool:
-    """Return whether the primary must start a new ballot to clear its set of retried ids (R5).
+    """Return whether the primary's set of retried operation ids has reached its size limit (R5).
 
-    It remembers the operation id of each retry until its ballot (term of leadership) ends, and the
-    size of that set is limited.
+    The set may be cleared only when a new ballot (term of leadership) begins, so the primary must
+    then start one.
     """
     return len(primary.retried_ids) >= RETRIED_OPERATIONS_MAX
 
@@ -266,10 +277,10 @@ def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context
 
 
 def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> None:
-    """Propose an operation that removes the key-log entries below sequence ``long_begin`` (R20).
+    """Start a replicated operation that deletes old entries from the slot's log of writes (R20).
 
-    If ``long_begin`` is 0, the log is cut to its minimum length, and from then on keeps only recent
-    entries.
+    ``long_begin`` is the sequence number of the oldest entry to keep. The special value 0 cuts the
+    log to its minimum length, and keeps it at that length from then on.
     """
     propose(
         slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx, long_begin=long_begin
@@ -287,10 +298,10 @@ def propose(
     config: SlotConfig | None = None,
     long_begin: int | None = None,
 ) -> None:
-    """Give an operation the next sequence, store it and send it to every peer (R1).
+    """Give an operation the slot's next sequence number, store it and send it to all peers (R1).
 
-    Only this function assigns sequences: for client writes, expiry and changes of members.
-    ``client`` and ``number`` are the operation id; both are 0 if no client asked for the operation.
+    All operations pass through here: client writes, deletes of expired keys and membership changes.
+    ``client`` and ``number`` together are the operation id. Both are 0 for an internal operation.
     """
     ballot = primary.ballot
     sequence = slot.sequence + 1
@@ -381,9 +392,10 @@ def apply(slot: Slot, operation: Accept, ctx: Context) -> None:
 
 
 def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context) -> None:
-    """Apply an operation to an unfinished copy, so that it keeps up with its primary (R11).
+    """Apply a new write from the primary to a copy of the slot that is still being received (R11).
 
-    The copy does not count for a quorum yet, so nothing is acknowledged.
+    This keeps the copy up to date during the transfer. An incomplete copy does not count for a
+    quorum, so the write is not acknowledged.
     """
     content = copy.content
     if message.sequence == content.sequence + 1 and ctx.me not in ctx.disks.without_reserve:
@@ -399,14 +411,14 @@ def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context
 def acknowledge(
     slots: Sequence[Slot | None], sender: NodeId, acks: list[tuple[int, int, int]], ctx: Context
 ) -> bool:
-    """Record a node's acknowledgements; commit and answer the writes that have a quorum (R3).
+    """Record a replica's acknowledgements; commit and answer the writes that have a quorum (R3).
 
     Args:
         slots: All slots of this node.
         sender: The node that acknowledges.
-        acks: Triples of a slot number, the round number of the ballot in which this node leads that
-            slot, and the last sequence that the sender has on disk.
-        ctx: The node's shared state, whose outputs receive the answers.
+        acks: Triples of slot number, ballot round (election number), and the last sequence number
+            that the sender has on disk. A triple is ignored unless this node leads in that round.
+        ctx: The node's shared state. Replies to clients are appended to ``ctx.out``.
 
     Returns:
         Whether a write was committed, or a new primary reached a quorum and began to serve.

@@ -64,7 +64,10 @@ class IncomingCopies:
         return True
 
     def tick(self) -> None:
-        """Release the reservations of copies that are complete, or whose source has timed out."""
+        """Free the capacity reserved for incoming slot copies that have finished or timed out.
+
+        The partial data of a copy that has timed out is deleted.
+        """
         ctx = self._ctx
         for number, since_ms in list(self._reserved.items()):
             slot = self._slots[number]

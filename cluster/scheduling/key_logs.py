@@ -68,7 +68,10 @@ class KeyLogs:
         self._has_trimmed = False
 
     def set_releases(self, upgraded: Iterable[NodeId], *, has_earlier: bool) -> None:
-        """Record which nodes support long key logs (rule 20), and whether any node does not."""
+        """Record which nodes run a release that can keep a long history of writes (R20).
+
+        ``upgraded`` lists such nodes. ``has_earlier`` says whether any node runs an older release.
+        """
         self.retention.upgraded.update(upgraded)
         self.retention.has_earlier = has_earlier
 
@@ -80,11 +83,9 @@ class KeyLogs:
 
     @property
     def is_busy(self) -> bool:
-        """Whether `tick` may have more key logs (each slot's recent operations) to measure or trim.
-
-        Building an index of operation ids does not count, because the writes that wait for the
-        index already mark the node as busy.
-        """
+        """Whether `tick` should run again soon, to measure or trim more slots' operation logs."""
+        # Building an index of operation ids does not count: the writes that wait for the index
+        # already mark the node as busy.
         return self._has_trimmed or bool(self.retention.unmeasured)
 
     def tick(self, *, may_write: bool) -> None:
@@ -131,10 +132,10 @@ class KeyLogs:
         ]
 
     def _trim_oldest(self) -> bool:
-        """Trim key logs (each slot's recent operations) while their total size is over the budget.
+        """Delete old entries from the slots' operation logs while their total size is over budget.
 
-        The oldest segments go first, whichever slot they belong to, up to a limit per call. Return
-        whether any segment was removed.
+        The oldest entries go first, whichever slot they belong to. One call deletes only a limited
+        number. Return whether any were deleted.
         """
         kept = self.retention
         room = TRIMMED_ENTRIES_MAX
@@ -169,10 +170,11 @@ class KeyLogs:
         return room < TRIMMED_ENTRIES_MAX
 
     def _maintain_index(self, number: int) -> None:
-        """Maintain the index that finds operation ids in the operation log of slot ``number``.
+        """Update or drop the index that slot ``number`` uses to find duplicate writes in its log.
 
-        Extend the index if writes wait for it, and resubmit them once it is complete. Otherwise
-        drop it if it has long been unused, or extend it if it is in regular use and lags behind.
+        If writes are waiting for the index, build more of it, and resubmit them once it is
+        complete. If none are, drop an index that has long been unused, and add the newest log
+        entries to an index that is used regularly.
         """
         ctx = self._ctx
         slot = self._slots[number]

@@ -255,7 +255,8 @@ async def learn_newest_routes(url: str, timeout: float) -> tuple[Routes, list[Ro
 async def _first_routes(seeds: list[str], timeout_s: float) -> dict[str, Routes | NoRoutes]:
     """Ask all seed nodes for their routing tables in parallel, and return the results by seed.
 
-    Once a seed has returned a table that lists nodes, the others get only `GRACE_S` more timeout_s.
+    Once one seed has returned a non-empty table, the others get `GRACE_S` more seconds to answer.
+    Seeds that take longer are left out of the result.
     """
     asking = {seed: asyncio.create_task(_ask_routes(seed, timeout_s)) for seed in seeds}
     pending = set(asking.values())

@@ -102,10 +102,13 @@ def async_run_flow(
 
 
 def attempt_of(client: Client | AsyncClient, tx: Transaction | AsyncTransaction) -> Attempt:
-    """Return the running attempt of a transaction that was passed to a recipe as ``tx``.
+    """Return the internal state (`Attempt`) of the current try of the transaction ``tx``.
+
+    Helpers in `kvstore.recipes` use this to take part in a user's transaction.
 
     Raises:
-        BadRequest: it is a transaction of another client, or its function has ended.
+        BadRequest: ``tx`` belongs to another client, or the function that `transact` passed it to
+            has already ended.
     """
     if not isinstance(tx, Transaction | AsyncTransaction) or tx._driver is not client._driver:
         raise BadRequest("tx must be what `transact` of the same client has passed to a function")

@@ -253,8 +253,8 @@ def _conflict(what: str, current: bytes, key: Key | None = None) -> VersionConfl
 def _failure(failed: Failed, message: str, left: str) -> KVError:
     """Return the exception that corresponds to ``failed.code``, with the text ``message``.
 
-    ``left`` is either empty or a remark that nothing was written. It is appended to ``message``
-    for errors that can be retried.
+    If the error can be retried, the text ``left`` is appended to the message. Callers use it to
+    tell the user that nothing was written, or pass an empty string.
     """
     match failed.code:
         case Code.BAD_REQUEST:

@@ -194,7 +194,10 @@ class Walk:
         return encode_cursor(place, self._cursor_scope)
 
     def shorten_page(self, keys: list[bytes], records: list[bytes], count: int) -> None:
-        """Truncate the page just fetched to ``count`` keys (at least 1), and rewind the scan."""
+        """Cut the page in ``keys`` and ``records`` to ``count`` items (at least 1), in place.
+
+        The scan position moves back, so that the next page starts with the first key removed.
+        """
         slot_count = self._core.table.slot_count
         last, self._next_key = keys[count - 1 : count + 1]
         slot = slot_of(self._next_key, slot_count)
@@ -216,7 +219,10 @@ class Walk:
         return list(filterfalse(self._empty.__contains__, range(self._place.slot, self._end)))
 
     def next_page(self, deadline: float, limit: int, *, partial: bool = False) -> Flow[ScanPage]:
-        """Return up to `limit` more keys. Only the last page is empty, unless slots are skipped.
+        """Return a page with up to `limit` more keys of the scan.
+
+        An empty page means that the scan has ended. The exception is a scan that skips unavailable
+        slots, in which any page may be empty.
 
         Raises:
             CorruptValue: a value cannot be decoded, and `partial` is False.
@@ -231,14 +237,15 @@ class Walk:
     def next_page_records(
         self, deadline: float, limit: int, *, slots_max: int = SLOT_COUNT_MAX
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
-        """Return up to `limit` more keys and their stored records, for a page that needs a cursor.
+        """Return up to `limit` more keys and their undecoded records.
 
-        Unlike `next_records`, this reads one key ahead. A cursor ends with the cluster's slot
-        count, which releases up to 0.5 mistake for a part of the last key. So the count is added
-        only if the next key is known and would not be skipped (`kvstore.client.cursors`).
+        Use this instead of `next_records` if the page is returned together with a `cursor`.
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
+        # Read one key ahead. A cursor ends with the cluster's slot count, which releases up to 0.5
+        # mistake for a part of the last key. So the count is added only if the next key is known,
+        # and those releases would not skip it (`kvstore.client.cursors`).
         keys, records = yield from self.next_records(deadline, limit + 1, slots_max=slots_max)
         is_full = len(keys) >= PAGE_KEYS or sum(map(len, records)) >= WINDOW_BYTES
         if len(keys) > limit or (is_full and len(keys) > 1 and not self.ended):
@@ -486,11 +493,13 @@ class Pairs:
         return self._walk.ended or self._left == 0 or len(self._errors) >= UNREADABLE_MAX
 
     def next_pairs(self, deadline: float) -> Flow[Iterable[tuple[Key, Any]]]:
-        """Fetch and decode the next page of pairs.
+        """Fetch and decode the next page of (key, value) pairs.
+
+        The following errors are raised only after all readable pairs have been returned.
 
         Raises:
-            PartialFailure: at the end; ``errors`` has the values that could not be decoded.
-            SlotsMissing: at the end, if slots were skipped.
+            PartialFailure: some values could not be decoded; its ``errors`` lists them.
+            SlotsMissing: some slots were skipped because they did not answer.
         """
         if self._has_no_more_pairs:
             self._walk.check_whole()

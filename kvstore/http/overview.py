@@ -54,12 +54,12 @@ class Overview:
         self._lock = asyncio.Lock()
 
     async def report(self, age_s: float = 0.0) -> ClusterReport:
-        """Return the cluster report, rebuilding it if the cached report is too old.
+        """Return the cluster report, from the cache if that is recent enough.
 
         Args:
-            age_s: How old the report may be, if the topology has not changed since. By default
-                only a report that is completed during this call is used, so that `kvstore status`
-                shows the effect of the previous command.
+            age_s: Maximum age of a cached report in seconds. The default, 0, demands a fresh
+                report, so that `kvstore status` shows the effect of the previous command. After a
+                topology change the report is always rebuilt.
         """
         oldest = time.monotonic() - age_s
         async with self._lock:

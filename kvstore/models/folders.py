@@ -168,9 +168,10 @@ class Folder:
             raise OSError(errno.ENOSPC, f"there is no room for {size:,} bytes", str(self._path))
 
     def copy_of(self, info: FileInfo) -> Copy:
-        """Return a file's `Copy` in the staging folder.
+        """Return the object through which a model file is downloaded into the staging folder.
 
-        If the target folder already has an identical file, that file is reused.
+        If the destination folder already has an identical file, that file is linked or copied into
+        the staging folder, so that nothing needs to be downloaded.
         """
         copy = Copy(info, self._staging)
         present = Copy(info, self._path)
@@ -208,7 +209,10 @@ class Folder:
         self._remove_staging()
 
     def remove(self) -> bool:
-        """Remove the folder and its manifest, unless a `HeldCopy` locks it; return True if gone."""
+        """Delete the model folder and its manifest; return False if the folder is in use.
+
+        It is in use, and is kept, while any process holds its lock through a `HeldCopy`.
+        """
         self._remove_staging()
         with suppress(FileNotFoundError), folder_lock(self._path, shared=False) as is_free:
             if not is_free:
@@ -233,7 +237,7 @@ class Folder:
             new.unlink(missing_ok=True)
 
     def _is_in_use(self) -> bool:
-        """Return whether a `HeldCopy` locks the folder, or our working directory is inside it."""
+        """Return whether a reader has locked the folder, or our working directory is inside it."""
         with suppress(FileNotFoundError), folder_lock(self._path, shared=False) as is_free:
             return not is_free or Path.cwd().is_relative_to(self._path)
         return False

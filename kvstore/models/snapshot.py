@@ -111,7 +111,7 @@ class Snapshot:
             log.warning("%r changed during the upload, and is published as it was before", name)
 
     def _has_become_weights(self, name: str) -> bool:
-        """Return whether a file that was empty when publishing began now looks like weights."""
+        """Return whether a file was empty when publishing began, but now seems to hold weights."""
         if self.sizes[name]:
             return False
         with self._paths[name].open("rb") as source:

@@ -119,18 +119,19 @@ def report_fault(error: Exception) -> None:
 
 
 def fatal_error_of(context: dict[str, Any]) -> Exception | None:
-    """Return the error from an event loop exception context if it is fatal for the node.
+    """Return the error from an event loop exception context if the node must stop, else None.
 
-    An error is fatal if it left the replication core or the disk in an unknown state: a broken
-    invariant, a failed write, or any exception from `cluster`. That code should never raise, and a
-    handler that failed midway leaves a state that no code expects. For all other errors the result
-    is None, and they are only logged.
+    The node must stop if its replication state or its disk may be inconsistent: after a failed
+    assertion, a storage error, or any exception from the `cluster` package. Other errors are only
+    logged.
     """
     error = context.get("exception")
     is_forgotten = "task" in context or "future" in context  # no code awaited the result
     if isinstance(error, AssertionError):
         return error
     if isinstance(error, Exception) and not is_forgotten:
+        # Code in `cluster` should never raise. A handler that failed midway leaves a state that no
+        # code expects.
         return error if isinstance(error, EngineError) or _passed_through_core(error) else None
     return None
 

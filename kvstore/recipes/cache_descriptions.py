@@ -77,10 +77,11 @@ class Description:
         self._deep_repeats = 0
 
     def of(self, value: Any) -> str:
-        """Return the canonical text of a value, with its types and contents.
+        """Return a text for use in cache keys that describes a value's types and contents.
 
         Raises:
-            RecursionError: the value is too deep, or there are too many paths through it.
+            RecursionError: the value is nested too deeply, or refers to the same nested objects so
+                often that describing it would take too long.
         """
         if type(value) in _PLAIN:
             return repr(value)
@@ -130,7 +131,11 @@ class Description:
         ]
 
     def _contents(self, value: Any) -> list[str] | None:
-        """Return the canonical texts of a scalar or of a collection's items, or else None."""
+        """Describe the data in a value for a cache key, as a list of strings.
+
+        A collection is described item by item. Return None if the value is neither a collection nor
+        a known scalar type, such as a number or a date.
+        """
         if isinstance(value, dict | MappingProxyType):
             if isinstance(value, OrderedDict | MappingProxyType):
                 items = list(value.items())
@@ -162,7 +167,7 @@ class Description:
 
     @property
     def all_opaque(self) -> list[Any]:
-        """All objects inside the described values whose state could not be inspected.
+        """All objects found so far whose state cannot be read for a cache key, such as connections.
 
         Unlike `opaque`, this includes objects in attributes that are not declared as fields.
         """

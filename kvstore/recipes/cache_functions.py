@@ -149,7 +149,7 @@ def _captured(function: FunctionType) -> dict[str, Any]:
 
 
 def _has_no_data(value: Any) -> bool:
-    """Whether this is a sentinel, a lock or a logger."""
+    """Whether ``value`` holds no data to compare: it is a sentinel object, a lock or a logger."""
     kind = type(value)
     if kind is object or value is Ellipsis or isinstance(value, Logger):
         return True

@@ -100,9 +100,10 @@ def _copied(stored: dict[str, Any]) -> Any:
 
 
 def _lost_detail(part: Any, copy: Any) -> list[Any] | None:
-    """Compare a value with its deserialized `copy`, and return the detail that was lost, or None.
+    """Return what is needed to restore ``part`` from ``copy``, its serialized and decoded form.
 
-    The detail, such as a time zone, is a list of a tag and its data: ``["zone", "Europe/Paris"]``.
+    The result is a tag followed by data, such as ``["zone", "Europe/Paris"]`` for a time zone that
+    serialization drops. It is None if there is no such detail to restore.
     """
     if type(part) is int and type(copy) in (float, Decimal):
         return ["int"]

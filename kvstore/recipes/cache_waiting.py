@@ -64,19 +64,20 @@ class Caller:
 
     @property
     def attempt(self) -> str:
-        """The id of the current attempt to compute the cached result.
+        """The id shared by all calls of the cached function that may store the pending result.
 
-        A caller that stops waiting for a slow run starts its own run, with the same attempt id.
-        Any run of an attempt may store its result.
+        The first caller creates the id. A caller that gives up waiting for that call runs the
+        function itself under the same id, so either of them may store the result.
         """
         return str(self._claim["attempt"])
 
     def step(self, stored: dict[str, Any], now: float, expires_in_s: float) -> Step:
         """Decide whether to wait, claim the cache key or run the function, after a cache miss.
 
-        ``stored`` is the key's current value, which says who is computing the result, if anybody.
-        ``expires_in_s`` is the key's remaining time to live. It depends on the clocks of two
-        machines, so it is only used to recognise a process that died before this caller arrived.
+        Args:
+            stored: The key's current value, which says who is computing the result, if anybody.
+            now: The current time in seconds.
+            expires_in_s: The key's remaining time to live.
         """
         is_running = "computing" in stored
         if self._awaited and stored.get("attempt") != self._awaited["attempt"]:
@@ -90,18 +91,20 @@ class Caller:
             return Step.CLAIM
         if stored != self._awaited:
             self._awaited = stored
+            # `expires_in_s` depends on the clocks of two machines, so it is only used to recognise
+            # a process that died before this caller arrived.
             self._renewed_at = now - max(self._hold_s - expires_in_s, 0)
             self._awaited_since = now - stored["seconds"]
         return Step.WAIT if now - self._awaited_since < self._wait_s else Step.CLAIM
 
     def begin_run(self, replaced: dict[str, Any]) -> None:
-        """Prepare the marker that claims the cache key for a new run of the function.
+        """Prepare the value that marks the cache key as being computed by this caller.
 
-        ``replaced`` is the key's current value. The marker inherits two ids from it: ``attempt``,
-        shared by all runs that may store this result, and ``follows``, the previous attempt if
-        that was cancelled or invalidated.
+        ``replaced`` is the key's current value, which the marker will overwrite.
         """
         run = uuid4().hex
+        # Two ids are inherited. `attempt` is shared by all runs that may store this result.
+        # `follows` is the previous attempt, if that was cancelled or invalidated.
         self._claim = {
             "computing": this_process(),
             "run": run,

@@ -74,11 +74,9 @@ class EmptyRanges:
         return found
 
     def cut(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Shrink the empty ranges to exclude newly written keys; deletes (None) change nothing.
+        """Remove newly written keys from the ranges that are cached as empty.
 
-        The first put into a range splits the range in two. A later put into one of the halves only
-        shortens that half: the gap between the two puts is no longer cached. If every put split
-        its range, ascending keys such as a queue's jobs would each add a range to the cache.
+        ``rows`` are (key, value) pairs. Deletes, whose value is None, change nothing.
         """
         bounds = self.bounds
         cuts = self._cuts
@@ -91,6 +89,9 @@ class EmptyRanges:
             begin = bounds[at - 1]
             end = bounds[at]
             above = key + b"\0"
+            # The first put into a range splits it in two. A later put into one of the halves only
+            # shortens that half, and the gap between the two puts is forgotten. If every put split
+            # its range, ascending keys such as a queue's jobs would each add a range.
             kept: list[bytes] = []
             if begin < key and begin not in cuts:
                 kept += begin, key

@@ -32,10 +32,13 @@ _CRC32C_POLYNOMIAL: Final = 0x82F63B78
 
 
 def torn_logs(path: Path) -> dict[str, int]:
-    """Return the length to truncate to, by file name, for each log torn by a power cut.
+    """Find the write-ahead logs in ``path`` that must be truncated after a power cut.
 
-    These are the first write-ahead log that ends in zeros, and all newer logs. The result is empty
-    if truncating would lose synced data.
+    A power cut can leave a log that ends in zeros. That log must be cut after its last complete
+    batch, and all newer logs must be emptied.
+
+    Returns:
+        The new length of each such log, by file name. Empty if truncating would lose synced data.
     """
     synced = synced_sizes(path)
     kept: dict[str, int] = {}

@@ -171,8 +171,17 @@ def _check_records(
 ) -> None:
     """Check that the dataclass or model instances inside ``value`` would be read back unchanged.
 
-    Each instance must be of a ``declared`` class, and its serialized form must not also fit another
-    union member in ``rivals``. User code, such as validators, is not run.
+    User code, such as validators, is not run.
+
+    Args:
+        declared: The classes that the field's annotation allows.
+        rivals: The members of the field's union type that the data could be mistaken for.
+        value: The value of the field.
+        stored: The serialized form of ``value``.
+        in_model: Whether the field is inside a Pydantic model.
+
+    Raises:
+        ValueError: an instance is not of a declared class, or could be read as another class.
     """
     cls: Any = type(value)
     if is_record(cls):

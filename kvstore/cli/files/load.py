@@ -227,7 +227,10 @@ class Job:
 
     @cached_property
     def _slot_count(self) -> int:
-        """The slot count to sort by: the cluster's, unless an interrupted sort is being resumed."""
+        """The number of slots to assume when sorting rows by slot.
+
+        This is the cluster's slot count, but a resumed import keeps the count that it began with.
+        """
         if self._sorted.end:
             return self._sorted.slot_count
         return slot_count_of(self._client)
@@ -333,11 +336,10 @@ class Job:
     def _import_in_slot_order(
         self, stretches: Iterator[Stretch], total: int, bar: Bar
     ) -> Iterator[Stretch]:
-        """Import rows sorted by slot, and return the chunks of rows that remain to be imported.
+        """Sort rows by slot and import them; return the chunks that the caller must still import.
 
-        Sorting stops at the first large value (one that the file holds in several pieces), or when
-        the disk has no room for the temporary file. Large values need no sorting: only files from
-        `kvstore dump` have them, and those files are already in slot order.
+        Chunks remain if the disk has no room for the temporary sort file, or if the input has a
+        large value that is split over several rows. Sorting stops at that point.
         """
         order = open_slot_order(total - self._source.count_bytes, self._slot_count)
         if order is None:
@@ -349,6 +351,8 @@ class Job:
             bar.show(" (sorting)")
             self._stretch_rows = CACHED_ROWS
             for stretch, position in stretches:
+                # Only files from `kvstore dump` have large values, and those files are already in
+                # slot order.
                 if type(stretch[0]) is Piece:
                     left.append((stretch, position))
                     break
@@ -371,7 +375,10 @@ class Job:
         return chain(left, stretches)
 
     def _store_parts(self, order: SlotOrder, end: int, bar: Bar) -> None:
-        """Store the sorted rows, which are those before row ``end`` of the file."""
+        """Write the rows in ``order`` to the cluster in slot order, saving progress for a resume.
+
+        ``end`` is the number of input rows that had been read when sorting stopped.
+        """
         size = self._source.count_bytes
         earlier = self._sorted
         stored = earlier.rows
@@ -394,14 +401,15 @@ class Job:
         )
 
     def _not_stored(self, stretch: list[AnyRow], good: list[Row], first: int) -> list[Row]:
-        """Return the valid rows that still have to be stored when a load is resumed.
+        """Return the rows of ``good`` that an earlier, interrupted import has not stored yet.
 
-        An interrupted load that had sorted its rows by slot has stored those of some slots.
+        An import that sorts its rows stores them slot by slot, so a row's slot shows whether the
+        row was stored.
 
         Args:
             stretch: Consecutive rows of the file, valid or not.
-            good: The valid rows of the stretch.
-            first: The number of rows in the file before the stretch.
+            good: The valid rows in ``stretch``.
+            first: The number of rows in the file before ``stretch``.
         """
         end, slots_done, _, slot_count = self._sorted
         if first >= end:
@@ -462,9 +470,9 @@ class Job:
             yield stretch, source.count_bytes
 
     def _slices(self) -> Iterator[tuple[AnyRow, list[AnyRow]]]:
-        """Split the input into slices of rows, and yield each as (its first row, its rows).
+        """Split the input into short lists of rows, and yield ``(rows[0], rows)`` for each list.
 
-        Each piece of a large value gets a slice of its own.
+        A large value is split over several rows of the file. Each such row is yielded alone.
         """
         for rows in self._rows:
             step = 1 if Piece in set(map(type, rows)) else self._stretch_rows
@@ -472,9 +480,10 @@ class Job:
                 yield rows[at], rows[at : at + step]
 
     def _count(self, rows: list[AnyRow]) -> list[Row]:
-        """Add the valid rows and their keys to the import's statistics.
+        """Add the valid rows and their keys to the import's statistics, and return those rows.
 
-        Return the valid rows that hold a whole value, which excludes the pieces of large values.
+        A large value that is split over several rows is counted once, and its rows are not
+        returned.
         """
         good = [row for row in rows if type(row) is Row]
         keys = [row.put.key for row in good]

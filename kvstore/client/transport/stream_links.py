@@ -83,9 +83,11 @@ class StreamLinks:
         self._closed = False
 
     async def listen(self, step: Listen) -> list[Arrival]:
-        """Drop connections and send frames as ``step`` says, then return what has been received.
+        """Close the connections in ``step.drops``, send ``step.sends``, and wait for frames.
 
-        The result is empty on timeout or after `close`. Frames are sent before the first ``await``.
+        Return the frames and notices of lost connections that have arrived. The result is empty if
+        ``step.deadline`` passes first, or after `close`. Sending happens before the first
+        ``await``.
         """
         if self._closed:
             return []

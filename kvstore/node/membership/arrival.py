@@ -100,10 +100,11 @@ class Arrival:
         return self._with_own_addresses(topology)
 
     def ignored(self, listed: Member) -> dict[str, object]:
-        """Return this node's startup options that are ignored because the topology differs.
+        """Return the startup options that have no effect, because the cluster has other values.
 
-        ``listed`` is this node's entry in the topology. The options name, zone and weight take
-        effect only when a node joins. A zone or weight left at its default is not reported.
+        Name, zone and weight are applied only when a node first joins. After that the values in
+        ``listed``, this node's entry in the topology, are used. A zone or weight that was left at
+        its default is not included.
         """
         given = {"name": self._me.name, "zone": self._me.zone, "weight": self._me.weight}
         defaults = {"zone": "", "weight": NODE_WEIGHT_DEFAULT}
@@ -172,10 +173,10 @@ class Arrival:
             await asyncio.sleep(JOIN_RETRY_S * self._rng.uniform(0.5, 1.0))
 
     def on_founding(self, topology: Topology | None) -> Founding:
-        """Build the reply to a node that wants to found a new cluster together with this node.
+        """Build the reply to a node that wants to create a new cluster together with this node.
 
-        The reply describes this node. It includes the cluster's initial topology if that is on
-        disk, or else ``topology``, if given.
+        The reply has this node's identity, and the topology with which the cluster was created.
+        That topology is read from disk. If the disk has none, the argument ``topology`` is sent.
         """
         return make_founding(stored_founding(self._engine) or topology, self._me)
 
@@ -185,11 +186,12 @@ class Arrival:
         return self._me.address, self._me.http_address
 
     def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
-        """Return the peer addresses to contact if this node has a new address or was restored.
+        """Return the addresses of the peers that must be told this node's address.
 
-        In both cases the peers may not know this node's address. They may have new addresses too,
-        or may not have answered when this node started. In all other cases the result is empty.
+        The result is empty unless this node has a new address or was restored from a backup. It
+        includes the addresses from the startup options as well as those in ``topology``.
         """
+        # The peers may have new addresses too, or may not have answered when this node started.
         listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))
         others = (address for address in listed if address != self._me.address)
         return tuple(others) if self._entry.restored or self.moved else ()

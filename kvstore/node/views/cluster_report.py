@@ -353,9 +353,9 @@ def _members_of(
 def _damaged_slots(
     unserved: Sequence[int], reports: Mapping[str, NodeReport]
 ) -> tuple[list[DamagedSlot], list[DamagedSlot]]:
-    """Return the lists ``damaged`` and ``mostly_damaged`` of `ClusterReport`.
+    """Return the slots whose copies are all damaged, and those where only a majority is.
 
-    Only the copies on nodes that answer are counted.
+    The second list is limited to ``unserved`` slots. Only copies on nodes that answer are counted.
     """
     damaged: defaultdict[int, set[str]] = defaultdict(set)
     held: dict[str, int] = {}
@@ -399,10 +399,10 @@ def _census(
     reports: Mapping[str, NodeReport],
     changing: Mapping[MemberSets, int],
 ) -> Census:
-    """Build a `Census`: the data for computing which node failures would stop which slots.
+    """Collect the data for computing which node failures would make which slots unavailable.
 
-    It covers the slots that are served, and those that have a quorum but are electing a leader.
-    ``changing`` has the number of the latter for each combination of replica sets.
+    ``reports`` covers the slots that have a primary. ``changing`` covers those that have a quorum
+    but are still electing one: it maps the nodes that replicate such slots to the number of slots.
     """
     ids = {member.name: member.id for member in members}
     configs = [config for report in reports.values() for config in report.members or ()]

@@ -92,7 +92,7 @@ _ADVICE_OF_0_5: Final = re.compile(
 
 
 def diagnosed(report: ClusterReport) -> ClusterReport:
-    """Return the report with its problems, its advice and its headline."""
+    """Return a copy of the report with problems, advice and a one-line summary filled in."""
     diagnosis = find_problems(report)
     level = "good"
     headline = _healthy_headline(report)
@@ -262,7 +262,10 @@ def _damaged(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _mostly_damaged(report: ClusterReport) -> list[Diagnosis]:
-    """Report slots that elect no primary if their good copies are behind the damaged ones (R18)."""
+    """Report slots that have no primary, and of which most copies are damaged (R18).
+
+    Such a slot cannot elect a primary if its intact copies lack writes that the damaged ones have.
+    """
     if not report.mostly_damaged:
         return []
     slots = _slots(sorted({one.slot for one in report.mostly_damaged}))
@@ -462,9 +465,9 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
-    """Warn about nodes that an operator has declared lost.
+    """Warn that the nodes which an operator has declared permanently lost must stay switched off.
 
-    They must stay switched off: two of them that start again would form a quorum of their own.
+    If two of them started again, they could form a second quorum, apart from the live cluster.
     """
     names = [node.name for node in nodes]
     force = " --force" if len(report.nodes) <= report.replicas else ""
@@ -527,9 +530,9 @@ def _or_cut_off(report: ClusterReport) -> str:
 
 
 def returns_needed(stopped: Sequence[StoppedSlots], missing: set[str]) -> int:
-    """Return how many of the missing nodes must come back until all slots can be used.
+    """Return how many ``missing`` nodes must come back so that every slot has a quorum again.
 
-    The number holds for any choice of nodes: the first to return may be those that help least.
+    This is the worst case: the number is enough whichever of the nodes come back.
 
     >>> from kvstore.node.views.cluster_report import StoppedSlots
     >>> returns_needed([StoppedSlots([["n1", "n2", "n3"]], 7)], {"n2", "n3"})
@@ -635,9 +638,9 @@ def _not_ready(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _stopped(report: ClusterReport) -> list[Diagnosis]:
-    """Report slots that have no quorum, and name the nodes that they wait for.
+    """Report slots that have no quorum, and name the nodes that hold their replicas.
 
-    Those nodes have left the cluster, or are still coming back.
+    The replicas that are missing are on nodes that have left the cluster or are still restarting.
     """
     if not report.slots.stopped:
         return []

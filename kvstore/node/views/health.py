@@ -103,14 +103,13 @@ class Health:
         )
 
     def tick(self, offered_bytes: int = 0) -> None:
-        """Check the free disk space periodically, and tell the replication core how much is left.
+        """Check the free disk space periodically, and tell the replication code how much is left.
 
         The node's timer calls this.
 
         Args:
-            offered_bytes: Size of the files with parts of large values that this node has received
-                but not yet added to its store, such as while a replica catches up. It is added to
-                the free space, because the replication core accounts for these files itself.
+            offered_bytes: Size of the files of large values that this node has received but not yet
+                added to its store, such as while a replica catches up. They count as free space.
         """
         self._check_repairs()
         now_ms = self._clock.now_ms()
@@ -128,6 +127,7 @@ class Health:
             log.error(_gone(space))
         self._table.set_full(
             full=space.full,
+            # The replication code accounts for the offered files itself, so add them back.
             spare_bytes=0 if space.spent else space.spare_bytes + offered_bytes,
             detail=space.describe() if space.full else "",
         )
@@ -188,9 +188,10 @@ class Health:
 def _lacks_room(disks: Disks) -> str:
     """Return a status message about slots that cannot be copied to this node's full disk.
 
-    The message names only the slot that needs the most space. That much space is enough for all of
-    them, because each finished copy frees the space of the outdated copy that it replaces.
+    The message names only the slot that needs the most space, and counts the others.
     """
+    # Space for the largest copy is enough for all of them, because each finished copy frees the
+    # space of the outdated copy that it replaces.
     number = max(disks.waiting, key=lambda slot: disks.waiting[slot].needs_bytes)
     others = len(disks.waiting) - 1
     return (

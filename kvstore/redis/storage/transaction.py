@@ -185,14 +185,10 @@ class Transaction:
     def length(self) -> tuple[int, int]:
         """Estimate how many bytes this transaction writes.
 
-        Published messages that fit into one record count at eight times their size. Several
-        transactions are committed together, and this margin lets all their messages share a record.
-        Small pages (tree nodes of collections) are ignored unless there are hundreds of them.
-
         Returns:
-            The bytes that must be in the atomic commit, and the bytes that can be stored before it.
-            The latter are the pages of new collections (see `drafts`), and the published messages
-            that exceed one record (see `notifications`).
+            The bytes that must be part of the atomic commit, and the bytes that can be written
+            ahead of it. Two things can be written ahead: the tree nodes of new collections
+            (`drafts`), and Pub/Sub messages beyond the size of one record (`notifications`).
         """
         before: list[Node] = []
         nodes: list[Node] = []
@@ -202,6 +198,8 @@ class Transaction:
                 destination.append(written[1])
         published = sum([len(text) for _, text in self.messages]) if self.messages else 0
         overflow = max(0, published - VALUE_BYTES_MAX)
+        # Messages that fit into one record count at eight times their size. Several transactions
+        # are committed together, and this margin lets all their messages share a record.
         length = VALUE_BYTES_MAX if overflow else 8 * published
         for name, head in self.heads.items():
             length += len(name)
@@ -211,6 +209,7 @@ class Transaction:
                 nodes += head.value.roots  # type: ignore[union-attr]
         if not nodes and not before:
             return length, overflow
+        # `_length` ignores small pages (tree nodes) unless there are hundreds of them.
         return length + _length(nodes), _length(before) + overflow
 
     @property
@@ -236,9 +235,10 @@ class Transaction:
         return head
 
     def peek(self, name: bytes) -> Head | None:
-        """Return a key's main record without adding the key to the read set.
+        """Look up a Redis key like `find`, but without adding the key to the read set.
 
-        Return None if the key is absent, and `UNKNOWN` if it is not cached.
+        Return the record with the key's string or the root of its collection. Return None if the
+        key is absent, and `UNKNOWN` if it is not cached.
         """
         layer: Transaction | None = self
         while layer is not None:
@@ -256,9 +256,13 @@ class Transaction:
         return head
 
     def find_all(self, names: Iterable[bytes]) -> list[Head | None]:
-        """Return the main records of keys (None if absent), and add the keys to the read set.
+        """Look up several Redis keys, and add them to the read set.
 
-        All cache misses are raised together, so that one request can load them.
+        Return for each key the record with its string or the root of its collection, or None if the
+        key is absent.
+
+        Raises:
+            Missing: some keys are not cached. It lists them all, so that one request can load them.
         """
         return each(self.find, names)
 
@@ -298,16 +302,17 @@ class Transaction:
         self._replace(name, head)
 
     def delete(self, name: bytes) -> None:
-        """Remove a key. Its pages are removed later."""
+        """Remove a key. If it holds a large collection, the collection's data is deleted later."""
         self._replace(name, None)
 
     def create(self, name: bytes) -> bytes:
-        """Allocate and return the id under which the collection at key `name` stores its pages.
+        """Allocate and return a storage id for the collection at key `name`.
 
-        Pages are the tree nodes of a large collection; the id is allocated for the first of them.
-        Ids are deterministic: a command that is rerun gets the same ids. So the inputs of a Lua
-        script that runs after the command do not change, and the script need not be rerun.
+        A collection needs an id once it is large enough to be stored as a tree of separate records.
+        A command that is rerun gets the same ids as in its first run.
         """
+        # Deterministic ids keep the inputs of a later Lua script unchanged when this command is
+        # rerun, so the script need not be rerun too.
         number = b"%d %d" % (self.seed, len(self.created))
         collection = blake2b(number, digest_size=8, key=self.cache.salt).digest()
         self.owners[collection] = name
@@ -357,7 +362,10 @@ class Transaction:
         return found
 
     def peek_page(self, page: PageId, revision: int) -> Node | None:
-        """Return a page as this transaction sees it; None if this revision is not cached."""
+        """Return a tree node of a Redis collection, looking first in this transaction's own writes.
+
+        Return None if the given revision of the node is neither written here nor cached.
+        """
         for layer in self.layers():
             written = layer.pages.get(page)
             if written is not None and written[0] == revision:

@@ -47,9 +47,10 @@ class Copies:
             raise
 
     def download(self, number: int) -> asyncio.Task[HeldCopy]:
-        """Return the task that downloads and locks a revision, starting the task if needed.
+        """Return the task that downloads model revision ``number``, starting the task if needed.
 
-        The task keeps running while an engine is restarted.
+        The task also locks the files against cache eviction. It keeps running while the inference
+        engine is restarted.
         """
         if number not in self._downloads:
             self._downloads[number] = asyncio.create_task(self.hold(number))
@@ -77,7 +78,7 @@ class Copies:
             folder.with_name(_LAST_SERVED_FILE).write_text(folder.name, "ascii")
 
     def forget(self) -> None:
-        """Drop the fallback (the cached revision served last), because its model was deleted."""
+        """Stop keeping the last served revision as a fallback, because its model was deleted."""
         if self._last_served is not None:
             with suppress(OSError):
                 self._last_served.folder.with_name(_LAST_SERVED_FILE).unlink()
