@@ -195,10 +195,10 @@ def _join(
     parent: Attempt,
     earlier: tuple[Attempt, _Run[T]] | None = None,
 ) -> _Run[T]:
-    """Run a function inside the transaction attempt `parent`, retrying on conflict.
+    """Run a nested transaction as part of `parent`. On a conflict, run only `function` again.
 
-    If the function has already run outside `parent`, `earlier` holds that attempt and its result.
-    The result is reused if the values that the function read then are the same inside `parent`.
+    A nested transaction may first run independently, and only then turn out to depend on `parent`.
+    `earlier` holds that first run. Its result is reused if `parent` sees the same values.
     """
     is_implicit = earlier is not None
     while True:

@@ -247,7 +247,7 @@ class StatusBoard:
         return ""
 
     def _count_unled(self, topology: Topology) -> Unled:
-        """Count the slots without a primary.
+        """Count this node's slots that have a reachable quorum, but no reachable primary.
 
         If all slots have a primary, the result is always current. Otherwise it may be cached for up
         to `COUNT_CACHE_MS`.

@@ -66,7 +66,7 @@ class Needs(NamedTuple):
         return cls(names=set(), pages=set(), prefixes=set(), channels=set())
 
     def add(self, other: Self) -> None:
-        """Also request the keys, pages, key prefixes and channels that `other` requests."""
+        """Merge `other` into this description of the data that a Lua script needs."""
         self.names.update(other.names)
         self.pages.update(other.pages)
         self.prefixes.update(other.prefixes)
