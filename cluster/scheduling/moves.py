@@ -368,7 +368,7 @@ class Moves:
                 send_establish(slot, primary, node, ctx)
 
     def _continue_walk(self) -> None:
-        """Continue the periodic pass over all slots that finds those that must move to other nodes.
+        """Check the next slots of the periodic search for slots that must move to other nodes.
 
         The number of slots checked is proportional to the time since the previous check.
         """

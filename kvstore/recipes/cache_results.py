@@ -100,10 +100,10 @@ def _copied(stored: dict[str, Any]) -> Any:
 
 
 def _lost_detail(part: Any, copy: Any) -> list[Any] | None:
-    """Return what is needed to restore ``part`` from ``copy``, its serialized and decoded form.
+    """Return the detail of the value ``part`` that serialization has dropped, or None.
 
-    The result is a tag followed by data, such as ``["zone", "Europe/Paris"]`` for a time zone that
-    serialization drops. It is None if there is no such detail to restore.
+    ``copy`` is ``part`` after serializing and decoding. The result is a tag followed by data, such
+    as ``["zone", "Europe/Paris"]`` for a time zone.
     """
     if type(part) is int and type(copy) in (float, Decimal):
         return ["int"]

@@ -186,7 +186,7 @@ class AsyncRecords:
             await self.change(name, forget)
 
     async def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
-        """Filter upload ids (`Revision.files_id`): drop those of models other than ``name``.
+        """Return the upload ids (`Revision.files_id`) that belong to no model other than ``name``.
 
         An id that does not encode its model is kept only if no model uses it.
         """

@@ -353,7 +353,7 @@ def _members_of(
 def _damaged_slots(
     unserved: Sequence[int], reports: Mapping[str, NodeReport]
 ) -> tuple[list[DamagedSlot], list[DamagedSlot]]:
-    """Return the slots whose copies are all damaged, and those where only a majority is.
+    """Return two lists of slots: all copies damaged, and most but not all copies damaged.
 
     The second list is limited to ``unserved`` slots. Only copies on nodes that answer are counted.
     """
