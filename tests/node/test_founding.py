@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.operations import Done, Found, Get, Put
 from kvstore.cluster.placement.slots import slot_of
-from kvstore.cluster.topology.changes import Together, Weigh
+from kvstore.cluster.topology.changes import Leave, Together, Weigh
 from kvstore.cluster.topology.system_slot import owners
 from kvstore.errors import SetupError
 from kvstore.node.dialling import PLAIN
@@ -61,8 +61,9 @@ async def test_the_error_says_that_a_founders_address_is_an_http_port() -> None:
             await ask_node(address, CLIENT, RouteQuery(1), PLAIN)
 
 
-async def test_a_founder_with_an_empty_disk_ends_if_all_others_were_replaced(
-    tmp_path: Path,
+@pytest.mark.parametrize("first_has_left", [False, pytest.param(True, marks=pytest.mark.long)])
+async def test_a_founder_with_an_empty_disk_ends_if_no_other_founder_remains(
+    tmp_path: Path, first_has_left: bool
 ) -> None:
     async with AsyncExitStack() as stack:
         cluster = Cluster(tmp_path, stack)
@@ -77,6 +78,12 @@ async def test_a_founder_with_an_empty_disk_ends_if_all_others_were_replaced(
             new = cluster.wiped(site)
             await new.join(last, replaces=site.name)
             await until(lambda: _has_moved(cluster), "the new node has its copies")
+            if first_has_left and site is first:
+                await cluster.add().join(last)
+                await last.node.membership.change(Leave(new.name), TIMEOUT_MS)
+                await until(lambda: len(last.topology.nodes) == 3, "the node has left")
+                await new.stop()
+                await until(lambda: _has_moved(cluster), "the other nodes know that")
         await last.stop()
         last.directory = empty
         with pytest.raises(NoMember, match="all other founders have been replaced"):

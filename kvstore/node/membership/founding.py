@@ -151,7 +151,7 @@ async def found(
         )
         nodes = [me]
         missing: dict[str, str] = {}
-        joined_later = 0
+        without_document: set[str] = set()  # addresses at which no founder will answer any more
         for address, answer in zip(others, answers, strict=True):
             if isinstance(answer, OSError):
                 missing[address] = system_reason(answer)
@@ -165,14 +165,16 @@ async def found(
                 if topology.epoch == FOUNDING_EPOCH:
                     return topology
                 missing[address] = "it joined later, so it has no founding document"
-                joined_later += 1
+                listed = {node.address for node in topology.nodes}
+                without_document |= {address} | (set(others) - listed)
             else:
                 nodes.append(_node_decoder.decode(answer.node))
-        if others and joined_later == len(others):
+        if others and without_document == set(others):
             raise NoMember(
-                "the disk of this founder is empty, and all other founders have been replaced, so "
-                "none knows which slots this one began with. It can only come back as a new "
-                "member: start it with an empty data directory, --join and --replace"
+                "the disk of this founder is empty, and all other founders have been replaced or "
+                "are no longer at their addresses, so none can say which slots this one began "
+                "with. It can only come back as a new member: start it with an empty data "
+                "directory, --join and --replace"
             )
         on_missing(missing)
         if not missing and is_first:
