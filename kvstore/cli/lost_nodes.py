@@ -256,8 +256,10 @@ def _describe(loss: Loss, survivors: Survivors) -> list[str]:
         lines.append(f"No copy is left of {listed(kept[None])}. ALL THEIR KEYS ARE LOST.")
     if loss.rescues and survivors.routes.uses_transactions:
         lines.append(MAY_SPLIT_TRANSACTIONS)
-    if loss.rescues:
+    if loss.rescues and survivors.lost:
         lines.append("The lost disks can never take part again. Keep their machines switched off.")
+    elif loss.rescues and loss.lost:  # their machines may now run the new nodes
+        lines.append("The old disks of the replaced nodes can never take part again.")
     if loss.damaged:
         lines.append(
             f"Only damaged copies are left of {listed(loss.damaged)}, so they stay stopped. "
