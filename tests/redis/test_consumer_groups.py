@@ -59,6 +59,28 @@ async def test_waiting_consumers_hear_that_their_group_is_gone(gateways, db, end
         await waiting
 
 
+@pytest.mark.parametrize("command", ["DEL jobs", "RENAME jobs old"])
+async def test_a_waiting_consumer_hears_that_another_gateway_has_deleted_its_stream(
+    gateways, db, command
+):
+    other = await gateways.client(await gateways.open())
+    await db.xgroup_create("jobs", "workers", mkstream=True)
+    waiting = asyncio.create_task(db.xreadgroup("workers", "ann", {"jobs": ">"}, block=0))
+    database = (await gateways.servers[0].gateway.realm()).database(0)
+    await until(lambda: database.partition([b"jobs"]).waiting, "the consumer waits")
+    await other.execute_command(*command.split())
+    with pytest.raises(ResponseError, match="the stream key no longer exists"):
+        await waiting
+
+
+@pytest.mark.long
+async def test_more_streams_can_be_deleted_at_once_than_a_notification_holds(db):
+    names = [f"{number:04000}" for number in range(280)]
+    for name in names:
+        await db.xadd(name, {"a": 1})
+    assert await db.delete(*names) == len(names)
+
+
 async def test_no_job_is_lost_or_given_twice(gateways):
     """Consumers at three gateways; one dies with its job, which another one claims."""
     clients = [await gateways.client(await gateways.open()) for _ in range(3)]

@@ -49,9 +49,9 @@ _decode_messages = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 async def prepare(store: Store, tag: bytes, gateway: bytes, tx: Transaction) -> list[Write]:
     """Return the write that notifies other Redis gateways of ``tx``, or [] if none is needed.
 
-    The notification holds the messages that ``tx`` published, and the keys that have new items for
-    blocked commands such as BRPOP. If the messages do not fit into the notification, this function
-    first stores them in separate overflow records.
+    The notification holds the messages that ``tx`` published, the keys that have new items for
+    blocked commands such as BRPOP, and the deleted streams. If the messages do not fit into the
+    notification, this function first stores them in separate overflow records.
 
     Args:
         store: Access to the cluster, used to write the overflow records.
@@ -60,6 +60,12 @@ async def prepare(store: Store, tag: bytes, gateway: bytes, tx: Transaction) -> 
         tx: The transaction that is about to commit.
     """
     filled = [name for name in tx.filled if tx.heads.get(name) is not None]  # not emptied again
+    if deleted := tx.deleted_streams():
+        # A blocked XREADGROUP must fail when its stream is deleted. No item depends on that, so the
+        # names are left out if they would make the record too long to commit.
+        complete = Notification(gateway, tx.messages, filled + deleted)
+        if len(record := encode(complete)) <= VALUE_BYTES_MAX:
+            return [Put(tag + NOTIFICATION, msgspec.Raw(record))]
     if not tx.messages and not filled:
         return []
     record = encode(Notification(gateway, tx.messages, filled))

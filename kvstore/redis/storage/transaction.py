@@ -325,6 +325,11 @@ class Transaction:
             self.filled[name] = None  # wake blocked consumers: their stream is gone
         self.heads[name] = head
 
+    def deleted_streams(self) -> list[bytes]:
+        """Return the names of the cached streams that this transaction deletes."""
+        deleted = (name for name in self.filled if self.heads.get(name) is None)
+        return [name for name in deleted if _is_stream(self.cache.heads.get(name))]
+
     def is_unchanged(self, name: bytes, watched: Watched) -> bool:
         """Whether a key is unchanged since WATCH saved its version as `watched`."""
         head = self.find(name)
