@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from types import SimpleNamespace
 
 import pytest
 from redis.exceptions import ResponseError
@@ -58,6 +59,30 @@ async def test_a_push_tries_only_the_blocked_clients_that_get_something(gateways
     assert len(runs) < 15
     for _, writer in waiting:
         writer.close()
+
+
+async def test_a_client_that_blocks_while_the_watch_is_reset_gets_its_item(gateways, monkeypatch):
+    db = await gateways.client(await gateways.open(), retry=None)  # a retry would find the item
+    other = await gateways.client(await gateways.open())
+    await db.ping()
+    partition = (await gateways.servers[0].gateway.realm()).database(0).partition([b"jobs"])
+    commit = partition._committer.commit
+    on_notification = partition._on_notification
+    was_reset = asyncio.Event()
+
+    async def reset_instead(_event):
+        await on_notification(SimpleNamespace(type="reset"))
+        was_reset.set()
+
+    async def commit_slowly(group):
+        await commit(group)
+        if not was_reset.is_set():
+            await other.lpush("jobs", "job")
+            await was_reset.wait()
+
+    monkeypatch.setattr(partition, "_on_notification", reset_instead)
+    monkeypatch.setattr(partition._committer, "commit", commit_slowly)
+    assert list(await db.brpop("jobs")) == [b"jobs", b"job"]
 
 
 async def test_a_client_that_has_vanished_is_noticed(gateways, db):

@@ -98,6 +98,8 @@ class Partition:
         """Blocked commands, such as BRPOP, the longest waiting first."""
         self._filled: set[bytes] = set()
         """Keys that may have an item for a blocked command."""
+        self._has_missed_notifications = False
+        """Whether notifications may have been missed since the current group began."""
         self._worker: asyncio.Task[None] | None = None
         """Commits one group after the other while there is work."""
         self._expected = 0
@@ -294,6 +296,7 @@ class Partition:
 
         This is needed when key change notifications from other gateways may have been missed.
         """
+        self._has_missed_notifications = True
         self.refill({name for unit in self._blocked for name in unit.waits_for})
 
     # -- groups ----------------------------------------------------------------------------
@@ -311,7 +314,10 @@ class Partition:
     async def _work(self) -> None:
         while self._queue or (self._filled and self._blocked):
             await self._gather()
+            self._has_missed_notifications = False
             await self._carry_out_group()
+            if self._has_missed_notifications:  # also retry the commands that have just blocked
+                self.refill_all()
         self._worker = None
         if (self._committer.garbage or self._committer.drafts) and self._cleaner is None:
             self._cleaner = asyncio.create_task(self._clean())
