@@ -68,7 +68,8 @@ class _Call(Generic[T]):
         This avoids an `asyncio.Task`, which would add 25% CPU time to a put.
         """
         try:
-            self._pending = awaited = coroutine.send(None)
+            awaited = coroutine.send(None)
+            self._pending = awaited
         except StopIteration:
             return
         awaited.add_done_callback(partial(self._resume, coroutine))

@@ -369,7 +369,8 @@ def _existing(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[list
 
 def _portions(backup: Backup) -> Iterator[list[SlotFile]]:
     portion: list[SlotFile] = []
-    keys = size = 0
+    keys = 0
+    size = 0
     for file in filter(None, backup.slots):
         portion.append(file)
         keys += file.keys

@@ -154,7 +154,8 @@ class Surplus:
         Raises:
             KVError: the cluster did not delete a key. It is safe to restore again.
         """
-        done = deleted = 0
+        done = 0
+        deleted = 0
         query = "SELECT key, version FROM surplus WHERE pass_of(key) = ? ORDER BY key"
         for number in range(PASSES):
             cursor = self._database.execute(query, (number,))

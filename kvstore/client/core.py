@@ -346,13 +346,15 @@ class ClientCore:
         slot = slot_of(key, table.slot_count)
         attempt_s = deadline - now
         if self.token_aware:
-            primary = address = table.primaries[slot]
+            primary = table.primaries[slot]
+            address = primary
             if not primary or table.avoided:
                 address = table.resolve(primary, now)
             if self._budget.credits >= 1.0:
                 attempt_s = _FIRST_ATTEMPT_S
         else:
-            primary = address = table.addresses[0]
+            primary = table.addresses[0]
+            address = primary
         seen = [] if type(op) in READS else [table.positions[slot]]
         number = next(self._numbers)
         left_ms = node_ms(deadline - now, attempt_s)
@@ -583,7 +585,8 @@ class ClientCore:
         if isinstance(reply, TimedOut):
             self._budget.spend(now)
         if not isinstance(reply, NotSent):  # R5: the request may have arrived
-            run.retry = run.ambiguous = True
+            run.retry = True
+            run.ambiguous = True
         run.asked = address
         run.why = reply.detail
         run.due = now if run.attempts == 0 else now + retry_delay_s(run.attempts, self.chance)

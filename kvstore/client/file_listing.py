@@ -82,7 +82,8 @@ class Tree:
         if "" in parts:
             return b""
         folders = parts[:-1][: self._depth]
-        innermost = folder = self._folder + "/".join(folders)
+        innermost = self._folder + "/".join(folders)
+        folder = innermost
         for _ in folders:
             if folder in self.folders:
                 break

@@ -338,7 +338,8 @@ def _pieces(of_slot: dict[int, list[Put]]) -> Iterator[tuple[list[list[Put]], li
 def _groups(puts: list[Put]) -> Iterator[list[Put]]:
     """Split the puts of one slot into groups that fit into one operation."""
     ends = list(accumulate([len(put.key) + len(put.value) for put in puts]))
-    begin = done = 0
+    begin = 0
+    done = 0
     while begin < len(puts):
         limit = min(begin + GROUP_KEYS_MAX, len(puts))
         end = max(bisect_right(ends, done + GROUP_BYTES_MAX, begin, limit), begin + 1)

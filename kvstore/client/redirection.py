@@ -47,7 +47,8 @@ def redirected(url: str) -> Iterator[None]:
             other = _substitutes.get(client)
             if other is None or other._core.table.seeds != seeds or _has_ended(other):
                 connect = WITHOUT_ADDRESS[client]
-                other = _substitutes[client] = connect(url, timeout=client._driver.timeout)
+                other = connect(url, timeout=client._driver.timeout)
+                _substitutes[client] = other
             undo.enter_context(_replaced(client, other))
         yield
 

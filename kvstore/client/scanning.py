@@ -334,7 +334,9 @@ class Walk:
         if self._within != UNBOUNDED:
             ops = [scan_within(op, *self._within) for op in ops]
         outcomes = yield from self._ask(deadline, stop, ops)
-        taken = size = used = 0
+        taken = 0
+        size = 0
+        used = 0
         for slot, op, page in zip(slots, ops, outcomes, strict=True):
             if type(page) is not Page:
                 if type(page) is Failed and page.code is Code.OVERLOADED and len(slots) > 1:

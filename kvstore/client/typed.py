@@ -53,7 +53,8 @@ class _Converter:
 
     def __init__(self, kind: Any) -> None:
         self._kind = kind
-        self._name = name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.80}"
+        name = kind.__name__ if isinstance(kind, type) else f"{kind!r:.80}"
+        self._name = name
         if not (isinstance(kind, type) or get_origin(kind) or is_alias(kind)):
             raise BadRequest(f"type is a class or an annotation such as list[int], not {name}")
         try:

@@ -171,7 +171,8 @@ def _summarized(stored: bytes) -> dict[str, Any]:
         body = dump_json(value)
         about["type"] = _TYPE_NAMES.get(type(value), "other")
     about.setdefault("size", len(body))
-    if preview := _preview(value.encode() if isinstance(value, str) else body):
+    preview = _preview(value.encode() if isinstance(value, str) else body)
+    if preview:
         about["preview"] = preview
     return about
 

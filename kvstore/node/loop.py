@@ -159,7 +159,8 @@ class CoreLoop:
         now_ms = self._clock.now_ms()
         if now_ms - self._sampled_ms >= SAMPLE_MS:
             self._sample_clocks(now_ms, now_ms - before_ms)
-        self._began_ms = self._router.now_ms = now_ms
+        self._began_ms = now_ms
+        self._router.now_ms = now_ms
         self._table.set_time(now_ms, now_ms + self._unix_offset_ms)
 
     def _sample_clocks(self, now_ms: int, pause_ms: int) -> None:
@@ -193,7 +194,8 @@ class CoreLoop:
         self._is_closed = True
 
     def _end_tick(self) -> None:
-        self._is_tick_open = self._is_scheduled = False
+        self._is_tick_open = False
+        self._is_scheduled = False
         if self._is_closed:
             return
         router = self._router

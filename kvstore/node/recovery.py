@@ -48,7 +48,8 @@ def stored_rows(engine: Engine) -> Iterator[tuple[int, SlotRow]]:
     for key, raw in reversed(rows):
         row = decoded.get(raw)
         if row is None:
-            row = decoded[raw] = decode_row(raw)
+            row = decode_row(raw)
+            decoded[raw] = row
         yield keyspace.parse_meta_slot_key(key), row
 
 

@@ -216,7 +216,8 @@ class Snapshots:
             connect_timeout=REQUEST_TIMEOUT_S, now=self._loop.time, dial=deps.dialler.connect
         )
         self._ids = count(1)
-        self._first_refusal = self._last_refusal = -inf
+        self._first_refusal = -inf
+        self._last_refusal = -inf
         """When the current series of refusals for unconfirmed primaries began and last occurred."""
 
         self.backup_ms = int.from_bytes(deps.engine.get(Table.META, BACKUP) or b"", "big")
@@ -557,7 +558,8 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         # of copies needed to confirm it as primary (`_copies_needed`). Releases up to 0.5 send 1
         # instead of that number, and read any nonzero byte as 1.
         for slot, end, needed in zip(slots, ends, answer.leads, strict=True):
-            position = copies[slot][place] = answer.positions[end - VERSION_BYTES : end]
+            position = answer.positions[end - VERSION_BYTES : end]
+            copies[slot][place] = position
             if needed and (slot not in primaries or position > primaries[slot][0]):
                 primaries[slot] = position, needed
     positions = [bytes(VERSION_BYTES)] * slot_count

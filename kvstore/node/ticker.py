@@ -29,7 +29,8 @@ class Ticker:
         self._is_busy = is_busy
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._due = self._idle_tick_at = self._loop.time()
+        self._due = self._loop.time()
+        self._idle_tick_at = self._due
         self.is_resting = False
         """Whether the timer is waiting for its long, idle interval; see `hurry`."""
 

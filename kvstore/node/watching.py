@@ -173,9 +173,8 @@ class Watching:
                 detail = f"this node has reached its limit of {WATCHES_MAX:,} watches; close some"
                 listener.refuse("watches", detail)
                 return
-            watcher = self._watchers[listener] = Watcher(
-                listener, watch.prefix, prefixes, self._slot_count, self._now_ms()
-            )
+            watcher = Watcher(listener, watch.prefix, prefixes, self._slot_count, self._now_ms())
+            self._watchers[listener] = watcher
         for slot, after in zip(watch.slots, watch.after, strict=True):
             watcher.slots[slot] = 1
             watcher.waiting.append((slot, None if after == FROM_NOW else after))

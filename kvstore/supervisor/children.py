@@ -201,7 +201,8 @@ class Supervisor:
         Returns whether its node had finished starting up.
         """
         assert process.stdout is not None
-        has_served = is_serving = False
+        has_served = False
+        is_serving = False
         missed = 0
         while True:
             try:

@@ -158,7 +158,8 @@ class _Checked:
     """
 
     def __init__(self, kind: Any, library: Reader, *, in_model: bool) -> None:
-        self._kind = kind = resolved(kind)
+        kind = resolved(kind)
+        self._kind = kind
         self._library = library
         self._in_model = in_model
         self._has_table = any(map(is_table, walk(kind)))

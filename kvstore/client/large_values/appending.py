@@ -61,7 +61,8 @@ class Appending(Writing):
     """
 
     def __init__(self, core: ClientCore, key: Key, record: bytes) -> None:
-        self._entry = entry = entry_of(record, key)
+        entry = entry_of(record, key)
+        self._entry = entry
         self._put: dict[str, Any] = {
             "ttl": flows.KEEP,
             "if_version": entry.version,

@@ -224,7 +224,8 @@ class Opening(Coroutine[Any, Any, File]):
         return self._opening.__await__()
 
     async def __aenter__(self) -> File:
-        self._file = file = await self._opening
+        file = await self._opening
+        self._file = file
         return file
 
     async def __aexit__(self, *exception: Any) -> None:

@@ -119,7 +119,8 @@ class ValueWriter(io.BufferedIOBase):
         self._writing = writing
         self._driver = driver
         self._timeout_s = timeout_s
-        self._was_garbage_collected = self._is_abandoned = False
+        self._was_garbage_collected = False
+        self._is_abandoned = False
 
     def writable(self) -> bool:
         """Return True: this file is for writing only."""

@@ -143,7 +143,8 @@ class Connecting:
         if error:
             raise OSError(error, error_text(error))
         if self._context is not None:
-            self.sock = secured = secure(self.sock, self._context, self._host)
+            secured = secure(self.sock, self._context, self._host)
+            self.sock = secured
             yield from _tls_handshake(secured)
         yield from self._greet_node()
 

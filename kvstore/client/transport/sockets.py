@@ -122,7 +122,8 @@ class _Connection:
         self.asked_at = monotonic()
         self.reply_timeout_s = reply_timeout_s(question, self.round_trip_allowance_s)
         self.silent_at = self.asked_at + self.reply_timeout_s
-        self.sent_bytes = self._unsent_bytes = 0
+        self.sent_bytes = 0
+        self._unsent_bytes = 0
 
     def check_progress(self, now: float) -> None:
         """Check whether the connection is unresponsive, and store the result in `is_silent`.
@@ -332,7 +333,8 @@ class SocketTransport:
         # All threads use the same order, so that two of them never wait for each other.
         for address, indices in sorted(by_address.items()):
             pool = self._pool(address)
-            loan = loans[address] = _Loan(pool)
+            loan = _Loan(pool)
+            loans[address] = loan
             if not pool.permits.acquire(loan, max(0.0, deadline - monotonic())):
                 self._end_loan(loan)
                 detail = f"all {CONNECTIONS_PER_NODE_MAX} connections to {address} are in use"

@@ -152,7 +152,8 @@ class StreamLinks:
             _, unsent_frames = self._opening[address]
             unsent_frames.append(frame)
         else:
-            receiver = self.receivers[address] = Receiver(self, address)
+            receiver = Receiver(self, address)
+            self.receivers[address] = receiver
             task = asyncio.get_running_loop().create_task(self._open_link(address, receiver))
             self._opening[address] = (task, [frame])
 

@@ -111,7 +111,8 @@ class _Connection(asyncio.Protocol):
         self._waiting: dict[int, _Waiting] = {}
         """The requests that await a reply, by frame id."""
         self._round_trip_allowance_s = 0.0
-        self._received_at = self._greeted_at = now()
+        self._received_at = now()
+        self._greeted_at = self._received_at
         self._unanswered_since = inf
         """Send time of the oldest request that timed out; infinity if data has arrived since."""
         self._unsent_bytes = 0
@@ -124,7 +125,8 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The transport of uvloop is no subclass.
-        self._transport = transport = cast("asyncio.Transport", transport)
+        transport = cast("asyncio.Transport", transport)
+        self._transport = transport
         peer = transport.get_extra_info("socket")
         if peer is not None and peer.family in (socket.AF_INET, socket.AF_INET6):
             set_option(peer, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

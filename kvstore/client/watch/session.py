@@ -109,7 +109,9 @@ class WatchSession:
         self._unstarted: set[int] = set()
         self._arrived_at: dict[str, float] = {}
         """Time of the last frame from each node, by address."""
-        self._listened_until = self._routes_at = self._fetch_at = core.now()
+        self._listened_until = core.now()
+        self._routes_at = self._listened_until
+        self._fetch_at = self._listened_until
         self._frame_ids = count(1)
         self._resets: dict[int, int] = {}
         """Slots whose changes were missed, and the sequence to continue after."""

@@ -122,7 +122,8 @@ class OldCopies:
         """The nodes whose loss an operator has accepted."""
         self.on_give_up: Callable[[], None] = lambda: None
         """Called when nodes are added to `given_up`."""
-        self._marked_ms = self._stored_ms = now_ms()
+        self._marked_ms = now_ms()
+        self._stored_ms = self._marked_ms
         self._own_batches = 0
         """Number of batches that this class wrote itself; they do not trigger another mark."""
         self._marked_batches = 0

@@ -61,7 +61,8 @@ class IdleConnections:
         for connection, since in list(self._connections.items()):
             if connection.sent_bytes != connection.checked_bytes:
                 connection.checked_bytes = connection.sent_bytes
-                since = self._connections[connection] = now
+                since = now
+                self._connections[connection] = now
             if not connection.is_open:
                 if now - since > LINGER_S:
                     connection.abort("closed before, and it does not read the rest")

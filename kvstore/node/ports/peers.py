@@ -223,7 +223,8 @@ class PeerLink:
 
     async def _connect(self) -> None:
         self._lost.clear()
-        welcomed = self._welcomed = asyncio.get_running_loop().create_future()
+        welcomed = asyncio.get_running_loop().create_future()
+        self._welcomed = welcomed
         try:
             connection = await self._dial(welcomed)
         finally:

@@ -225,7 +225,8 @@ class Admission:
         self._overload_error = None
         self._begun_ms = now_ms
         self._most_requests = self.requests
-        self._served = self._refused = 0
+        self._served = 0
+        self._refused = 0
 
     def _new_overload_error(self) -> Failed:
         detail = (

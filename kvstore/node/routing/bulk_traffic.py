@@ -113,7 +113,8 @@ class WriteWindow:
         """Each write in progress, with its start and size."""
         self._bytes = 0
         self.limit_bytes = float(WINDOW_BYTES_DEFAULT)
-        self._fastest_ms = self._fastest_before_ms = _NOT_MEASURED_MS
+        self._fastest_ms = _NOT_MEASURED_MS
+        self._fastest_before_ms = _NOT_MEASURED_MS
         self._since_ms = now_ms()
         self._pause_until_ms = 0
         self._small_until_ms = 0

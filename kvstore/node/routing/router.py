@@ -188,7 +188,8 @@ class Router:
             shortest_ms = min([pending.request.timeout_ms for pending in requests])
         writes: list[Ticket] = []
         others: list[PendingRequest] = []
-        operations = total_bytes = 0
+        operations = 0
+        total_bytes = 0
         for pending in requests:
             request = pending.request
             ops = request.ops
@@ -202,7 +203,8 @@ class Router:
             operations += count
             if count == 1 and type(op := ops[0]) is Put and not request.system:
                 pending.slots = [slot_of(op.key, self._slot_count)]
-                pending.size_bytes = size_bytes = len(op.value)
+                size_bytes = len(op.value)
+                pending.size_bytes = size_bytes
                 if size_bytes <= LARGE_BYTES:  # the common case under high concurrency
                     total_bytes += size_bytes
                     pending.next = 1
@@ -212,7 +214,8 @@ class Router:
                 pending.slots = [self._slot_count] * count
             else:
                 pending.slots = slots_for(ops, self._slot_count)
-            pending.size_bytes = size_bytes = payload_bytes(ops)
+            size_bytes = payload_bytes(ops)
+            pending.size_bytes = size_bytes
             pending.is_large = size_bytes > LARGE_BYTES
             total_bytes += size_bytes
             others.append(pending)
@@ -658,7 +661,10 @@ class Router:
         for pending in done:
             self.pending.pop(pending, None)
         self.answer_callers(done)  # before the bookkeeping, because the callers are waiting
-        operations = size_bytes = served = begun_ms = 0
+        operations = 0
+        size_bytes = 0
+        served = 0
+        begun_ms = 0
         small = None
         has_turns = bool(self._turns.open)
         for pending in done:

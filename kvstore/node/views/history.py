@@ -106,7 +106,8 @@ class History:
         """The state of each member by its name."""
         self._known_states: dict[NodeId, str] = {}
         self._repaired = 0
-        self._began_ms = self._checked_ms = clock.now_ms()
+        self._began_ms = clock.now_ms()
+        self._checked_ms = self._began_ms
 
     def unix_ms(self) -> int:
         """Return this node's Unix time in milliseconds, for comparing the clocks of the nodes."""

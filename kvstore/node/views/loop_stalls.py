@@ -30,7 +30,8 @@ class LoopStalls:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._window_began_ms = now_ms()
-        self._longest_ms = self._previous_ms = 0.0
+        self._longest_ms = 0.0
+        self._previous_ms = 0.0
         self.total = 0
         """Stalls since the start, at most one for each call of `record`."""
 
