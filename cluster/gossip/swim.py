@@ -260,7 +260,8 @@ class Swim:
         is_large = len(self._members) >= self._settings.flapping_from_members
         if direct and is_large and self._members[target].is_flapping(now_ms):
             due_ms += self._settings.flapping_grace_ms
-        self._probes[number] = probe = Probe(target, now_ms + wait_ms, due_ms)
+        probe = Probe(target, now_ms + wait_ms, due_ms)
+        self._probes[number] = probe
         if direct:
             self._answers.note_ping(target, number, now_ms)
             return [(target, Ping(number, self._piggyback(target)))]
@@ -384,7 +385,8 @@ class Swim:
     def _apply_update(self, update: MemberUpdate, now_ms: int) -> None:
         node = update.node
         before = self._members[update.node]
-        self._members[node] = member = before.after(update, now_ms)
+        member = before.after(update, now_ms)
+        self._members[node] = member
         if member.state is not before.state:
             self._events.append(MemberEvent(node, member.state))
             if before.state >= MemberState.DEAD > member.state:

@@ -79,7 +79,8 @@ class Spread:
         counts: dict[Group, int] = {}
         for seat in seats:
             for group in self._groups_of[seat]:
-                count = counts[group] = (counts.get(group) or self._reserved[group]) + 1
+                count = (counts.get(group) or self._reserved[group]) + 1
+                counts[group] = count
                 if count > group.most:
                     return False
                 if count <= group.least:  # the enclosing group has reserved this copy
@@ -106,7 +107,8 @@ def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
     crowding_max = sorted(crowding.values())[extra - 1]
     groups = []
     for index, zone in enumerate(zones):
-        least = most = min(base, len(zone))
+        least = min(base, len(zone))
+        most = least
         if index in crowding:
             if crowding[index] < crowding_max:
                 least += 1

@@ -64,7 +64,8 @@ def ask(slot: Slot, ctx: Context) -> None:
         prepare(slot, ctx)
         return
     ballot = next_ballot(slot, ctx)
-    candidate = slot.role = Candidate(ballot, ctx.now_ms, asking=True)
+    candidate = Candidate(ballot, ctx.now_ms, asking=True)
+    slot.role = candidate
     candidate.willing.add(ctx.me)
     if is_quorum(candidate.willing, slot.config):
         prepare(slot, ctx)
@@ -142,7 +143,8 @@ def prepare(slot: Slot, ctx: Context) -> Candidate:
     assert slot.may_lead
     step_down(slot, ctx)
     ballot = next_ballot(slot, ctx)
-    candidate = slot.role = Candidate(ballot, ctx.now_ms, asking=False)
+    candidate = Candidate(ballot, ctx.now_ms, asking=False)
+    slot.role = candidate
     slot.promised = ballot
     slot.save(ctx)
     ctx.out.after_fsync[ctx.me].append(promise_of(slot))
@@ -256,8 +258,10 @@ def establish(slot: Slot, ctx: Context) -> None:
     assert slot.promised == candidate.ballot
     ballot = shared_ballot(candidate.ballot)
     base = slot.position
-    slot.role = primary = Primary(ballot, base, slot.config, ctx.now_ms)
-    slot.promised = slot.established = ballot
+    primary = Primary(ballot, base, slot.config, ctx.now_ms)
+    slot.role = primary
+    slot.promised = ballot
+    slot.established = ballot
     slot.runs = add_run(slot.log, ballot)
     slot.save(ctx)
     if ctx.store.has_transaction_records:  # R32

@@ -160,5 +160,6 @@ def home_of(slot: Slot, primary: Primary, ctx: Context) -> Home:
     """Return the slot's state as a transaction coordinator, creating it if necessary."""
     home = ctx.coordinating.get(slot.number)
     if home is None:
-        home = ctx.coordinating[slot.number] = Home(slot, primary)
+        home = Home(slot, primary)
+        ctx.coordinating[slot.number] = home
     return home

@@ -48,11 +48,13 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
     copy = slot.copy
     has_to_wait = ctx.disks.must_keep_waiting(slot.number, ctx.now_ms)
     if copy is not None and (copy.ballot, copy.source) != (chunk.ballot, sender):
-        copy = slot.copy = None
+        copy = None
+        slot.copy = None
     if chunk.head is not None and (copy is None or chunk.head.position != copy.content.position):
         if has_to_wait or not ctx.disks.has_room(stored_bytes([], chunk.head.entries)):
             return
-        copy = slot.copy = begin_copy(slot, sender, chunk, chunk.head, ctx)
+        copy = begin_copy(slot, sender, chunk, chunk.head, ctx)
+        slot.copy = copy
     if copy is None:
         return
     copy.heard_ms = ctx.now_ms

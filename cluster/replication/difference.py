@@ -134,7 +134,8 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
         has_to_wait = ctx.disks.must_keep_waiting(slot.number, ctx.now_ms)
         if page.after is not None or has_to_wait or not _has_memory(slot, ctx):
             return None
-        known = differences[slot.number] = Difference(sender, origin)
+        known = Difference(sender, origin)
+        differences[slot.number] = known
     if known.is_continued_by(page):
         known.add(page, ctx.now_ms)
     elif page.after is None:  # the source has heard nothing for a while

@@ -44,7 +44,9 @@ class IdIndex:
     __slots__ = ("_buckets", "_trimmed_to", "above", "asked_ms", "is_regular", "last")
 
     def __init__(self, above: int) -> None:
-        self.above = self.last = self._trimmed_to = above
+        self.above = above
+        self.last = above
+        self._trimmed_to = above
         self.asked_ms = 0
         self.is_regular = False
         """Whether writes without ``seen`` use the index. Unlike retries, they tend to recur."""
@@ -127,7 +129,8 @@ class IdIndexes:
         index = primary.id_index
         if index is None or above < index.above:
             # Twice as far back as needed, so that ever older retries cause few rebuilds.
-            index = primary.id_index = IdIndex(max(2 * above - slot.sequence, slot.log_begin - 1))
+            index = IdIndex(max(2 * above - slot.sequence, slot.log_begin - 1))
+            primary.id_index = index
             self.numbers[slot.number] = None
         index.asked_ms = now_ms
         index.is_regular |= is_regular

@@ -51,7 +51,7 @@ def load(slot: Slot, primary: Primary, ctx: Context) -> None:
     for key, decision in decisions.items():
         home = home_of(slot, primary, ctx)
         versions = dict(decision.versions)
-        home.coordinations[decision.id] = home.decisions[key] = Coordination(
+        coordination = Coordination(
             home,
             decision.id,
             Phase.DECIDED,
@@ -61,6 +61,8 @@ def load(slot: Slot, primary: Primary, ctx: Context) -> None:
             key=key,
             sequence=primary.base.sequence,
         )
+        home.coordinations[decision.id] = coordination
+        home.decisions[key] = coordination
     if slot.number in ctx.locks:  # an earlier load may have failed
         ctx.locks[slot.number].damage = None
 

@@ -264,7 +264,8 @@ def locks_of(slot: Slot, primary: Primary, ctx: Context) -> SlotLocks:
     """Return the locks of a slot, and add an empty table to `Context.locks` if it has none."""
     locks = ctx.locks.get(slot.number)
     if locks is None:
-        locks = ctx.locks[slot.number] = SlotLocks(slot, primary, ctx)
+        locks = SlotLocks(slot, primary, ctx)
+        ctx.locks[slot.number] = locks
     return locks
 
 

@@ -101,7 +101,8 @@ def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
     """
     step_down(slot, ctx)
     slot.copy = None
-    slot.promised = slot.established = shared_ballot(ballot)
+    slot.promised = shared_ballot(ballot)
+    slot.established = slot.promised
     slot.runs = add_run(slot.log, ballot)
     slot.save(ctx)
 

@@ -241,7 +241,8 @@ class Retention:
             Damage: the log cannot be read. Only the segments before the damage are counted.
         """
         self.forget(slot.number)
-        segments = self.logs[slot.number] = Segments(_totals(slot, primary, now_ms))
+        segments = Segments(_totals(slot, primary, now_ms))
+        self.logs[slot.number] = segments
         begin = slot.log_begin
         while begin <= slot.sequence:
             # Newer segments are shorter, so the log can be trimmed almost to its minimum length.

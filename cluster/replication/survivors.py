@@ -132,7 +132,8 @@ def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
     ctx.store.apply(slot.prefix, slot.sequence, entry, ())
     slot.holds_state = True
     slot.copy = None
-    slot.promised = slot.established = ballot
+    slot.promised = ballot
+    slot.established = ballot
     slot.config = shared(SlotConfig((order.members,)))
     slot.runs = ((ballot, slot.sequence),)
     slot.long_begin = 0  # R20: the log has no older entries

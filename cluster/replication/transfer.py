@@ -157,7 +157,8 @@ def _add_records(
     size = 0
     for key in keys:
         if key not in records and size <= MESSAGE_BYTES_MAX:
-            record = records[key] = ctx.store.read(slot.prefix + key)
+            record = ctx.store.read(slot.prefix + key)
+            records[key] = record
             if record is not None:
                 check_intact(key, record)  # R18: never copy a damaged record
             size += len(key) + len(record or b"")

@@ -222,7 +222,8 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
     logged = ctx.log_lookups.get(slot.number)
     if logged is None or unread < logged.above:
         entries = ctx.store.log_entries(slot.prefix, unread) if unread < slot.sequence else ()
-        logged = ctx.log_lookups[slot.number] = LoggedIds(unread, entries)
+        logged = LoggedIds(unread, entries)
+        ctx.log_lookups[slot.number] = logged
     found = logged.entries.get((call.client, call.number))
     if found is None and index is not None:
         found = index.find(slot, (call.client, call.number), ctx.store)

@@ -260,7 +260,8 @@ class Scrub:
         config = slot.config
         peers = {n for n in config.members if n != ctx.me and n in ctx.reachable}
         question = Compare(slot.number, primary.ballot, slot.sequence, begin, end, rows)
-        check = self._checks[slot.number, begin] = Check(slot, primary, question, ctx.now_ms)
+        check = Check(slot, primary, question, ctx.now_ms)
+        self._checks[slot.number, begin] = check
         check.answers[ctx.me] = own
         check.waiting = set(peers)
         for peer in peers:

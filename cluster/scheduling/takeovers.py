@@ -124,7 +124,8 @@ class Takeovers:
             delay_ms = delays_ms.get(id(slot.config))
             if delay_ms is None:
                 before = self._members_before_me(slot)
-                delay_ms = delays_ms[id(slot.config)] = RANK_DELAY_MS * len(before)
+                delay_ms = RANK_DELAY_MS * len(before)
+                delays_ms[id(slot.config)] = delay_ms
             orphans[number] = ctx.now_ms + delay_ms
 
     def _members_before_me(self, slot: Slot) -> list[NodeId]:
@@ -174,7 +175,8 @@ class Takeovers:
         slot = self._slots[number]
         role = slot.role if slot is not None else None
         if slot is not None and isinstance(role, Candidate) and role.asking:
-            slot.role = role = None  # the candidacy has had no effect anywhere
+            slot.role = None  # the candidacy has had no effect anywhere
+            role = None
         if role is None or (isinstance(role, Primary) and role.serving):
             self.active.discard(number)
 
@@ -196,7 +198,8 @@ class Takeovers:
             if len(due) >= room:
                 break
             if at_ms <= now_ms:
-                self.orphans[number] = due_ms = self._due_ms(number)
+                due_ms = self._due_ms(number)
+                self.orphans[number] = due_ms
                 if due_ms <= now_ms:
                     due.append(number)
         for number in due:
@@ -254,7 +257,8 @@ class Takeovers:
                 for peer in role.peers:
                     send_establish(slot, role, peer, ctx)
                 return
-            slot.role = role = None
+            slot.role = None
+            role = None
         self.active.discard(number)
         if role is None and ctx.leaders.of(number) is None:
             self.orphans[number] = ctx.now_ms + self._rng.randrange(CANDIDATE_TIMEOUT_MS)

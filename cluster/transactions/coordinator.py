@@ -140,7 +140,8 @@ class Coordinator:
         self._number += 1
         id_ = CoordinationId(home.slot.number, home.primary.ballot, self._number)
         coordination = Coordination(home, id_, phase, self._ctx.now_ms, call, parts)
-        home.coordinations[id_] = home.open[call.client, call.number] = coordination
+        home.coordinations[id_] = coordination
+        home.open[call.client, call.number] = coordination
         self._lock_next(coordination)
 
     def _lock_next(self, coordination: Coordination) -> None:

@@ -84,7 +84,8 @@ class Transactions:
     def __init__(self, host: Host, ctx: Context, first_number: int) -> None:
         self._host = host
         self._ctx = ctx
-        self._delivery = delivery = Delivery(host, ctx)
+        delivery = Delivery(host, ctx)
+        self._delivery = delivery
         self.inbox = delivery.inbox
         self.waiting = Waiting(host, ctx)
         self.participant = Participant(host, ctx, delivery, self.waiting)

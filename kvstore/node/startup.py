@@ -105,7 +105,8 @@ class Startup:
         self.security = security or NodeSecurity()
         dialler = Dialler(self.security.credentials, allows_plain=self.security.allows_plain)
         self.deps = Dependencies(clock, rng, engine, TickStore(engine), commit, offload, dialler)
-        self.transaction_support = support = TransactionSupport(self.deps.store, directory)
+        support = TransactionSupport(self.deps.store, directory)
+        self.transaction_support = support
         self.arrival = Arrival(me, entry, engine, rng, dialler, support.on_topology)
         self.old_copies = OldCopies(engine, commit, clock.now_ms, rng)
         self.port = Port(self, self.security, on_refusal, support.refusal)

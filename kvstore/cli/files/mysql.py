@@ -146,7 +146,8 @@ class Export:
         """
         sample, lines = look_ahead(lines, SAMPLE_LINES)
         line_end = line_end or self.line_end(sample)
-        has_text = is_noted = False
+        has_text = False
+        is_noted = False
         records = _records(lines, line_end)
         while (record := next(records, None)) is not None:
             if not is_certain and '"' in record.text:

@@ -51,7 +51,7 @@ _ENTRY_BYTES: Final = 4
 _REF_BYTES: Final = 24
 """Overhead in a page for each leaf entry and each child reference, besides key and value."""
 
-EMPTY: Final = Node(0, [], [])
+EMPTY: Final = Node(level=0, keys=[], values=[])
 
 Entry = tuple[bytes, bytes]
 
