@@ -61,7 +61,7 @@ class Candidate(NamedTuple):
 
 @click.command()
 @click.argument("release", default=LAST_RELEASE)
-@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@click.option("--rounds", type=click.IntRange(1), default=11, show_default=True)
 @click.option(
     "--streams", type=click.IntRange(1), multiple=True, default=(32, 256), show_default=True
 )
