@@ -51,7 +51,8 @@ WAIT_MS: Final = 60_000
 
 def measure(directory: Path, mib: int) -> Iterator[str]:
     """Yield the lines of a table, and a sentence on what a killed node changes."""
-    yield "| | upload, MiB/s | download, MiB/s | a node, MiB | the client, MiB |"
+    speeds = "upload, MiB/s | download, MiB/s"
+    yield f"| a value of {mib:,} MiB | {speeds} | a node, MiB | the client, MiB |"
     yield "| --- | --- | --- | --- | --- |"
     written = mib / write_copies(directory, mib)
     streamed = mib / seconds(lambda: _stream(mib))
