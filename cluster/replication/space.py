@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 RETRY_AFTER_MS = 2_000
 """How long a client should wait after a refusal for lack of space. Nodes check their free space
-once a second."""
+at least once a second."""
 
 RECOUNT_MS = 10_000
 RECOUNT_FACTOR = 10

@@ -60,6 +60,19 @@ class SlotLinks(Protocol):
         """Send the messages that had to wait for an fsync."""
 
 
+class DiskHealth(Protocol):
+    """Watches the disk of this node; see `views.health.Health`."""
+
+    check_at_bytes: float
+    """The value of `Engine.written_bytes` at which `check_space` is due."""
+
+    def check_space(self, offered_bytes: int) -> None:
+        """Measure the free disk space, and tell the replication core how much is left."""
+
+    def on_alarms(self, alarms: Iterable[Finding]) -> None:
+        """Log damage that the replication core has found."""
+
+
 class CoreLoop:
     """Runs the replication core in ticks, each of which processes one batch of input.
 
@@ -73,8 +86,8 @@ class CoreLoop:
         ticker: The node's timer; its idle interval is cut short when new work arrives.
         links: Connections to the peers.
         watching: Receives the events for watchers.
+        health: Checks the free disk space, and logs the damage that the core has found.
         on_leads: Called with the slots that this node began or stopped leading.
-        on_alarms: Called with damage that the core has found.
         on_freeze: Called after the process was frozen, with the duration in milliseconds.
     """
 
@@ -87,22 +100,23 @@ class CoreLoop:
         ticker: Ticker,
         links: SlotLinks,
         watching: Watching,
+        health: DiskHealth,
         *,
         on_leads: Callable[[set[int]], None],
-        on_alarms: Callable[[Iterable[Finding]], None],
         on_freeze: Callable[[int], None],
     ) -> None:
         self._me = me
         self._table = table
         self._router = router
+        self._engine = deps.engine
         self._store = deps.store
         self._commit = deps.commit
         self._clock = deps.clock
         self._ticker = ticker
         self._links = links
         self._watching = watching
+        self._health = health
         self._on_leads = on_leads
-        self._on_alarms = on_alarms
         self._on_freeze = on_freeze
         self.answer_gets: Callable[[list[tuple[Any, Records | None]]], None]
         """Callback that answers finished gets; set to `ports.gets.Gets.answer`."""
@@ -230,6 +244,9 @@ class CoreLoop:
         took_ms = self._clock.now_ms() - self._began_ms
         if took_ms > self._longest_ms:
             self._longest_ms = took_ms
+        if self._engine.written_bytes >= self._health.check_at_bytes:
+            self.wake()  # the next tick tells the peers if the disk has become full
+            self._health.check_space(self._store.offered_bytes)
 
     def _handle_rare_outputs(self, out: Outputs) -> None:
         for moved in out.redirects:
@@ -241,7 +258,7 @@ class CoreLoop:
         if out.leads_changed:
             self._on_leads(out.leads_changed)
         if out.alarms:
-            self._on_alarms(out.alarms)
+            self._health.on_alarms(out.alarms)
 
     def _on_synced(self, after: dict[NodeId, list[SlotMessage]]) -> None:
         """Send the messages that had to wait until this tick's writes were durable (R2, R9)."""

@@ -78,6 +78,8 @@ class ContentFiles:
         self._counter = count()
         self.size_bytes = 0
         """The size of all files; those of earlier runs count once `earlier` has found them."""
+        self.written_bytes = 0
+        """Bytes written since the store was opened. Deleting files does not lower this."""
 
     def write(self, contents: list[bytes], seldom_read: Container[int] = ()) -> list[bytes]:
         """Write each item to a new file, and return the file numbers once all files are durable.
@@ -123,6 +125,7 @@ class ContentFiles:
         while left:
             written = os.write(file, left)
             self.size_bytes += written
+            self.written_bytes += written
             left = left[written:]
         # Linux begins to write the file back. So the disk works on all files together, and their
         # syncs take half the time.

@@ -149,6 +149,8 @@ class MemoryEngine:
         self._closed = False
         self.written = 0
         """Batches written so far."""
+        self.written_bytes = 0
+        """Stays 0: there is no disk."""
 
     @property
     def synced(self) -> int:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
 
+import kvstore
 from kvstore.cluster.slot_table import SlotTable
+from kvstore.errors import Overloaded
 from kvstore.node.clock import SystemClock
+from kvstore.node.ticker import Ticker
 from kvstore.node.views.health import CHECK_INTERVAL_MS, Health
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import Table
@@ -108,6 +112,58 @@ def test_a_data_directory_that_was_deleted_under_its_node_is_a_problem(tmp_path:
     disk.rmdir()
     health.tick()
     assert "was deleted or moved" in health.problems()[0]
+
+
+def bytes_under(folder: Path) -> int:
+    total = 0
+    for file in folder.rglob("*"):
+        with suppress(FileNotFoundError):  # a compaction has removed it
+            total += file.stat().st_size
+    return total
+
+
+def stop_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node's timer may rest for a second, in which a client can write hundreds of megabytes."""
+    monkeypatch.setattr(Ticker, "run", lambda _: None)
+    monkeypatch.setattr(Ticker, "hurry", lambda _: None)
+
+
+def test_writes_between_two_timer_ticks_do_not_use_up_the_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size_bytes, reserve_bytes, value_bytes = 48 * MIB, 32 * MIB, MIB // 2
+
+    def usage(_: Path) -> SimpleNamespace:
+        return SimpleNamespace(total=size_bytes, free=size_bytes - bytes_under(tmp_path))
+
+    def fill(db: kvstore.Client) -> None:
+        for number in range(size_bytes // value_bytes):
+            db.put(f"{number}", os.urandom(value_bytes), timeout=2)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+    with kvstore.open(tmp_path, durability="os", disk_reserve_bytes=reserve_bytes) as db:
+        stop_timers(monkeypatch)
+        with pytest.raises(Overloaded, match="is full"):
+            fill(db)
+        assert usage(tmp_path).free > reserve_bytes // 2
+
+
+def test_the_files_of_large_values_make_a_check_of_the_free_space_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their content is in no batch."""
+    checks: list[int] = []
+
+    def usage(_: Path) -> SimpleNamespace:
+        checks.append(bytes_under(tmp_path))
+        return SimpleNamespace(total=1_000 * MIB, free=1_000 * MIB)
+
+    with kvstore.open(tmp_path, disk_reserve_bytes=32 * MIB) as db:
+        stop_timers(monkeypatch)
+        monkeypatch.setattr(shutil, "disk_usage", usage)
+        for number in range(3):
+            db.put(f"{number}", os.urandom(2 * MIB))
+    assert max(checks, default=0) >= 5 * MIB
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ but its cause may still be there, so `status` mentions the repair for another da
 from __future__ import annotations
 
 from contextlib import suppress
+from math import inf
 from shutil import disk_usage
 from typing import TYPE_CHECKING, Final
 
@@ -35,9 +36,20 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 CHECK_INTERVAL_MS: Final = 1_000
-"""Interval between two checks of the free space. Even at half a gigabyte a second, the largest
-default reserve lasts that long. While the disk is full, or with a smaller reserve, every tick
-checks."""
+"""Interval between two periodic checks of the free space, which notice what other programs write.
+
+While the disk is full, or with a reserve below `DISK_RESERVE_BYTES_MAX`, every timer tick checks.
+"""
+
+CHECKS_PER_RESERVE: Final = 32
+CHECK_BYTES_MIN: Final = 65_536
+"""The free space is also checked whenever the node has written 1/32 of the reserve, or at least
+64 KiB.
+
+The timer alone is not enough: it may rest for a second, in which clients can write more than the
+reserve. A written byte may need three on the disk: in the write-ahead log, in a table file, and in
+the output of a compaction.
+"""
 
 FLUSH_MS: Final = 15 * 60 * 1_000
 FLUSH_FULL_MS: Final = 10_000
@@ -77,6 +89,8 @@ class Health:
         self._name_of = name_of
         self._clock = clock
         self._checked_ms = -CHECK_INTERVAL_MS
+        self.check_at_bytes = inf
+        """The value of `Engine.written_bytes` at which `check_space` is due; each check sets it."""
         self._flushed_ms = clock.now_ms()
         self._repaired = 0
         self._repaired_ms = 0
@@ -103,23 +117,33 @@ class Health:
         )
 
     def tick(self, offered_bytes: int = 0) -> None:
-        """Check the free disk space periodically, and tell the replication code how much is left.
+        """Log repairs, and check the free disk space periodically. The node's timer calls this.
 
-        The node's timer calls this.
+        Args:
+            offered_bytes: See `check_space`.
+        """
+        self._check_repairs()
+        space = self._space
+        if space is None:
+            return
+        is_small = space.reserve_bytes < DISK_RESERVE_BYTES_MAX
+        is_due = self._clock.now_ms() - self._checked_ms >= CHECK_INTERVAL_MS
+        if is_due or space.full or is_small:
+            self.check_space(offered_bytes)
+
+    def check_space(self, offered_bytes: int) -> None:
+        """Measure the free disk space, and tell the replication core how much is left.
 
         Args:
             offered_bytes: Size of the files of large values that this node has received but not yet
                 added to its store, such as while a replica catches up. They count as free space.
         """
-        self._check_repairs()
-        now_ms = self._clock.now_ms()
         space = self._space
-        if space is None:
-            return
-        is_small = space.reserve_bytes < DISK_RESERVE_BYTES_MAX
-        if now_ms - self._checked_ms < CHECK_INTERVAL_MS and not (space.full or is_small):
-            return
+        assert space is not None, "without a data directory no check is due"
+        now_ms = self._clock.now_ms()
         self._checked_ms = now_ms
+        step_bytes = max(space.reserve_bytes // CHECKS_PER_RESERVE, CHECK_BYTES_MIN)
+        self.check_at_bytes = self._engine.written_bytes + step_bytes
         before = (space.full, space.spent)
         was_gone = space.gone
         space.measure()
