@@ -83,3 +83,17 @@ async def test_too_many_reads_and_too_large_ones_are_refused(monkeypatch):
         await call(node, large)
         assert (await read(node, keys))[0].code is Code.TOO_LARGE
         assert type(await call(node, large, timeout_ms=100)) is Done, "the pause has ended"
+
+
+@pytest.mark.long
+async def test_a_read_that_arrives_while_the_node_closes_ends_with_the_node(tmp_path):
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        node = cluster.sites[0].node
+        await until(lambda: len(node.membership.hellos) == 2, "the handshakes")
+        assert type(await call(node, batch(KEYS, 0))) is Done
+        closing = asyncio.create_task(node.close())
+        await asyncio.sleep(0)  # the node has cancelled its tasks, and its port is still open
+        reading = asyncio.create_task(read(node, KEYS))
+        await closing
+        assert "paused read" not in {task.get_name() for task in asyncio.all_tasks()}
+        assert (await reading)[0].code is Code.UNAVAILABLE
