@@ -1,9 +1,9 @@
 """The free space of the data directory's disk, and the reserve below which the disk counts as full.
 
-A check costs a system call and some questions to the engine, so it is not made for each operation:
-`views.health` says when it is due. Below the reserve the node accepts no writes that need more
-space (`replication.space`). It accepts them again once the free space exceeds the reserve by an
-eighth, so that it does not switch back and forth while the engine rewrites files.
+A check costs a system call and reads several engine properties, so it is not made for each
+operation: `views.health` decides when to check. Below the reserve the node accepts no writes that
+need more space (`replication.space`). It accepts them again once the free space exceeds the reserve
+by an eighth, so that it does not switch back and forth while the engine rewrites files.
 
 The reserve keeps several things possible: deletes, promises and takeovers, catching up with a new
 primary, and the engine's compactions, which write new files before they delete the old ones. New

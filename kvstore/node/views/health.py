@@ -36,20 +36,22 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 CHECK_INTERVAL_MS: Final = 1_000
-"""Interval between two periodic checks of the free space, which notice what other programs write.
+"""How often the node's timer measures the free disk space.
 
-While the disk is full, or with a reserve below `DISK_RESERVE_BYTES_MAX`, every timer tick checks.
+Other programs may fill the disk, so the node measures even while it writes nothing. If the disk is
+full, or the reserve is below `DISK_RESERVE_BYTES_MAX`, it measures each time the timer fires.
 """
 
 CHECKS_PER_RESERVE: Final = 32
-CHECK_BYTES_MIN: Final = 65_536
-"""The free space is also checked whenever the node has written 1/32 of the reserve, or at least
-64 KiB.
+"""The node also measures the free space each time it has written 1/32 of the reserve's size.
 
-The timer alone is not enough: it may rest for a second, in which clients can write more than the
-reserve. A written byte may need three on the disk: in the write-ahead log, in a table file, and in
-the output of a compaction.
+The timer alone is not enough: it may not fire for a second, in which clients can write more than
+the reserve. Each written byte may take three bytes of disk space: in the write-ahead log, in a
+table file, and in the output of a compaction.
 """
+
+CHECK_BYTES_MIN: Final = 65_536
+"""Minimum number of bytes written between two such measurements, however small the reserve."""
 
 FLUSH_MS: Final = 15 * 60 * 1_000
 FLUSH_FULL_MS: Final = 10_000
@@ -117,7 +119,9 @@ class Health:
         )
 
     def tick(self, offered_bytes: int = 0) -> None:
-        """Log repairs, and check the free disk space periodically. The node's timer calls this.
+        """Log repairs, and measure the free disk space and flush the engine when these are due.
+
+        The node's timer calls this.
 
         Args:
             offered_bytes: See `check_space`.
@@ -127,9 +131,15 @@ class Health:
         if space is None:
             return
         is_small = space.reserve_bytes < DISK_RESERVE_BYTES_MAX
-        is_due = self._clock.now_ms() - self._checked_ms >= CHECK_INTERVAL_MS
+        now_ms = self._clock.now_ms()
+        is_due = now_ms - self._checked_ms >= CHECK_INTERVAL_MS
         if is_due or space.full or is_small:
             self.check_space(offered_bytes)
+        is_short = space.free_bytes < 2 * space.reserve_bytes
+        flush_interval_ms = FLUSH_FULL_MS if is_short else FLUSH_MS
+        if now_ms - self._flushed_ms >= flush_interval_ms:
+            self._flushed_ms = now_ms
+            self._engine.flush()
 
     def check_space(self, offered_bytes: int) -> None:
         """Measure the free disk space, and tell the replication core how much is left.
@@ -140,10 +150,10 @@ class Health:
         """
         space = self._space
         assert space is not None, "without a data directory no check is due"
-        now_ms = self._clock.now_ms()
-        self._checked_ms = now_ms
-        step_bytes = max(space.reserve_bytes // CHECKS_PER_RESERVE, CHECK_BYTES_MIN)
-        self.check_at_bytes = self._engine.written_bytes + step_bytes
+        self._checked_ms = self._clock.now_ms()
+        if space.reserve_bytes:  # without a reserve, no write is ever refused for lack of space
+            step_bytes = max(space.reserve_bytes // CHECKS_PER_RESERVE, CHECK_BYTES_MIN)
+            self.check_at_bytes = self._engine.written_bytes + step_bytes
         before = (space.full, space.spent)
         was_gone = space.gone
         space.measure()
@@ -155,11 +165,6 @@ class Health:
             spare_bytes=0 if space.spent else space.spare_bytes + offered_bytes,
             detail=space.describe() if space.full else "",
         )
-        is_short = space.free_bytes < 2 * space.reserve_bytes
-        flush_interval_ms = FLUSH_FULL_MS if is_short else FLUSH_MS
-        if now_ms - self._flushed_ms >= flush_interval_ms:
-            self._flushed_ms = now_ms
-            self._engine.flush()
         if (space.full, space.spent) != before:
             say = log.error if space.full else log.info
             what = "there is room on the disk again"
