@@ -17,6 +17,7 @@ from kvstore.errors import Overloaded
 from kvstore.node.clock import SystemClock
 from kvstore.node.ticker import Ticker
 from kvstore.node.views.health import CHECK_INTERVAL_MS, Health
+from kvstore.storage.content_files import ContentFiles
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import Table
 from kvstore.storage.memory import MemoryEngine
@@ -164,6 +165,35 @@ def test_the_files_of_large_values_make_a_check_of_the_free_space_due(
         for number in range(3):
             db.put(f"{number}", os.urandom(2 * MIB))
     assert max(checks, default=0) >= 5 * MIB
+
+
+@pytest.mark.long
+def test_an_upload_writes_no_more_files_once_the_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The files of several refused uploads would use up the reserve before they are deleted."""
+    disk = SimpleNamespace(total=1_000 * MIB, free=1_000 * MIB)
+    written: set[bytes] = set()
+    write = ContentFiles.write
+
+    def recorded_write(files, contents, *rest):
+        joined = b"".join(contents)
+        written.update(word for word in (b"fits", b"late") if word in joined)
+        return write(files, contents, *rest)
+
+    def pieces(db):
+        yield b"fits" * 4 * MIB
+        disk.free = MIB
+        with suppress(Overloaded):
+            while True:
+                db.put("probe", 1, timeout=1)
+        yield b"late" * 4 * MIB
+
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    monkeypatch.setattr(ContentFiles, "write", recorded_write)
+    with kvstore.open(tmp_path) as db, pytest.raises(Overloaded, match="is full"):
+        db.put("large", pieces(db), timeout=1)
+    assert written == {b"fits"}
 
 
 @pytest.mark.long

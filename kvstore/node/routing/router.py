@@ -322,14 +322,16 @@ class Router:
     def _writes_content_first(self, ticket: Ticket, op: Operation) -> bool:
         """If ``op`` stores a chunk of a large value, start writing that chunk to a file.
 
-        This is done only if this node leads the chunk's slot. Returns whether the write was
-        started. If so, ``op`` is routed later, once the file is durable.
+        This is done only if this node leads the chunk's slot and its disk is not full. Returns
+        whether the write was started. If so, ``op`` is routed later, once the file is durable.
         """
         if type(op) is not Put or not op.key.startswith(PARTS):
             return False
         pending, index = ticket
         if self._table.leader_of(pending.slots[index]) != self._me:
             return False
+        if self._me in self._table.disks.full:
+            return False  # the core refuses the put, so its file would only use up the reserve
         content = cast("bytes", memoryview(op.value))
         return self.write_first(op.key, content, partial(self._on_content, ticket))
 
