@@ -63,10 +63,11 @@ class PausedReads:
     Args:
         node: Carries out the reads.
         transactions: Pauses the writers.
-        enable: Says why the cluster cannot use transactions across slots yet (rule 31).
-        tasks: Run the reads.
+        enable: Returns an error if the cluster cannot use transactions across slots yet (rule 31
+            of `protocol.md`), and otherwise None.
+        tasks: Runs each read as a background task.
         wake: Schedules the replication core to process its new input.
-        rng: For the id and the jitter of the node's own client.
+        rng: Randomness for the id and the jitter of the internal client that sends the reads.
     """
 
     def __init__(
@@ -182,7 +183,7 @@ class _LimitedTransport(InProcessTransport):
 
 
 def _refusal_of(caller: Caller, question: PausedRead) -> Failed | None:
-    """Return the error for an invalid or forbidden request, or None."""
+    """Return the error for a paused read that is invalid or that the caller may not do, or None."""
     keys = question.keys
     if not 0 < question.timeout_ms <= REQUEST_TIMEOUT_MS_MAX:
         detail = f"a timeout of {question.timeout_ms} ms; it must be 1 to {REQUEST_TIMEOUT_MS_MAX}"

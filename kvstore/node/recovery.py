@@ -86,7 +86,7 @@ def store_founding(engine: Engine, store: TickStore, topology: Topology, me: Nod
 
 
 def store_arrival(engine: Engine, topology: Topology) -> None:
-    """Make the topology durable on the disk of a node that has just joined."""
+    """Write the topology to disk and sync it; called when this node has just joined a cluster."""
     batch = engine.batch()
     batch.put(Table.META, keyspace.TOPOLOGY, encode_topology(topology))
     engine.write(batch)
@@ -94,7 +94,10 @@ def store_arrival(engine: Engine, topology: Topology) -> None:
 
 
 def store_topology(engine: Engine, commit: Commit, topology: Topology) -> None:
-    """Write a newer topology with the next group commit, without waiting for the sync."""
+    """Write a newer topology to disk, without waiting until it is durable.
+
+    It becomes durable with the next fsync, which it shares with other writes.
+    """
     batch = engine.batch()
     batch.put(Table.META, keyspace.TOPOLOGY, encode_topology(topology))
     commit.write(batch, lambda: None)

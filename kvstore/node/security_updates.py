@@ -41,9 +41,9 @@ class SecurityUpdates:
     """The background task that reloads a node's certificate and access tokens.
 
     Args:
-        deps: What all components of the node share.
+        deps: The node's shared services, such as its clock and storage engine.
         security: Has the certificate and the tokens that are kept up to date.
-        port: Closes connections.
+        port: The node's port, which closes connections whose token was revoked or has expired.
         submit: Carries out a request (`Node.submit`).
     """
 

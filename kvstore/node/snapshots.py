@@ -165,7 +165,7 @@ class _MergedReports(NamedTuple):
 
 
 class _KeptSnapshot:
-    """One snapshot on this node: a cursor over its records, and each slot's key prefix."""
+    """This node's part of a backup snapshot: a cursor over its records, and slots' key prefixes."""
 
     def __init__(self, cursor: Cursor, prefixes: dict[int, bytes]) -> None:
         self.cursor = cursor
@@ -177,9 +177,9 @@ class Snapshots:
     """Keeps this node's part of backup snapshots, and coordinates cluster-wide snapshots.
 
     Args:
-        deps: What all components of the node share.
+        deps: The node's shared services, such as its clock and storage engine.
         table: The replication core: the state machine of this node's slots.
-        router: Queues the writes that are held back.
+        router: Queues the writes that are paused while a snapshot is taken.
         wake: Schedules the replication core to process its new input.
         topology: Returns the newest topology.
         support: Knows whether this node uses transactions across slots.
@@ -448,7 +448,11 @@ class Snapshots:
         kept: Mapping[str, Kept | NoSnapshot],
         found: _MergedReports,
     ) -> Snapshot:
-        """Build the description of an accepted snapshot, and record that a backup has begun."""
+        """Build the `Snapshot` reply for a backup client, and record that a backup has begun.
+
+        ``snapshot`` is the snapshot's id. ``kept`` has each node's report on its part of the
+        snapshot, and ``found`` is the result of merging these reports.
+        """
         self.begun_ms = self._unix_ms()
         return Snapshot(
             snapshot=snapshot,
@@ -518,9 +522,9 @@ class Snapshots:
 
 
 def _copies_needed(config: SlotConfig, me: NodeId) -> int:
-    """Return how many copies of a slot must answer so that they surely include a quorum.
+    """Return how many replicas of a slot must answer so that any such set is a quorum.
 
-    The number includes the copy of the primary, ``me``.
+    The number includes the primary, ``me``.
     """
     may_be_missing = min((len(members) - 1) // 2 for members in config.sets)
     return len({me, *config.members}) - may_be_missing

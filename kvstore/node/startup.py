@@ -69,18 +69,20 @@ RETRY_AFTER_MS: Final = 200
 
 
 class Startup:
-    """Finds a node's cluster, and serves the port meanwhile (`ports.port.Host`).
+    """Founds or joins a cluster for a starting node, and handles its connections until then.
+
+    Implements `ports.port.Host`.
 
     Args:
         me: This node as it was started, with the addresses that it advertises.
-        entry: The cluster, and how this node enters it.
-        engine: The store, open and used by this node alone.
-        commit: Makes the store's writes durable.
-        on_refusal: Called with the kind of each input that a port refuses.
-        clock: The machine's clocks if None.
-        rng: For jitter and the cluster's id; seeded by the system if None.
+        entry: The start options that say which cluster to found or join.
+        engine: The storage engine, open and used by this node alone.
+        commit: Makes the engine's writes durable.
+        on_refusal: Called with a label for the metrics each time a port refuses an input.
+        clock: The monotonic clock and the wall clock; None uses those of the system.
+        rng: Randomness for jitter and the cluster's id; None uses a seed from the system.
         offload: Runs a blocking function outside the event loop (`kvstore.node.tasks.Offload`).
-        security: Certificates and access; None lets every caller do everything.
+        security: Certificates and access control; None lets every caller do everything.
         directory: The data directory of the store, if there is one.
     """
 
@@ -206,7 +208,7 @@ class Startup:
         return False
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
-        """Answer each frame at once."""
+        """Answer each received frame immediately, if its sender is permitted to send it."""
         for frame in frames:
             if connection.is_open and self.port.permits(connection, frame):
                 self._answer(connection, frame)

@@ -37,10 +37,10 @@ _LISTEN_S: Final = 1.0
 
 
 class WatchRelay:
-    """The relayed watches of a node.
+    """Forwards watch events from other nodes to clients that cannot reach those nodes directly.
 
     Args:
-        address_of: The address of the node that leads a slot; None for this node, or if unknown.
+        address_of: Returns the address of a slot's leader; None if it is this node or is unknown.
         dial: Connects to another node.
     """
 
@@ -137,7 +137,10 @@ def _ended_slots(frame: Watched) -> set[int]:
 
 
 def _readable(frame: Watched, prefixes: tuple[bytes, ...]) -> Watched:
-    """Return the frame without the changes of keys that the client may not read."""
+    """Return a copy of a watch frame with only the key changes that the client is allowed to see.
+
+    These are the changes to keys that start with one of ``prefixes``.
+    """
     items: list[SlotChanged | SlotTold] = []
     for item in frame.items:
         if isinstance(item, SlotChanged):

@@ -72,7 +72,7 @@ assert PROGRESS_STEP + KEY_LOG_EVICTION_STEP <= KEY_LOG_ENTRIES_MAX
 
 
 class Listener(Protocol):
-    """The receiver of a watch; `ports.connection.Connection` is one."""
+    """The destination of a watch's events, such as a client's `ports.connection.Connection`."""
 
     @property
     def unsent_bytes(self) -> int:
@@ -156,7 +156,10 @@ class Watching:
         return len(self._watchers)
 
     def subscribe(self, listener: Listener, watch: Watch, access: Access = EVERYTHING) -> None:
-        """Begin a watch, or add slots to it; a malformed request ends the watch."""
+        """Start a watch for ``listener``, or add slots to its existing watch.
+
+        A malformed or forbidden request is refused, and ends the existing watch.
+        """
         watcher = self._watchers.get(listener)
         fault = self._why_invalid(watcher, watch)
         if fault is not None:
@@ -212,7 +215,7 @@ class Watching:
             self._wake()
 
     def send_events(self, watched: Iterable[CommittedChange | WatchNotice]) -> None:
-        """Send the events of a tick to their listeners."""
+        """Send the watch events from one step of the replication core to their listeners."""
         touched: dict[Watcher, None] = {}
         for event in watched:
             if isinstance(event, CommittedChange):

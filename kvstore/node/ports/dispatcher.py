@@ -49,11 +49,11 @@ class Dispatcher:
     Args:
         core: Carries out the accepted requests.
         admission: Refuses requests when the node is overloaded.
-        neighbours: Know whether this node is still in the cluster.
-        membership: Gives the error for requests once this node has left.
+        neighbours: Tells whether this node is still in the cluster.
+        membership: Provides the error with which requests fail once this node has left the cluster.
         traffic: Counts requests.
         slot_count: The number of slots for user keys.
-        on_refusal: Called with the kind of each refusal.
+        on_refusal: Called for each refusal, with its label for the metrics.
     """
 
     def __init__(

@@ -30,7 +30,10 @@ _TAG_INDEX: Final = 1
 
 
 class RequestHead(Request, frozen=True, gc=False):
-    """A partly decoded request for load shedding; its operations can only be counted."""
+    """A request whose operations are left encoded, so that an overloaded node can refuse it fast.
+
+    The operations can be counted, but not inspected.
+    """
 
     ops: Annotated[list[msgspec.Raw], msgspec.Meta(max_length=REQUEST_OPERATIONS_MAX)]  # type: ignore[assignment]
     seen: msgspec.Raw  # type: ignore[assignment]

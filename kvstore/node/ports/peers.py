@@ -318,7 +318,7 @@ class PeerLink:
             self._connection.abort(reason)
 
     def close(self, reason: str) -> None:
-        """Stop connecting, and close without reporting the link as down."""
+        """Close the link permanently: it does not reconnect, and is not reported as down."""
         self.task.cancel()
         if self._connection is None:
             return
@@ -332,17 +332,20 @@ class Peers:
     """Manages the outgoing data and gossip links from this node to all its peers.
 
     Args:
-        hello: Makes the handshake for a role.
-        on_up: Called when a data link opens, with the epoch that the peer's `Welcome` named.
+        hello: Builds the handshake message for a link's role: "node" (data) or "gossip".
+        on_up: Called when a data link opens, with the peer's id and its topology epoch.
         on_down: Called each time a data link is refused, cannot be opened, or breaks.
-        on_caught_up: Called when a peer that fell behind reads again; messages to it were dropped.
+        on_caught_up: Called when a slow peer has read most of its backlog. Messages to that peer
+            were dropped in the meantime.
         on_response: Called with the answer to a forwarded request.
         on_topology: Called with a peer's topology document.
-        rng: For jitter.
-        may_take_part: Whether this node may exchange messages with a peer, after its `Welcome`.
+        rng: Randomness for the jitter of reconnects.
+        may_take_part: Given a peer's handshake reply, returns whether this node is allowed to
+            exchange messages with that peer.
         dialler: Connects to other nodes.
-        is_given_up: Whether an operator has accepted the loss of a node. No link to it opens.
-        release_refusal: Says why the release of a peer is not accepted, if it is not.
+        is_given_up: Returns whether an operator has declared a node permanently lost. No link to
+            such a node is opened.
+        release_refusal: Returns why a peer's software version is not accepted, or "" if it is.
     """
 
     def __init__(
@@ -380,7 +383,7 @@ class Peers:
         self._closing: set[asyncio.Task[None]] = set()
 
     def add(self, node: NodeId, name: str, address: str) -> None:
-        """Connect to this node, and connect again whenever a link breaks."""
+        """Open a data link and a gossip link to a peer. Each reconnects whenever it breaks."""
         self._data[node] = PeerLink(self, node, name, address, "node")
         self._gossip[node] = PeerLink(self, node, name, address, "gossip")
 
@@ -413,7 +416,7 @@ class Peers:
                 link.break_connection(why)
 
     def redirect(self, node: NodeId, address: str) -> None:
-        """Dial a node at another address than the topology lists."""
+        """Use ``address`` for future connections to a peer, even if the topology lists another."""
         for links in (self._data, self._gossip):
             if node in links:
                 links[node].address = address
@@ -493,7 +496,7 @@ class Peers:
         return True
 
     def acknowledge(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
-        """Send the messages that had to wait for an fsync."""
+        """Send to each peer its replication messages that were held back until an fsync ended."""
         for node, messages in out.items():
             if len(messages) == 1 and type(messages[0]) in (Ack, Acks):
                 self.answer(node, encode_slots(messages))
@@ -501,7 +504,10 @@ class Peers:
                 self.send_slots(node, messages)
 
     def send_tick(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
-        """Send one tick's slot messages; equal lists for several peers are encoded once."""
+        """Send each peer its replication messages from one step (tick) of this node's loop.
+
+        If consecutive peers in ``out`` get the same messages, these are encoded only once.
+        """
         before: list[SlotMessage] = []
         frame = b""
         for node, messages in out.items():
@@ -517,7 +523,7 @@ class Peers:
                 link.send_bytes(frame)
 
     def send_slots(self, node: NodeId, messages: list[SlotMessage]) -> None:
-        """Send one tick's slot messages to one peer."""
+        """Send one peer the replication messages from one step (tick) of this node's loop."""
         self.send_tick({node: messages})
 
     def send_gossip(self, node: NodeId, frame: Frame) -> bool:

@@ -78,7 +78,7 @@ class Host(Protocol):
         """Begin to serve a connection."""
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
-        """Handle the frames that one read has completed."""
+        """Handle the complete frames that one read from the connection's socket has produced."""
 
     def leave(self, connection: Connection) -> None:
         """Forget a closed connection."""

@@ -45,9 +45,11 @@ class ParkedOperations:
         self.requests[pending] = self.requests.get(pending, 0) + 1
 
     def is_full_for(self, ticket: Ticket, limit: int) -> bool:
-        """Return whether this operation must be refused because too many requests wait.
+        """Return whether to refuse an operation because too many requests wait for a primary.
 
-        ``limit`` is the node's limit on admitted requests.
+        ``limit`` is the node's limit on admitted requests, of which only a fraction may wait. An
+        operation is never refused if its request has already waited, or if a primary may have
+        received the operation.
         """
         pending, index = ticket
         full = len(self.requests) * LIMIT_DIVISOR >= limit

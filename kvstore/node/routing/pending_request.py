@@ -55,7 +55,7 @@ class Caller(Protocol):
 
 
 class LocalCall:
-    """A call in this process that awaits its response."""
+    """A request made from within the node's own process; `response` is its future answer."""
 
     entry_point = ""
 

@@ -59,10 +59,11 @@ class RouteTable:
     """Builds the versioned routing table that this node sends to clients.
 
     Args:
-        me: The node.
+        me: This node's id.
         others: The slots that other nodes lead.
-        led_of: Selects the slots that this node leads, with their packed committed positions.
-        source: A number that no other process has.
+        led_of: Given slot numbers, returns those that this node leads, each with its encoded
+            committed log position.
+        source: The table's id, unique to this process. Versions are comparable only within one id.
     """
 
     def __init__(
@@ -299,9 +300,10 @@ class RouteTable:
 
 
 def _is_change(new: bytes, old: bytearray) -> bool:
-    """Return whether a log position differs enough from the old one to tell clients.
+    """Return whether a slot's log position has changed enough to update it in clients' tables.
 
-    It does if it has another ballot, or has advanced by at least `POSITION_ADVANCE`.
+    That is so if the ballot (leadership term) differs, or if the sequence number has advanced by at
+    least `POSITION_ADVANCE`.
     """
     if new == old:
         return False

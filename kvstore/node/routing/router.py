@@ -91,7 +91,7 @@ They are passed on to the caller, who has to learn the cause.
 
 
 class Forwarder(Protocol):
-    """The part of `ports.peers.Peers` that the router uses."""
+    """Forwards the router's requests to other nodes; `ports.peers.Peers` implements this."""
 
     def forward(self, node: NodeId, request: Request) -> bool:
         """Send a request to a node; False if there is no connection to it.
@@ -713,7 +713,10 @@ class Router:
             self._wake()
 
     def tick(self, late_ms: float = 0.0) -> None:
-        """Fail requests that timed out or lost their caller, and retry waiting operations."""
+        """Fail requests that timed out or lost their caller, and retry waiting operations.
+
+        The node's timer calls this. ``late_ms`` is how far that timer is behind its schedule.
+        """
         now_ms = self.now_ms
         over = [
             pending

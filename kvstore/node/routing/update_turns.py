@@ -35,7 +35,7 @@ A caller that retries, perhaps through another node, keeps its id and its place 
 
 
 class _Turn:
-    """The caller that may update a contended key now, and the reads of the callers in line."""
+    """The queue for one contended key: who may update it now, and whose reads are waiting."""
 
     def __init__(self, caller: Caller, until_ms: int) -> None:
         self.caller = caller

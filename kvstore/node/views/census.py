@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 
 class Census(NamedTuple):
-    """The served slots and the usable nodes, for computing which failures would stop slots."""
+    """A summary of the cluster for computing which node failures would make slots unavailable.
+
+    It records which nodes replicate the slots, and which of the running nodes reach each other.
+    """
 
     slots: Mapping[frozenset[NodeId], Counter[SlotConfig]]
     """The number of slots of each config, by the members that are behind in these slots."""
@@ -111,5 +114,8 @@ def take_census(
 
 
 def _can_be_served(config: SlotConfig, reached: Mapping[NodeId, Collection[NodeId]]) -> bool:
-    """Return whether some member of a slot is up and reaches a quorum, so that it can lead."""
+    """Return whether one of a slot's replicas is up and reaches a quorum, so that it can lead.
+
+    ``reached`` maps each node that is up to the nodes that it reaches.
+    """
     return any(node in reached and is_quorum(reached[node], config) for node in config.members)

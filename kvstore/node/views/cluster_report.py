@@ -66,11 +66,12 @@ class Diagnosis(msgspec.Struct, frozen=True):
 
 
 class NodeRow(MemberStatus, frozen=True, kw_only=True):
-    """A node in the report.
+    """One node's entry in a `ClusterReport`.
 
-    ``figures`` are the node's own; None if it does not answer. ``stops_slots`` counts the slots
-    that would stop if the node failed now; None if that is not known. ``must_stay`` says why the
-    node must not be stopped now, and is empty if it may; None in reports of older releases.
+    ``figures`` is the status that the node itself reported, or None if it did not answer.
+    ``stops_slots`` counts the slots that would become unavailable if the node failed now, or is
+    None if that is unknown. ``must_stay`` says why the node must not be stopped now. It is empty if
+    stopping the node is safe, and None in reports of older releases.
     """
 
     figures: NodeStatus | None = None
@@ -105,7 +106,11 @@ class DamagedSlot(msgspec.Struct, frozen=True):
 
 
 class StoppedSlots(msgspec.Struct, frozen=True):
-    """A number of slots that are unavailable until a majority of each set in ``sets`` is back."""
+    """A group of unavailable slots that are replicated on the same nodes.
+
+    ``slots`` is their number. ``sets`` has the names of those nodes: one set, or two while the
+    slots change nodes. The slots are available again once a majority of each set is back.
+    """
 
     sets: list[list[str]]
     slots: int
@@ -125,11 +130,12 @@ class SlotCounts(msgspec.Struct, frozen=True):
 
 
 class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of the cluster; ``node`` made the report.
+    """The state of the whole cluster, as compiled by the node named ``node``.
 
-    ``diagnosis`` says what is wrong, the worst first, and ``problems`` the same in one line each.
-    ``advice`` says what to do in time; it has no effect on ``level`` and ``headline``.
-    ``keys`` is right within a percent if ``keys_exact``.
+    ``diagnosis`` lists the problems, the worst first, and ``problems`` has each of them as one line
+    of text. ``advice`` lists what to do before it becomes a problem; it affects neither the overall
+    ``level`` nor the ``headline``. ``keys`` is the number of keys, accurate to 1 % if
+    ``keys_exact`` is true.
     """
 
     cluster: str
@@ -169,7 +175,7 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_grouped(self) -> bool:
-        """Whether there are several machines, and some have several nodes."""
+        """Whether the cluster spans several machines, and at least one runs more than one node."""
         return 1 < len(self.machines) < len(self.nodes)
 
     @property
@@ -284,7 +290,11 @@ def _machine_row(
 def _states(
     asked: str, members: Sequence[MemberStatus], reports: Mapping[str, NodeReport]
 ) -> dict[str, str]:
-    """Return the state of each node by its name."""
+    """Return each node's state, such as "alive" or "dead", by node name.
+
+    A node is alive if it has sent a report, or if node ``asked`` has no link to it but another node
+    reaches it. Any other node gets the state that the most reports give it.
+    """
     states = {}
     for member in members:
         name = member.name
@@ -332,7 +342,10 @@ def _leaders(
 def _members_of(
     slots: Sequence[int], topology: Topology, reports: Mapping[str, NodeReport]
 ) -> Iterator[MemberSets]:
-    """Yield the replica sets of each of these slots, which have no serving primary."""
+    """For each of ``slots``, which have no serving primary, yield the nodes that replicate it.
+
+    These come from the nodes' reports if a report lists the slot, and otherwise from the topology.
+    """
     if not slots:
         return
     known: dict[int, MemberSets] = {}
@@ -353,9 +366,11 @@ def _members_of(
 def _damaged_slots(
     unserved: Sequence[int], reports: Mapping[str, NodeReport]
 ) -> tuple[list[DamagedSlot], list[DamagedSlot]]:
-    """Return two lists of slots: all copies damaged, and most but not all copies damaged.
+    """Return the slots whose copies are all damaged, and those whose copies are mostly damaged.
 
-    The second list is limited to ``unserved`` slots. Only copies on nodes that answer are counted.
+    The second list has the slots with a majority of damaged copies and at least one intact copy. It
+    is limited to ``unserved``, the slots without a serving primary. Only copies on nodes that
+    answer are counted.
     """
     damaged: defaultdict[int, set[str]] = defaultdict(set)
     held: dict[str, int] = {}
@@ -381,7 +396,7 @@ def _damaged_slots(
 def _without_copy(
     unserved: Sequence[int], members: Sequence[MemberStatus], reports: Mapping[str, NodeReport]
 ) -> list[int]:
-    """List the unserved slots of which no node has a replica.
+    """List those of the ``unserved`` slots (no serving primary) of which no node has a replica.
 
     The list is empty unless every node has reported its replicas.
     """
@@ -424,7 +439,7 @@ def _census(
 def _slots_stopped_without(
     members: Sequence[MemberStatus], reports: Mapping[str, NodeReport], census: Census
 ) -> dict[str, int]:
-    """Count for each node the slots that would stop without it."""
+    """Return, by node name, how many slots would become unavailable if that node stopped."""
     older = [report.stops for report in reports.values() if report.members is None]
     return {
         node.name: census.lost_without({node.id}) + sum(stops.get(node.name, 0) for stops in older)

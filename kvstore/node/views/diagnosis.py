@@ -127,7 +127,10 @@ def with_advice_apart(report: ClusterReport) -> ClusterReport:
 def _with_must_stay(
     machine: MachineRow, report: ClusterReport, diagnosis: Sequence[Diagnosis]
 ) -> MachineRow:
-    """Return the machine's row with ``must_stay``, the reason not to stop it, if that is known."""
+    """Return a machine's report entry with ``must_stay`` set: why it must not be stopped now.
+
+    The entry is returned unchanged if the effect of stopping the machine is unknown.
+    """
     if machine.stops_slots is None:
         return machine
     nodes = [node for node in report.nodes if node.name in machine.nodes]
@@ -159,7 +162,10 @@ def must_stay(
 
 
 def is_unknown(node: NodeRow) -> bool:
-    """Whether a node has not reported, although it may be running and leading slots."""
+    """Return whether a node sent no report, yet is not known to be down.
+
+    Such a node might still be running and leading slots.
+    """
     return node.figures is None and node.state not in ABSENT
 
 
@@ -209,7 +215,10 @@ def _one_copy(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _one_machine(report: ClusterReport) -> list[Diagnosis]:
-    """Give advice if the loss of one machine, which runs several nodes, would stop slots."""
+    """Give advice if losing one machine would make slots unavailable.
+
+    This applies only to clusters in which some machines run several nodes.
+    """
     slots = report.slots_needing_one_machine
     if not slots or not report.is_grouped or report.replicas == 1:
         return []
@@ -343,7 +352,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _catching_up(report: ClusterReport) -> list[Diagnosis]:
-    """Report nodes whose replicas are behind, and so cannot stand in for another node yet."""
+    """Report nodes whose replicas lag behind their primaries, and do not count for quorums yet."""
     return [
         Diagnosis(
             "catching-up",
@@ -504,7 +513,7 @@ def _replacement(lost: NodeRow, report: ClusterReport) -> str:
 
 
 def _refuses(node: NodeRow, other: NodeRow) -> bool:
-    """Whether a node cannot connect to another one because of a certificate."""
+    """Return whether ``node`` reports that a certificate keeps it from connecting to ``other``."""
     if node.figures is None:
         return False
     if other.address in node.figures.refused_certificates:
@@ -514,7 +523,10 @@ def _refuses(node: NodeRow, other: NodeRow) -> bool:
 
 
 def _must_upgrade(report: ClusterReport) -> set[str]:
-    """Return the names of the nodes that others refuse because of their release (rule 31)."""
+    """Return the names of the nodes that other nodes refuse because of their software version.
+
+    See rule 31 of `protocol.md`.
+    """
     return {name for node in report.nodes if node.figures for name in node.figures.refused_releases}
 
 

@@ -21,9 +21,10 @@ EVENTS_MAX: Final = 100
 
 
 class Event(msgspec.Struct, frozen=True):
-    """Something that an operator may want to know; ``level`` is good, warning or problem.
+    """An entry in the cluster's timeline; ``level`` is "good", "warning" or "problem".
 
-    The absence of a node has its name and state, and ends at ``until_ms``; None while it lasts.
+    An event about a node's downtime also has the name of the ``node`` and its ``state``.
+    ``until_ms`` is when the downtime ended, or None while the node is still down.
     """
 
     at_ms: int
@@ -35,7 +36,11 @@ class Event(msgspec.Struct, frozen=True):
 
 
 def merge_events(events: Iterable[Event]) -> list[Event]:
-    """Merge the events of all nodes, newest first."""
+    """Merge the events that all nodes recorded into one timeline, newest first.
+
+    Duplicates are combined, and so are the downtimes of nodes that failed together. At most
+    `EVENTS_MAX` events are returned.
+    """
     absences: list[dict[str, Event]] = []
     told: dict[str, Event] = {}
     others: list[Event] = []
@@ -73,7 +78,7 @@ def _add_absence(absences: list[dict[str, Event]], event: Event) -> None:
 
 
 def _absence(group: dict[str, Event]) -> Event:
-    """Return one event that describes the absence of one or more nodes."""
+    """Combine the downtime events in ``group``, which are keyed by node name, into one event."""
     events = list(group.values())
     ends = [event.until_ms for event in events]
     is_over = None not in ends

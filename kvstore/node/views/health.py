@@ -240,7 +240,7 @@ def _gone(space: DiskSpace) -> str:
 
 
 def _restriction(space: DiskSpace) -> str:
-    """Describe what a full disk still allows."""
+    """Return the part of a "disk full" message that says how the node is restricted."""
     if space.spent:
         return (
             "half of the reserve is used too, so this node does not catch up on missed writes, and"

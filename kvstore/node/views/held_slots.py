@@ -17,9 +17,10 @@ MemberSets = tuple[tuple[int, ...], ...]
 
 
 class WaitingSlots(msgspec.Struct, frozen=True):
-    """Slots of which the node has a replica, but for which it knows no serving primary.
+    """Slots of which a node has a replica, but for which it knows no serving primary.
 
-    ``sets`` are their member sets by node id, and ``slots`` is made by `slot_bits`.
+    ``slots`` is a bitmap of these slots (`slot_bits`). ``sets`` has the ids of the nodes that
+    replicate them: one set, or two while the slots change nodes.
     """
 
     sets: list[list[int]]
@@ -27,13 +28,14 @@ class WaitingSlots(msgspec.Struct, frozen=True):
 
 
 class HeldSlots(msgspec.Struct, frozen=True):
-    """The slots of one node.
+    """A node's report on the slots of which it has a copy.
 
-    ``served`` are those that it leads with a quorum, made by `slot_bits`. ``short`` counts those
-    of them with fewer reachable copies than there should be.
-
-    ``damaged`` lists the slots whose copies the node knows to be damaged, by the name of the node
-    that has the copy. ``held`` are all slots of which it has a copy; None from older releases.
+    Attributes:
+        served: The slots that the node leads with a quorum, as a bitmap (`slot_bits`).
+        short: How many of the served slots have fewer reachable copies than they should.
+        waiting: The slots for which the node knows no serving primary.
+        damaged: The slots with a copy known to be damaged, by the name of that copy's node.
+        held: All slots of which the node has a copy, as a bitmap; None from older releases.
     """
 
     served: bytes

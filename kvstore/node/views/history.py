@@ -80,9 +80,9 @@ class History:
 
     Args:
         clock: The monotonic clock and the wall clock.
-        totals: The node's counters.
-        states: The state of each node of the cluster, as this one sees it.
-        members: Each node's name and state, and the number of slots that it leads.
+        totals: Returns this node's total reads, writes and repairs.
+        states: Returns the state of each node of the cluster, as this node sees it.
+        members: Returns each node's name and state, and the number of slots that it leads.
     """
 
     def __init__(

@@ -56,7 +56,11 @@ SAMPLE_SLOTS: Final = 128
 
 
 class Count(NamedTuple):
-    """The number of keys in a slot, with the slot's key prefix and log sequence at that time."""
+    """The result of counting one slot's keys.
+
+    ``prefix`` and ``sequence`` are the slot's key prefix and log sequence number when it was
+    counted.
+    """
 
     prefix: bytes
     sequence: int
@@ -104,7 +108,7 @@ class KeyCount:
 
     @property
     def is_behind(self) -> bool:
-        """Whether records were written since they were last counted."""
+        """Whether the key count may be outdated: slots await counting, or the store has changed."""
         return bool(self._queue) or self._pass_written_total != self._store.written_total
 
     def tick(self, *, is_idle: bool) -> None:
@@ -140,10 +144,11 @@ class KeyCount:
             self._reserve_us -= self._count(STEP_US)
 
     def estimate(self, engine_estimate: int) -> tuple[int, bool]:
-        """Return the number of keys, and whether it is right within a percent.
+        """Return the estimated number of keys on this node, and whether it is accurate to 1 %.
 
         Args:
-            engine_estimate: Returned before any slot was counted.
+            engine_estimate: The storage engine's rough number of records. It is returned as the
+                estimate until the first slot has been counted.
         """
         self._watched_until_ms = self._now_ms() + WATCHED_MS
         if not self.is_behind:  # a move changes a slot's sequence without any write, so check

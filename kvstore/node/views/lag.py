@@ -51,7 +51,10 @@ class Lag:
             self._samples.append((now_ms, sequences))
 
     def behind(self) -> dict[int, tuple[NodeId, ...]]:
-        """Return the members that are behind, for each slot led by this node that has any."""
+        """Map each slot that this node leads to the nodes whose replicas of it are lagging.
+
+        Slots without a lagging replica are left out.
+        """
         since_ms = self._now_ms() - LAG_MS_MAX
         earlier = next((sequences for at_ms, sequences in self._samples if at_ms >= since_ms), None)
         found = {}

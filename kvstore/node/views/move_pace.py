@@ -48,7 +48,10 @@ class MovePace:
         self._samples: deque[MovedSoFar] = deque(maxlen=SAMPLES)
 
     def record(self, now: MovedSoFar, *, moving: bool) -> None:
-        """Take a sample when it is time; called by the node's timer."""
+        """Store the progress ``now`` as a sample, at most once per `SAMPLE_MS`.
+
+        The node's timer calls this. If no slots are ``moving``, all samples are discarded instead.
+        """
         if not moving:
             self._samples.clear()
         elif not self._samples or now.at_ms - self._samples[-1].at_ms >= SAMPLE_MS:

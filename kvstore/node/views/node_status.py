@@ -19,7 +19,10 @@ def name_order(name: str) -> list[str | int]:
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """A node of the cluster as the asked node sees it; ``since_ms`` is the time in this state."""
+    """The status of one node of the cluster, as seen by the node that reports it.
+
+    ``since_ms`` is how long the node has been in its current ``state``.
+    """
 
     id: int
     name: str
@@ -43,7 +46,10 @@ learn which node leads each slot. That is normal, and no problem to report."""
 
 
 class SlotStatus(msgspec.Struct, frozen=True):
-    """A slot's members and primary. ``role`` and later fields describe the asked node's copy."""
+    """A slot's primary and the nodes that replicate it, as reported by one node.
+
+    ``role``, ``ballot``, ``sequence`` and ``committed`` describe the reporting node's own replica.
+    """
 
     slot: int
     members: list[str]
@@ -61,9 +67,15 @@ SPENT: Final = "spent"
 
 
 class BlockedKeys(msgspec.Struct, frozen=True):
-    """Keys in ``slots`` that transactions of the slot ``home`` have locked for over a second.
+    """Keys that cross-slot transactions have kept locked for over a second.
 
-    ``unreachable`` are those of the home's ``members`` that the reporting node does not reach.
+    Attributes:
+        home: The slot that coordinates these transactions.
+        slots: The slots that contain the locked keys.
+        keys: The number of locked keys.
+        age_ms: The age of the oldest lock.
+        members: The number of nodes that replicate the slot ``home``.
+        unreachable: The names of those of them that the reporting node cannot reach.
     """
 
     home: int
@@ -75,7 +87,7 @@ class BlockedKeys(msgspec.Struct, frozen=True):
 
 
 class TransactionStatus(msgspec.Struct, frozen=True):
-    """The transactions across slots in the slots that a node leads."""
+    """Counters and blocked keys of cross-slot transactions, for the slots that one node leads."""
 
     committed_total: int = 0
     conflicts_total: int = 0
@@ -86,7 +98,10 @@ class TransactionStatus(msgspec.Struct, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """One node's figures in bytes and milliseconds; totals count since its start."""
+    """One node's status: readiness, problems, resource usage and counters.
+
+    Fields that end in ``_total`` count from the start of the node.
+    """
 
     id: int
     name: str

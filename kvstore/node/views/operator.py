@@ -60,7 +60,13 @@ SLOT_SIZE_AGE_MS_MAX: Final = 30_000
 
 
 class SlotGroup(NamedTuple):
-    """The key by which slots are grouped into a `ConfigStatus`: members, placement and lag."""
+    """A grouping key: slots with equal values are reported together in one `ConfigStatus`.
+
+    Attributes:
+        config: The nodes that replicate the slots.
+        is_wanted: Whether the slots are already on the nodes that the topology assigns them to.
+        behind: The nodes whose replicas of the slots are lagging.
+    """
 
     config: SlotConfig
     is_wanted: bool = True
@@ -73,11 +79,11 @@ class OperatorBoard:
     The response types are in `views.operator_status`.
 
     Args:
-        me: The node.
-        deps: What all components of the node share.
+        me: This node's id.
+        deps: The node's shared services, such as its clock and storage engine.
         table: The replication core: the state machine of this node's slots.
         membership: Has the topology, and makes changes to it.
-        neighbours: Know the names and states of the nodes.
+        neighbours: Tracks the names and states of the nodes.
     """
 
     def __init__(
@@ -101,7 +107,7 @@ class OperatorBoard:
         self._slot_bytes_until_ms = 0
 
     def tick(self) -> None:
-        """Record the progress of moves and of writes; called by the node's timer."""
+        """Sample the progress of slot moves and of replication; called by the node's timer."""
         self._lag.tick()
         self._pace.record(self._progress(), moving=self._table.moves.pending > 0)
 
@@ -118,7 +124,7 @@ class OperatorBoard:
         return _status(await self._membership.change_checked(change, timeout_ms))
 
     def topology(self) -> TopologyStatus:
-        """The newest topology."""
+        """Return the newest topology that this node knows, in the format shown to operators."""
         return _status(self._membership.topology)
 
     async def moves(self) -> MovesStatus:
@@ -199,7 +205,10 @@ class OperatorBoard:
         return {self._neighbours.name_of(node): slots for node, slots in counts.items()}
 
     def _losses(self, topology: Topology, led: Counter[SlotGroup]) -> list[LossStatus]:
-        """Count the slots that would stop if one or two nodes, or one or two zones, failed."""
+        """Count the slots in ``led`` that each possible failure would make unavailable.
+
+        The failures considered are one node, two nodes, one zone and two zones.
+        """
         known = self._neighbours.gossip_members()
         up = {node.id for node in topology.nodes if not known[node.id].state.is_down}
         up -= self._table.disks.full
@@ -324,7 +333,7 @@ def _placeholder_node(newcomer: Newcomer, topology: Topology) -> Node:
 
 
 def _reason(before: Topology, after: Topology) -> str:
-    """Explain why slots move."""
+    """Describe for an operator the differences between two topologies that make slots move."""
     former = {node.id: node for node in before.nodes}
     reasons = []
     for node in after.nodes:

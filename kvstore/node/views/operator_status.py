@@ -23,9 +23,10 @@ OperatorChange = Leave | Stay | Remove | Setting | Together
 class Newcomer(
     msgspec.Struct, frozen=True, tag="join", forbid_unknown_fields=True, omit_defaults=True
 ):
-    """A node that might join, so that its effect can be planned before it exists.
+    """A hypothetical new node, used to plan which slots would move if it joined the cluster.
 
-    Without ``machine`` it is on a new machine, unless the whole cluster is on one.
+    If ``machine`` is empty, the node is assumed to be on a new machine. The exception is a cluster
+    that runs on a single machine: then the node is assumed to be on that machine too.
     """
 
     name: str
@@ -38,7 +39,10 @@ PlannedChange = OperatorChange | Newcomer
 
 
 class TopologyNode(msgspec.Struct, frozen=True):
-    """A member as the topology lists it; ``joined`` is the epoch in which it joined."""
+    """A node as the topology lists it.
+
+    ``joined`` is the topology's epoch (version number) at which the node joined the cluster.
+    """
 
     id: int
     name: str
@@ -51,7 +55,11 @@ class TopologyNode(msgspec.Struct, frozen=True):
 
 
 class TopologyStatus(msgspec.Struct, frozen=True):
-    """The newest topology that the node knows; ``voters`` hold the system slot (rule 17)."""
+    """The newest topology that a node knows, in the format shown to operators.
+
+    ``voters`` names the nodes that replicate the system slot, which stores the topology itself
+    (rule 17 of `protocol.md`).
+    """
 
     cluster: str
     cluster_id: str
@@ -67,9 +75,11 @@ class TopologyStatus(msgspec.Struct, frozen=True):
 
 
 class MoveStatus(msgspec.Struct, frozen=True):
-    """A moving slot, as its primary sees it; ``stage`` is waiting, copying or joint.
+    """The status of one slot that is moving to other nodes, as its primary sees it.
 
-    ``waits_for`` are the nodes that stop the move because they are down, or their disks are full.
+    ``stage`` is "waiting", "copying" or "joint". In the joint stage, a commit needs a majority of
+    both the old and the new replicas. ``waits_for`` names the nodes that block the move because
+    they are down or their disks are full.
     """
 
     slot: int
@@ -84,14 +94,18 @@ class MoveStatus(msgspec.Struct, frozen=True):
 
 
 class MovesStatus(msgspec.Struct, frozen=True):
-    """The slots led by this node that are not yet where the topology wants them.
+    """The progress of moving the slots that a node leads to where the topology assigns them.
 
-    ``moves`` lists some of them, those in progress first. ``copies`` is the number of copies still
-    to make, and ``copies_bytes`` their estimated size. ``copied_bytes_total`` and ``done_total``
-    count since the start of the node. ``placed`` means that these numbers are complete: the node
-    has compared its slots with the newest topology, and knows the primary of each slot.
-    ``sent_bytes_per_s`` is the rate of the last seconds, and ``seconds_left`` the time left at that
-    rate; null if it is unknown or moves are paused.
+    Attributes:
+        copies: The number of slot copies still to make.
+        copies_bytes: The estimated size of those copies.
+        copied_bytes_total: The bytes copied since the node started.
+        done_total: The moves completed since the node started.
+        moves: Some of the pending moves, those in progress first.
+        placed: Whether these numbers are complete: the node has compared its slots with the newest
+            topology, and knows the primary of each slot.
+        sent_bytes_per_s: The copy rate over the last few seconds.
+        seconds_left: The time left at that rate; None if it is unknown or moves are paused.
     """
 
     node: str
@@ -110,7 +124,7 @@ class MovesStatus(msgspec.Struct, frozen=True):
 
 
 class MovesReport(msgspec.Struct, frozen=True):
-    """The moves of one node or of several together; ``seconds_left`` is null if it is unknown."""
+    """A summary of the slot moves of one or more nodes; ``seconds_left`` is None if unknown."""
 
     slots: int = 0
     copies: int = 0
@@ -120,7 +134,7 @@ class MovesReport(msgspec.Struct, frozen=True):
 
 
 def total_moves(nodes: Sequence[MovesStatus | MovesReport]) -> MovesReport:
-    """Add up the moves of several nodes. The time left is that of the node that ends last."""
+    """Add up the slot moves of several nodes. The time left is the longest of any node."""
     times = [node.seconds_left for node in nodes if node.slots]
     known = [seconds for seconds in times if seconds is not None]
     return MovesReport(
@@ -133,10 +147,16 @@ def total_moves(nodes: Sequence[MovesStatus | MovesReport]) -> MovesReport:
 
 
 class ConfigStatus(msgspec.Struct, frozen=True):
-    """The number of slots that have these members: one set, or two during a change, and learners.
+    """A group of slots that are replicated on the same nodes.
 
-    Members are given by id, because a node that replaces a lost disk takes over the name.
-    ``behind`` are the members whose copies of these slots have not caught up with the primary.
+    Nodes are given by id, because a node that replaces a lost one takes over its name.
+
+    Attributes:
+        sets: The nodes that count for a quorum: one set, or two while the slots change nodes.
+        learners: The nodes that receive a copy, but do not count for a quorum yet.
+        slots: The number of slots in the group.
+        wanted: Whether the slots are already on the nodes that the topology assigns them to.
+        behind: The nodes whose copies of these slots have not caught up with the primary.
     """
 
     sets: list[list[int]]
@@ -147,7 +167,11 @@ class ConfigStatus(msgspec.Struct, frozen=True):
 
 
 class LossStatus(msgspec.Struct, frozen=True):
-    """One or two nodes or zones, and the slots that stop only if all of them fail together."""
+    """A possible failure, and the number of slots that it would make unavailable.
+
+    ``failed`` names one node, two nodes, one zone or two zones; ``kind`` says which. For a pair,
+    ``slots`` leaves out the slots that either failure alone would make unavailable.
+    """
 
     kind: str
     failed: list[str]
@@ -155,13 +179,18 @@ class LossStatus(msgspec.Struct, frozen=True):
 
 
 class QuorumsStatus(msgspec.Struct, frozen=True):
-    """The nodes that the slots led by this node need, including the system slot.
+    """One node's report on which other nodes its slots need for a quorum.
 
-    ``unled`` counts the slots without a primary that the node knows, and ``unled_configs`` gives
-    the members of those that it holds itself. ``losses`` are the failures that would stop slots led
-    by this node; the numbers of all nodes add up. ``full`` means that the node's disk has no space,
-    so it takes part in no writes. ``catching_up`` counts, by node name, the slots led by this node
-    in which a reachable member has been behind for some seconds.
+    It covers the slots that this node leads, including the system slot (cluster metadata).
+
+    Attributes:
+        unled: The number of slots for which this node knows no primary.
+        unled_configs: The replicas of those unled slots of which this node has a copy.
+        losses: The failures that would make slots led by this node unavailable. Adding up the
+            counts of all nodes gives the counts for the cluster.
+        full: Whether this node's disk is full, so that it takes part in no writes.
+        catching_up: For each reachable node, by name, the number of slots led by this node in which
+            its replica has been lagging for some seconds.
     """
 
     node: str
@@ -177,7 +206,10 @@ class QuorumsStatus(msgspec.Struct, frozen=True):
 
 
 class ShareStatus(msgspec.Struct, frozen=True):
-    """One node's share before and after a planned change, in slots."""
+    """How many slots one node holds and leads, before and after a planned topology change.
+
+    ``receives`` and ``sends`` count the slot copies that the node would transfer.
+    """
 
     node: str
     held_before: int
@@ -189,7 +221,10 @@ class ShareStatus(msgspec.Struct, frozen=True):
 
 
 class PlanStatus(msgspec.Struct, frozen=True):
-    """What a change would move; ``seconds`` is based on the speed of moves seen so far."""
+    """The slots and data that a planned topology change would move between nodes.
+
+    ``seconds`` is the estimated duration, based on the speed of earlier moves.
+    """
 
     reason: str
     slots: int

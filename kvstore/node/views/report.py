@@ -24,15 +24,17 @@ if TYPE_CHECKING:
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """One node's report.
+    """One node's report on itself; the reports of all nodes are combined into a cluster report.
 
-    ``members`` has the members of the slots led here, and ``is_full`` says that the node's disk has
-    no room, so it takes part in no writes. Nodes of older releases report instead in ``stops`` how
-    many of these slots would stop if a node failed, by its name.
-
-    ``down`` has the nodes that gossip does not believe alive, with their states, and
-    ``unlinked`` the nodes without a connection. ``slots`` is None before the cluster is founded,
-    and from a node of an older release.
+    Attributes:
+        stops: For each node, by name, how many of the slots led by this node would become
+            unavailable if that node failed. Only older releases send this, in place of ``members``.
+        members: The slots that this node leads, grouped by the nodes that replicate them.
+        is_full: Whether this node's disk is full, so that it takes part in no writes.
+        slots: The slots of which this node has a copy. None before the cluster is founded, and from
+            older releases.
+        down: The state of each node that is not alive according to gossip, by name.
+        unlinked: The names of the nodes to which this node has no connection.
     """
 
     figures: NodeStatus

@@ -44,7 +44,11 @@ WAL_BYTES_MAX: Final = 128 << 20
 
 @dataclass(slots=True)
 class Sample:
-    """Sizes of the sampled slots. ``rows`` and ``row_bytes`` exclude the parts of large values."""
+    """The sizes measured by reading some of a node's slots, to estimate the mean slot size.
+
+    ``rows`` and ``row_bytes`` are the number and size of the records read, not counting the chunks
+    of large values.
+    """
 
     slot_bytes: list[int] = field(default_factory=list)
     is_complete: bool = False
@@ -53,7 +57,7 @@ class Sample:
 
 
 async def mean_slot_bytes(slots: Iterable[Slot | None], store: TickStore, engine: Engine) -> float:
-    """Return the mean size of these slots in bytes; slots without state do not count."""
+    """Estimate the mean size in bytes of those ``slots`` of which this node has a copy."""
     held = [slot for slot in slots if slot is not None and slot.holds_state]
     written = [slot.prefix for slot in held if slot.sequence]
     if not written:
@@ -91,7 +95,7 @@ async def _read_sample(prefixes: list[bytes], store: TickStore) -> Sample:
 
 
 def _total_bytes(sample: Sample, slots: int, stats: EngineStats) -> float:
-    """Estimate the size of all slots together."""
+    """Estimate the total bytes in ``slots`` slots from a sample and the engine's statistics."""
     read_bytes = sum(sample.slot_bytes)
     if sample.is_complete:
         return read_bytes

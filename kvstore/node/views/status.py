@@ -49,7 +49,11 @@ change their primary at any time, and each is served again within milliseconds."
 
 
 class Unled(NamedTuple):
-    """The result of the last count of the slots that have no primary."""
+    """A summary of the slots for which this node knows no primary ("unled" slots).
+
+    The readiness check uses it to decide whether the node can serve. `counted_ms` is when the slots
+    were counted, so that a recent summary can be reused.
+    """
 
     slot: int
     """The number of one slot without a primary."""
@@ -67,22 +71,22 @@ ALL_LED = Unled(slot=-1, waiting=0, since_ms=0, is_alone=False, counted_ms=0)
 
 
 class StatusBoard:
-    """Makes the reports of one node.
+    """Builds the status reports in which a node describes itself and its view of the cluster.
 
     Args:
-        me: The node.
-        deps: What all components of the node share.
+        me: This node's id.
+        deps: The node's shared services, such as its clock and storage engine.
         table: The replication core: the state machine of this node's slots.
-        router: Counts the requests.
-        key_count: Counts the keys.
-        snapshots: Know of the last backup.
-        membership: Has the topology, and the name of the node.
-        neighbours: Know the names and states of the nodes.
+        router: Provides the request counts.
+        key_count: Provides the number of keys.
+        snapshots: Provides the time of the last backup.
+        membership: Provides the topology, and the name of this node.
+        neighbours: Provides the names and states of the nodes.
         links: Connections to the peers.
-        watching: Counts the watches.
-        stalls: Measures the event loop.
-        health: Knows the state of the disk.
-        security: Knows the state of the certificate.
+        watching: Provides the number of watches.
+        stalls: Provides statistics on event loop stalls.
+        health: Provides the state of the disk.
+        security: Provides the state of the certificate.
     """
 
     def __init__(

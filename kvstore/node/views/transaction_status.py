@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def transaction_status(table: SlotTable, name_of: Callable[[NodeId], str]) -> TransactionStatus:
-    """Return the transaction counters, and the long-locked keys grouped by coordinating slot."""
+    """Return the cross-slot transaction counters, and the keys that have been locked for long.
+
+    The locked keys are grouped by the slot that coordinates their transaction.
+    """
     by_home: defaultdict[int, list[Blocked]] = defaultdict(list)
     for intent in table.transactions.blocked():
         missing, count = table.missing_members(intent.slot)
