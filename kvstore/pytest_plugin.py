@@ -55,7 +55,7 @@ _VARIABLES: Final[WeakKeyDictionary[pytest.Config, dict[str, tuple[str, str | No
 def kvstore_url(
     tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
 ) -> Iterator[str]:
-    """The address of a node that runs until all tests are over."""
+    """The URL of a local one-node test store, which runs for the whole pytest session."""
     from kvstore.cli.local.local_cluster import LocalCluster
     from kvstore.storage.installed import why_no_engine
 
@@ -87,7 +87,10 @@ def kvstore_db(
     kvstore_url: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[Client]:
-    """A client of an empty store. All clients that were made without an address use it, too."""
+    """A client connected to the test store, which is emptied before the test.
+
+    During the test, all clients that were created without an address also use the test store.
+    """
     import kvstore
     from kvstore.client.redirection import redirected
 

@@ -212,7 +212,7 @@ def class_name(kind: type) -> str:
 
 
 def attributes(value: Any) -> dict[str, Any]:
-    """Return what an object has in its ``__dict__`` and in its slots."""
+    """Return an object's attributes by name, from both its ``__dict__`` and its ``__slots__``."""
     found = dict(getattr(value, "__dict__", ()))
     for name, slot in _slots(type(value).__mro__):
         with suppress(AttributeError):  # the slot is empty

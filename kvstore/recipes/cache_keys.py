@@ -54,13 +54,14 @@ class Call(NamedTuple):
 
 
 class Keys:
-    """Makes the keys for the calls of one function.
+    """Builds the cache key for each call of one cached function.
 
     Args:
-        function: The function.
+        function: The cached function.
         name: The function's name in cache keys.
         identity: Distinguishes the function from others with the same name.
-        key: The ``key=`` of `cached`.
+        key: The ``key=`` option of `cached`: it takes a call's arguments, and returns the values to
+            build the cache key from. None uses all arguments.
     """
 
     def __init__(

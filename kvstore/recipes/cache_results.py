@@ -33,7 +33,10 @@ _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes, datetime}
 
 @dataclass
 class _Stored:
-    """Wraps a result in a dataclass, so that dates, UUIDs and the like are encoded as fields."""
+    """A wrapper in which a cached function's result is serialized.
+
+    Types such as dates and UUIDs are then encoded as they are in any dataclass field.
+    """
 
     result: Any
 
@@ -42,10 +45,10 @@ class Results:
     """Serializes and deserializes the results of one cached function.
 
     Args:
-        kind: Their type, as for ``type=`` of the client; None for plain values.
+        kind: The type to decode results to, like the client's ``type=``; None for no conversion.
 
     Raises:
-        BadRequest: values cannot be read as this type.
+        BadRequest: ``kind`` is not a type that values can be decoded to.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -155,7 +158,11 @@ def _parts(value: Any) -> list[Any]:
 
 
 def _visit(value: Any, change: Callable[[Any], Any]) -> Any:
-    """Replace each part of a value by ``change(part)``, in place where that is possible."""
+    """Apply ``change`` to everything nested in ``value``, then to ``value``; return the result.
+
+    Each list item, dict value, tuple item and field is replaced by what ``change`` returns for it.
+    Containers are modified in place, except tuples, which are rebuilt.
+    """
     if type(value) is list or type(value) is dict:
         for at, item in list(value.items() if isinstance(value, dict) else enumerate(value)):
             if (changed := _visit(item, change)) is not item:

@@ -44,11 +44,14 @@ class Step(Enum):
 
 
 class Caller:
-    """The state of one call that waits for a cached result, or claims the key to compute it.
+    """The state of one call of a cached function after a cache miss.
+
+    The call either waits for another caller's result, or claims the cache key and runs the
+    function.
 
     Args:
-        wait_s: How long a run may take before a second one starts.
-        hold_s: The time to live of the key during a run.
+        wait_s: Seconds to wait for another caller's run of the function before starting a second.
+        hold_s: The time to live, in seconds, of the claim on the cache key while the function runs.
     """
 
     def __init__(self, wait_s: float, hold_s: float) -> None:

@@ -166,7 +166,7 @@ def _async_wrapper(function: Callable[..., Any], calls: _Calls) -> Any:
 
 
 class _Calls:
-    """Finds the cache and the key for each call of one function."""
+    """Determines, for each call of a cached function, which cache and which cache key to use."""
 
     def __init__(
         self,

@@ -80,14 +80,14 @@ class AsyncRenewal:
 
 
 def call(function: Callable[[], object]) -> None:
-    """Call a function of the user, which may be an ``async def``."""
+    """Call a user-supplied function; if it is an ``async def``, run it in a new event loop."""
     result = function()
     if inspect.iscoroutine(result):
         asyncio.run(result)
 
 
 async def async_call(function: Callable[[], object]) -> None:
-    """Call a function of the user, which may be an ``async def``."""
+    """Call a user-supplied function, and await its result if that is awaitable."""
     result = function()
     if inspect.isawaitable(result):
         await result
