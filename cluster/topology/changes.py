@@ -35,12 +35,14 @@ from kvstore.cluster.topology.system_slot import voters
 
 
 class Join(msgspec.Struct, frozen=True, tag="join", forbid_unknown_fields=True):
-    """Add a node to the cluster, in place of the node ``replaces`` if that is given.
+    """Add a node to the cluster, optionally as the replacement for the node ``replaces``.
 
-    The replaced node leaves. If the new node has the same name or an address of the old one, it
-    runs on the same machine with a new disk. Then the old node is removed at once. The new node has
-    the old one's zone and weight unless it brings its own. Any other node without a zone gets the
-    zone of its machine.
+    A replaced node normally moves its data away and then leaves. But if the new node has the old
+    node's name or one of its addresses, it counts as the same machine with a new disk, and the old
+    node is removed at once.
+
+    A replacement inherits the old node's zone and weight, unless it specifies its own. Any other
+    new node without a zone gets the zone of the nodes on its machine.
     """
 
     node: Node
@@ -55,13 +57,16 @@ class Leave(msgspec.Struct, frozen=True, tag="leave", forbid_unknown_fields=True
 
 
 class Stay(msgspec.Struct, frozen=True, tag="stay", forbid_unknown_fields=True):
-    """Cancel the `Leave` of a node."""
+    """Cancel a node's departure from the cluster (`Leave`), so that it is active again."""
 
     node: str
 
 
 class Remove(msgspec.Struct, frozen=True, tag="remove", forbid_unknown_fields=True):
-    """Remove a node that has moved its data away, or (``force``) that will never return."""
+    """Remove a node from the topology after it has moved its data away.
+
+    With ``force``, remove a node that will never return, even if it has not moved its data.
+    """
 
     node: str
     force: bool = False
@@ -76,21 +81,24 @@ class Readdress(msgspec.Struct, frozen=True, tag="addresses", forbid_unknown_fie
 
 
 class Weigh(msgspec.Struct, frozen=True, tag="weight", forbid_unknown_fields=True):
-    """Change the weight of a node."""
+    """Change a node's weight, which sets its share of the slots relative to other nodes."""
 
     node: str
     weight: float
 
 
 class Rezone(msgspec.Struct, frozen=True, tag="zone", forbid_unknown_fields=True):
-    """Put a node into another zone; empty for none."""
+    """Assign a node to another zone. If ``zone`` is empty, the node then has no zone."""
 
     node: str
     zone: str
 
 
 class Lead(msgspec.Struct, frozen=True, tag="primary_zone", forbid_unknown_fields=True):
-    """Keep the primaries in one zone, which is near most callers; empty for all zones."""
+    """Place the primaries of the slots in ``zone``, typically the zone nearest to most clients.
+
+    If ``zone`` is empty, the primaries are spread over all zones.
+    """
 
     zone: str
 
@@ -106,14 +114,20 @@ class Replicate(msgspec.Struct, frozen=True, tag="replicas", forbid_unknown_fiel
 
 
 class Pace(msgspec.Struct, frozen=True, tag="pace", forbid_unknown_fields=True):
-    """Change how fast slots move. None keeps a setting; 0 bytes means no limit."""
+    """Pause, resume or throttle the movement of slots between nodes.
+
+    A field that is None leaves that setting unchanged. ``copy_bytes_per_s=0`` means no limit.
+    """
 
     paused: bool | None = None
     copy_bytes_per_s: int | None = None
 
 
 class AwayAfter(msgspec.Struct, frozen=True, tag="patience", forbid_unknown_fields=True):
-    """Change how long a dead node keeps its slots; 0 means for ever."""
+    """Change how long a dead node keeps its slots before they are assigned to other nodes.
+
+    If ``away_after_s`` is 0, a dead node keeps its slots for ever.
+    """
 
     away_after_s: int
 
@@ -135,7 +149,7 @@ Setting = Weigh | Rezone | Lead | ByMachine | Replicate | Pace | AwayAfter
 
 
 class Together(msgspec.Struct, frozen=True, tag="together", forbid_unknown_fields=True):
-    """Apply several changes in one epoch, all or none, so that slots move only once."""
+    """Apply several topology changes as one atomic update, so that slots move only once."""
 
     changes: tuple[Setting | Leave | Stay, ...]
 
@@ -161,7 +175,9 @@ TopologyChange = (
 
 
 class EnableTransactions(msgspec.Struct, frozen=True):
-    """Enable transactions across slots, provided that all nodes are listed in ``able`` (rule 31).
+    """Enable transactions across slots, provided that every node supports them.
+
+    ``able`` has the ids of the nodes that are known to support them (rule 31 of `protocol.md`).
 
     This is not a `TopologyChange`, so it cannot be sent to another node: each node learns from its
     own handshakes which peers support transactions.
@@ -325,9 +341,10 @@ def _join(topology: Topology, join: Join) -> Topology:
 
 
 def _zone_of_machine(topology: Topology, machine: str) -> str:
-    """Return the zone of the nodes on ``machine``, as the default for a node that joins there.
+    """Return the default zone for a new node on ``machine``: that of the nodes already there.
 
-    The result is empty if those nodes have no common zone, or if the cluster has no other machine.
+    Return an empty string if those nodes have no common zone, or if ``machine`` is the cluster's
+    only machine.
     """
     # Without this default, the new node would count as being in another zone, and would get second
     # copies of slots that its machine already holds.
@@ -390,7 +407,7 @@ def _check_voters_allow_removal(topology: Topology, node: Node) -> None:
 
 
 def _check_enough(topology: Topology, node: Node) -> None:
-    """Check that enough nodes are left for all copies of a slot."""
+    """Raise `TopologyError` if, without ``node``, there are fewer active nodes than replicas."""
     left = sum(other.state == ACTIVE for other in topology.nodes) - 1
     if left < topology.replicas:
         raise TopologyError(

@@ -36,7 +36,9 @@ def found_topology(
     slot_count: int = SLOT_COUNT_DEFAULT,
     replicas: int = REPLICAS_DEFAULT,
 ) -> Topology:
-    """Create the initial topology document of a new cluster (rule 16).
+    """Create the initial topology document of a new cluster.
+
+    See rule 16 of `protocol.md`.
 
     Raises:
         TopologyError: a node or a setting is invalid.

@@ -71,9 +71,12 @@ class TopologyError(ValueError):
 class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A node of the cluster, as listed in the topology.
 
-    ``weight`` is its share of the load in relation to other nodes, ``joined`` the epoch in which it
-    joined, ``seat`` its number in the table of owners and on the ring. A node that replaces another
-    one takes over its seat and so exactly its slots; the replaced node has seat 0.
+    ``weight`` is the node's share of the load, relative to other nodes. ``joined`` is the epoch
+    (topology version) in which the node joined the cluster.
+
+    ``seat`` is a small number that stands for the node in the table of slot owners and on the hash
+    ring. A node that replaces another node takes over its seat, and so exactly its slots. The
+    replaced node then has seat 0.
     """
 
     id: NodeId
@@ -100,13 +103,17 @@ class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The topology document: the cluster's nodes, settings and slot owners.
 
-    ``nodes`` are sorted by id, so that equal topologies encode to equal bytes.
-
-    ``paused`` stops the movement of slots, and ``copy_bytes_per_s`` limits the speed at which each
-    node sends copies (0: no limit). A node that is dead for ``away_after_s`` seconds becomes away
-    (0: never). ``owners`` is the table of `topology.owners`. Nodes in ``primary_zone`` lead all
-    slots of which that zone has a copy (empty: all nodes lead their share). ``transactions`` is
-    set, for good, before the first transaction across slots (rule 31).
+    Attributes:
+        nodes: Sorted by id, so that equal topologies encode to equal bytes.
+        paused: Whether the movement of slots between nodes is paused.
+        copy_bytes_per_s: Limits the rate at which each node sends copies. 0 means no limit.
+        away_after_s: After a node has been dead for this long, it is marked as away, and its slots
+            are assigned to other nodes. 0 disables this.
+        owners: The encoded table of the nodes that own each slot; see `topology.owners`.
+        primary_zone: If a slot has a replica in this zone, its preferred primary is in this zone.
+            If empty, the primaries are spread over all nodes.
+        transactions: Whether transactions across slots are enabled. It is set before the first such
+            transaction, and is never cleared (rule 31 of `protocol.md`).
     """
 
     cluster_id: str
@@ -124,7 +131,10 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
     @property
     def system_slot(self) -> int:
-        """Number of the extra slot, after all data slots, that stores the topology (rule 17)."""
+        """Number of the extra slot, after all data slots, that stores the topology.
+
+        See rule 17 of `protocol.md`.
+        """
         return self.slot_count
 
     def node(self, node_id: NodeId) -> Node | None:
@@ -173,10 +183,10 @@ def with_settings(topology: Topology, **settings: object) -> Topology:
 
 
 def check_topology(topology: Topology) -> None:
-    """Validate a whole document; O(nodes).
+    """Validate the settings and the nodes of a topology document; O(nodes).
 
     Raises:
-        TopologyError: names the first fault.
+        TopologyError: the topology is invalid. The message describes the first problem found.
     """
     _check_head(topology)
     seen: dict[tuple[str, object], str] = {}
@@ -260,7 +270,11 @@ def _check_text(what: str, text: str, bytes_max: int) -> None:
 
 
 def _check_address(what: str, address: str) -> None:
-    """Check that an address can be dialled, because every node will try it."""
+    """Raise `TopologyError` if a node's address is not a valid ``host:port``.
+
+    Every other node will try to connect to the address. The placeholders in `NO_ADDRESSES` are
+    accepted too. ``what`` names the address in the error message.
+    """
     _check_text(what, address, ADDRESS_BYTES_MAX)
     form = _ADDRESS.fullmatch(address)
     if address in NO_ADDRESSES:

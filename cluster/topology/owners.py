@@ -55,7 +55,10 @@ def assign_owners(topology: Topology, *, by_machine: bool = True) -> Topology:
 
 
 def owners_of(topology: Topology) -> list[tuple[NodeId, ...]]:
-    """Return the nodes that should own each slot, in their order of preference (rule 10)."""
+    """Return, for each data slot, the nodes that should replicate it.
+
+    The nodes are in their order of preference for being the primary (rule 10 of `protocol.md`).
+    """
     ids = {node.seat: node.id for node in topology.nodes}
     columns = _columns(topology)[: _copies(topology)]
     return [*zip(*([ids[seat] for seat in column] for column in columns), strict=True)]

@@ -31,7 +31,11 @@ remembers a later start."""
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One start of a node's process: its number, a random nonce and a progress counter."""
+    """An entry in a node's history of process starts, used to detect a rolled-back disk.
+
+    ``number`` counts the starts, and ``nonce`` is a random id of this start. ``marks`` is a counter
+    that the node increases periodically while the process runs.
+    """
 
     number: int
     nonce: int

@@ -42,8 +42,8 @@ def voters(topology: Topology) -> tuple[NodeId, ...]:
     """Return the nodes that should replicate the topology (voters), the preferred primary first.
 
     The oldest node of each zone is chosen, then the second oldest of each, and so on. Nodes on
-    machines with fewer voters are preferred. So if there are enough nodes already, a new node
-    changes the voters only if it adds a zone or a machine.
+    machines with fewer voters are preferred. So once the cluster has enough nodes, a new node
+    changes the voters only if it is in a new zone or on a new machine.
 
     The number of voters is odd, because one more voter would tolerate no more failures. A cluster
     of two nodes is the exception: both are voters, so that a copy is left if one dies.
@@ -62,8 +62,8 @@ def first_voters(topology: Topology) -> tuple[NodeId, ...]:
     """Return the nodes that replicate the topology when a cluster is created.
 
     Each founding node computes this list from the initial topology, and all software versions must
-    get the same result (rule 16). So the algorithm must never change. Unlike `voters`, which is
-    used afterwards, it ignores which machine a node runs on.
+    get the same result (rule 16 of `protocol.md`). So the algorithm must never change. Unlike
+    `voters`, which is used afterwards, it ignores which machine a node runs on.
     """
     return tuple(node.id for node in _choose_voters(topology, lambda _: ""))
 

@@ -91,10 +91,10 @@ class Coordinator:
     # -- opening ---------------------------------------------------------------------------------
 
     def begin(self, slot: Slot, primary: Primary, call: Call) -> None:
-        """Start two-phase commit for a client's batch whose keys are in several slots (R22).
+        """Start two-phase commit for a client's batch whose keys are in several slots.
 
         The call is answered at once if its result is already known, as for a retry of a committed
-        batch. It is queued if it cannot start yet.
+        batch. It is queued if it cannot start yet. See rule 22 of `protocol.md`.
 
         Raises:
             Damage: a record of the coordinating slot is damaged. Nothing was started.
@@ -145,10 +145,10 @@ class Coordinator:
         self._lock_next(coordination)
 
     def _lock_next(self, coordination: Coordination) -> None:
-        """Send `Lock` to the participants that have not voted yet (R24).
+        """Send `Lock` to the participants that have not voted yet.
 
         In the phase `LOCKING_IN_ORDER`, which locks one slot at a time to avoid deadlocks, only the
-        remaining participant with the highest slot number is asked.
+        remaining participant with the highest slot number is asked. See rule 24 of `protocol.md`.
         """
         remaining = coordination.parts.keys() - coordination.versions.keys()
         remaining.remove(coordination.id.home)
@@ -169,7 +169,10 @@ class Coordinator:
     # -- votes -----------------------------------------------------------------------------------
 
     def on_vote(self, home: Home, vote: Vote) -> None:
-        """Handle a participant's vote in two-phase commit; ignore late or repeated votes (R22)."""
+        """Handle a participant's vote in two-phase commit; ignore late or repeated votes.
+
+        See rule 22 of `protocol.md`.
+        """
         coordination = home.coordinations.get(vote.id)
         if coordination is None or coordination.phase not in _LOCKING:
             return
@@ -196,7 +199,10 @@ class Coordinator:
             self._lock_next(coordination)
 
     def _on_conflict(self, coordination: Coordination, conflict: Conflict) -> None:
-        """Abort a transaction whose condition failed at a participant; answer the client (R25)."""
+        """Abort a transaction whose condition failed at a participant; answer the client.
+
+        See rule 25 of `protocol.md`.
+        """
         home = coordination.home
         call = self.abort(coordination)
         try:
@@ -208,10 +214,10 @@ class Coordinator:
             self._host.scrub.answer_damaged(home.slot, call, damage)
 
     def _on_busy(self, coordination: Coordination) -> None:
-        """Abort a transaction because a participant's keys are locked, and retry it (R24).
+        """Abort a transaction because a participant's keys are locked, and retry it.
 
         The retry locks one slot at a time, from the highest slot number down. With this fixed
-        order, transactions can wait for locks without a deadlock.
+        order, transactions can wait for locks without a deadlock. See rule 24 of `protocol.md`.
         """
         home = coordination.home
         call = self.abort(coordination)
@@ -224,11 +230,11 @@ class Coordinator:
     # -- the decision ----------------------------------------------------------------------------
 
     def decide(self, coordination: Coordination) -> None:
-        """Make the commit decision for a transaction whose participants all voted yes (R25).
+        """Make the commit decision for a transaction whose participants all voted yes.
 
         The decision is postponed during a backup, or while the coordinating slot is being handed
         over to another primary. The transaction is aborted if that slot has no quorum or is
-        damaged.
+        damaged. See rule 25 of `protocol.md`.
         """
         ctx = self._ctx
         home = coordination.home
@@ -254,10 +260,11 @@ class Coordinator:
         return self.is_draining or self._ctx.holds_writes or home.slot.serving is None  # R30, R10
 
     def _write(self, coordination: Coordination, call: Call) -> None:
-        """Replicate the commit decision together with the writes to the coordinating slot (R25).
+        """Replicate the commit decision together with the writes to the coordinating slot.
 
         These writes first pass the usual checks: for a duplicate request, disk space, locked keys
-        and failed conditions. So the transaction may still have to wait, or be aborted.
+        and failed conditions. So the transaction may still have to wait, or be aborted. See rule 25
+        of `protocol.md`.
         """
         ctx = self._ctx
         home = coordination.home
@@ -285,10 +292,10 @@ class Coordinator:
     # -- aborting --------------------------------------------------------------------------------
 
     def abort(self, coordination: Coordination) -> Call:
-        """Abort an undecided transaction, and return the client's call unanswered (R22).
+        """Abort an undecided transaction, and return the client's call unanswered.
 
         The participants are told once. A participant that misses the message asks for the outcome
-        later (`Inquire`, R28).
+        later (`Inquire`). See rules 22 and 28 of `protocol.md`.
         """
         call = self._close(coordination, Phase.ABORTED)
         del coordination.home.coordinations[coordination.id]
@@ -313,11 +320,11 @@ class Coordinator:
         return call
 
     def withdraw(self, home: Home, is_over: Callable[[Ticket], bool]) -> list[Ticket]:
-        """Abort the undecided transactions whose clients have stopped waiting (R22).
+        """Abort the undecided transactions whose clients have stopped waiting.
 
         A ticket identifies a client's call, and ``is_over`` tells whether that client has stopped
         waiting. Such calls are also removed if they are still queued. Returns the tickets of all
-        aborted and removed calls.
+        aborted and removed calls. See rule 22 of `protocol.md`.
         """
         withdrawn = [call for call in home.queued if is_over(call.ticket)]
         home.queued = [call for call in home.queued if call not in withdrawn]
@@ -330,9 +337,10 @@ class Coordinator:
     # -- time ------------------------------------------------------------------------------------
 
     def tick(self, home: Home) -> None:
-        """Resend unanswered `Lock` requests, or abort their transaction (R22).
+        """Resend unanswered `Lock` requests, or abort their transaction.
 
         A transaction is aborted if a participant has no reachable primary or does not vote in time.
+        See rule 22 of `protocol.md`.
         """
         now_ms = self._ctx.now_ms
         for coordination in [each for each in home.open.values() if each.phase in _LOCKING]:
@@ -378,10 +386,11 @@ class Coordinator:
     # -- the home's part, and answers ------------------------------------------------------------
 
     def _answer_or_hold(self, home: Home, call: Call, own: Atomic) -> bool:
-        """Return True if a call must not be executed now, after answering or queueing it (R5).
+        """Answer or queue a client's call that must not be executed now; return True if so.
 
-        That is the case if the call duplicates an earlier one, or cannot run now. ``own`` is the
-        part of the transaction whose keys are in the coordinating slot.
+        A call is not executed if it duplicates an earlier call (rule 5 of `protocol.md`), or if it
+        cannot run now. ``own`` is the part of the transaction whose keys are in the coordinating
+        slot.
         """
         retried = is_retried(home.primary, call)
         return answer_or_hold(home.slot, home.primary, call, own, self._ctx, retried=retried)
@@ -396,8 +405,9 @@ class Coordinator:
         """Tell a client that a condition of its transaction, such as a key's version, has failed.
 
         The answer may be delayed. For a retried call, the conflict is first recorded in the slot's
-        replicated log of recent operations and their results (R5). For a first attempt, a quorum
-        first confirms that this node is still the primary, as for a read (R3).
+        replicated log of recent operations and their results (rule 5 of `protocol.md`). For a first
+        attempt, a quorum first confirms that this node is still the primary, as for a read (rule 3
+        of `protocol.md`).
         """
         self.conflicts_total += 1
         if reject(home.slot, home.primary, call, conflict, expired, self._ctx) is not None:

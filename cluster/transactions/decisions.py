@@ -56,10 +56,10 @@ class Decisions:
     def propose(
         self, coordination: Coordination, call: Call, changes: list[Change], result: Result
     ) -> None:
-        """Replicate the decision to commit a cross-slot transaction (R25).
+        """Replicate the decision to commit a cross-slot transaction.
 
         The coordinating slot writes the commit record and its own ``changes`` in one operation. The
-        client receives ``result`` when that operation commits.
+        client receives ``result`` when that operation commits. See rule 25 of `protocol.md`.
         """
         assert coordination.phase is Phase.DECIDED
         home = coordination.home
@@ -82,9 +82,10 @@ class Decisions:
         self.uncommitted.append(coordination)
 
     def finish_committed(self) -> None:
-        """Start phase two of each transaction whose commit record has reached a quorum (R26).
+        """Start phase two of each transaction whose commit record has reached a quorum.
 
-        This sends `Finish` to the participating slots, which tells them to apply their writes.
+        This sends `Finish` to the participating slots, which tells them to apply their writes. See
+        rule 26 of `protocol.md`.
         """
         uncommitted = self.uncommitted
         self.uncommitted = []
@@ -99,10 +100,10 @@ class Decisions:
                 self.uncommitted.append(coordination)
 
     def finish_loaded(self, home: Home) -> None:
-        """Resume the two-phase commits that an earlier primary decided but did not complete (R32).
+        """Resume the two-phase commits that an earlier primary decided but did not complete.
 
         ``home`` is the state of the coordinating slot. Each participating slot is sent `Finish`,
-        which tells it to apply its writes.
+        which tells it to apply its writes. See rule 32 of `protocol.md`.
         """
         assert home.primary.serving
         for coordination in home.decisions.values():
@@ -124,9 +125,10 @@ class Decisions:
             self._delivery.send(number, Finish(coordination.id, coordination.versions[number]))
 
     def on_finished(self, home: Home, finished: Finished) -> None:
-        """Record that a participant has applied a committed transaction (R27).
+        """Record that a participant has applied a committed transaction.
 
-        That participant no longer needs the commit record that the coordinator keeps.
+        That participant no longer needs the commit record that the coordinator keeps. See rule 27
+        of `protocol.md`.
         """
         coordination = home.coordinations.get(finished.id)
         if coordination is not None and coordination.phase is Phase.FINISHING:
@@ -135,10 +137,11 @@ class Decisions:
                 coordination.enter(Phase.FINISHED, self._ctx.now_ms)
 
     def on_inquire(self, home: Home, inquire: Inquire) -> None:
-        """Answer a participating slot that asks for the outcome of a two-phase commit (R28).
+        """Answer a participating slot that asks for the outcome of a two-phase commit.
 
         ``home`` is the state of the coordinating slot. A transaction that it does not know is
-        reported as aborted. No answer is sent while the outcome is open or not yet replicated.
+        reported as aborted. No answer is sent while the outcome is open or not yet replicated. See
+        rule 28 of `protocol.md`.
         """
         coordination = home.coordinations.get(inquire.id)
         if coordination is None:
@@ -150,7 +153,10 @@ class Decisions:
         self._delivery.send(inquire.participant, Finish(inquire.id, version))
 
     def tick(self, home: Home) -> None:
-        """Resend unacknowledged `Finish` messages, and delete obsolete commit records (R27)."""
+        """Resend unacknowledged `Finish` messages, and delete obsolete commit records.
+
+        See rule 27 of `protocol.md`.
+        """
         for coordination in home.decisions.values():
             is_due = self._ctx.now_ms - coordination.sent_ms >= FINISH_AGAIN_MS
             if is_due and coordination.phase is Phase.FINISHING:
@@ -158,9 +164,10 @@ class Decisions:
         self.clean_up(home)
 
     def clean_up(self, home: Home) -> None:
-        """Delete the commit records that all participants have acknowledged (R27).
+        """Delete the commit records that all participants have acknowledged.
 
-        They are deleted in one operation, once the oldest has waited for `CLEAN_UP_AFTER_MS`.
+        They are deleted in one operation, once the oldest has waited for `CLEAN_UP_AFTER_MS`. See
+        rule 27 of `protocol.md`.
         """
         ctx = self._ctx
         slot = home.slot

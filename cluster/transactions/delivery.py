@@ -53,7 +53,8 @@ class Delivery:
     def primary_of(self, slot: int) -> NodeId | None:
         """Return the primary of a slot, or None if no reachable primary is known.
 
-        In the second case, this also prompts a replica to take over as primary sooner (R10).
+        In the second case, this also prompts a replica to take over as primary sooner (rule 10 of
+        `protocol.md`).
         """
         node = self._host.leader_of(slot)
         if node is None:

@@ -26,7 +26,11 @@ DRAINING: Final = Failed(
 
 
 def blocked(obstacle: Obstacle, host: Host, now_ms: int) -> Failed:
-    """Return the error for a call that cannot wait any longer for a locked or paused key."""
+    """Return the error for a client's call that has to stop waiting for a key.
+
+    ``obstacle`` names the key. Either a transaction has locked it, or writes to it are paused while
+    a transaction reads it.
+    """
     key, holder = obstacle
     if holder is None:
         detail = f"key {_show(key)} cannot be written while a transaction reads it"
@@ -58,7 +62,10 @@ def unreachable(slot: int, part: Atomic, host: Host, why: str) -> Failed:
 
 
 def refused(slot: int, part: Atomic, cause: Failed) -> Failed:
-    """Return the error for a transaction that a participating slot refused because of ``cause``."""
+    """Return the client's error for a transaction that the participant ``slot`` has refused.
+
+    ``part`` is the part of the transaction in that slot, and ``cause`` is the slot's own error.
+    """
     why = cause.detail.removesuffix("; nothing was written")
     detail = f"slot {slot} of key {_show(first_key(part))}: {why}; nothing was written"
     return Failed(cause.code, detail, cause.retry_after_ms, PARTICIPANT)

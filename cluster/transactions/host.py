@@ -12,10 +12,16 @@ if TYPE_CHECKING:
 
 
 class Repairs(Protocol):
-    """The interface for reporting damaged data, so that it is repaired (R18)."""
+    """The interface for reporting damaged data, so that it is repaired.
+
+    See rule 18 of `protocol.md`.
+    """
 
     def on_damage(self, slot: Slot, begin: bytes, detail: str) -> bool:
-        """Start repairing a damaged slot; return whether another node may have a good copy."""
+        """Start repairing a slot whose local copy is damaged at the key ``begin``.
+
+        ``detail`` describes the damage. Return whether another node may have an undamaged copy.
+        """
 
     def answer_damaged(self, slot: Slot, call: Call, damage: Damage) -> None:
         """Retry a call that read damaged data, or fail the call if no good replica exists."""
@@ -35,9 +41,10 @@ class Host(Protocol):
         """Return the node that leads the slot, if it is known and can be reached."""
 
     def route(self, number: int) -> NodeId | None:
-        """Return the node to which requests for the slot should go, or None if there is none.
+        """Return the node to send requests for slot ``number`` to, or None if there is none.
 
-        If the slot has no primary and this node is next in line, this starts a takeover.
+        If the slot has no primary and this node is the next candidate, this node also starts to
+        take over as the primary.
         """
 
     def missing_members(self, number: int) -> tuple[int, int]:

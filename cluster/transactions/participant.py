@@ -75,7 +75,10 @@ class Participant:
         self._waiting = waiting
 
     def on_lock(self, locks: SlotLocks, lock: Lock) -> None:
-        """Handle a prepare request (`Lock`): lock its keys and vote, or wait for them (R22)."""
+        """Handle a prepare request (`Lock`): lock its keys and vote, or wait for them.
+
+        See rule 22 of `protocol.md`.
+        """
         if (held := locks.intents.get(lock.id)) is not None:
             self._vote_for(locks, held)
             return
@@ -101,9 +104,10 @@ class Participant:
         self._delivery.send(lock.id.home, Vote(lock.id, locks.slot.number, failed))
 
     def prepare(self, locks: SlotLocks, lock: Lock) -> None:
-        """Run the prepare phase of two-phase commit for a request whose keys are free (R22).
+        """Run the prepare phase of two-phase commit for a request whose keys are free.
 
-        Replicates the pending writes (the intent) and votes yes, or votes no with the reason.
+        Replicates the pending writes (the intent) and votes yes, or votes no with the reason. See
+        rule 22 of `protocol.md`.
         """
         slot = locks.slot
         part = Atomic([*lock.writes])
@@ -168,7 +172,10 @@ class Participant:
         self._send_when_committed(locks, unpack_version(held.version).sequence, vote)  # R22
 
     def on_finish(self, locks: SlotLocks, finish: Finish) -> None:
-        """Apply a transaction's pending writes, or discard them on abort; unlock the keys (R26)."""
+        """Apply a transaction's pending writes, or discard them on abort; unlock the keys.
+
+        See rule 26 of `protocol.md`.
+        """
         ctx = self._ctx
         slot = locks.slot
         primary = locks.primary
@@ -202,7 +209,10 @@ class Participant:
             self._delivery.send(step.id.home, step)
 
     def inquire(self, locks: SlotLocks) -> None:
-        """Ask the coordinators for the outcome of prepared transactions that are overdue (R28)."""
+        """Ask the coordinators for the outcome of prepared transactions that are overdue.
+
+        See rule 28 of `protocol.md`.
+        """
         now_ms = self._ctx.now_ms
         for id_, held in locks.intents.items():
             if held.inquired_ms is None:

@@ -119,10 +119,10 @@ class Transactions:
                 self._resume(locks)  # R23: at once, so that no later call overtakes them
 
     def _accepts_steps(self, slot: Slot) -> bool:
-        """Return whether the slot can handle transaction messages now.
+        """Return whether the slot can handle transaction messages (steps) now.
 
-        This node must be serving the slot and have loaded its locks, and no snapshot may be in
-        progress.
+        That requires that this node serves the slot as its primary and has loaded the slot's locks,
+        and that writes are not suspended for a snapshot.
         """
         is_open = slot.serving is not None and not self._ctx.holds_writes  # R30
         return is_open and not self.is_unreadable(slot.number)  # R32
@@ -150,7 +150,10 @@ class Transactions:
     # -- waiters ---------------------------------------------------------------------------------
 
     def _resume(self, locks: SlotLocks) -> None:
-        """Run the slot's waiting requests whose keys are free; fail those that timed out (R23)."""
+        """Run the slot's waiting requests whose keys are free; fail those that timed out.
+
+        See rule 23 of `protocol.md`.
+        """
         for waiter, failed in self.waiting.release(locks):
             if failed is None:
                 self._run(locks, waiter)
@@ -223,7 +226,7 @@ class Transactions:
         """Complete the two-phase commits that the slot's previous primary left committed but open.
 
         Called when this node starts serving the slot as its primary. If the slot's transaction
-        records could not be loaded, report them as damaged instead (R32).
+        records could not be loaded, report them as damaged instead (rule 32 of `protocol.md`).
         """
         locks = self._ctx.locks.get(slot.number)
         home = self._ctx.coordinating.get(slot.number)
@@ -304,7 +307,10 @@ class Transactions:
         return {n for home in homes for each in home.decisions.values() for n in each.awaited}
 
     def is_unreadable(self, slot: int) -> bool:
-        """Return whether this node leads the slot, and could not load its transactions (R32)."""
+        """Return whether this node leads the slot, but found its transaction records damaged.
+
+        See rule 32 of `protocol.md`.
+        """
         locks = self._ctx.locks.get(slot)
         return locks is not None and locks.damage is not None
 
@@ -364,10 +370,10 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return a ballot (election round) that the message's destination slot has reached.
+    """Return the ballot (election round) that a message proves its destination slot has reached.
 
-    If the receiving primary has a lower ballot, it has been replaced by a newer primary. Return
-    `NO_BALLOT` if the message contains no such ballot.
+    A primary that receives the message and has a lower ballot has been replaced by a newer primary.
+    Return `NO_BALLOT` if the message says nothing about the destination's ballot.
     """
     if type(body) is Inquire:
         return body.id.ballot

@@ -46,9 +46,10 @@ class Waiting:
         return None
 
     def add_call(self, locks: SlotLocks, call: Call, op: Operation, obstacle: Obstacle) -> None:
-        """Queue a client's call until its keys are free, or answer it with an error.
+        """Queue a client's call until its keys are free. If it must not wait, answer with an error.
 
-        ``op`` is the part of the call that concerns this slot.
+        ``op`` is the part of the call that concerns this slot. ``obstacle`` names the locked or
+        paused key that the call waits for.
         """
         failed = self.add(locks, Waiter(call, op, obstacle, self._ctx.now_ms))
         if failed is None:
