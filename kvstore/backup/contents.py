@@ -197,8 +197,8 @@ def as_in_backup(record: bytes) -> bytes:
     """Convert a record from the cluster to the form that a backup stores.
 
     Most records stay unchanged. The exception is a large value that was appended to after a forced
-    recovery (`kvstore accept-loss`). The id that names its content file in the backup gets the
-    record's version as a suffix, because the id alone may no longer be unique.
+    recovery (`kvstore accept-loss`). Its upload id, which names its file in the backup, might no
+    longer be unique. So the record's version is appended to the id.
     """
     return _with_upload(record, add)
 
@@ -209,11 +209,11 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Rewrite a large value's upload id, which names its content file in a backup.
+    """Rewrite the upload id in a large value's record. The id names the value's backup file.
 
-    Return ``record`` with the id replaced by ``change(upload_id, suffix)``, where the suffix is
-    made from the record's version. Only a large value that was appended to after a forced recovery
-    (`kvstore accept-loss`) is rewritten. Any other record is returned unchanged.
+    This applies only to a large value that was appended to after a forced recovery
+    (`kvstore accept-loss`). Its id is replaced by ``change(upload_id, suffix)``, where the suffix
+    is made from the record's version. Any other record is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -170,11 +170,14 @@ class _Copying:
         self._existing_files = data_files(self._folder)
 
     def _check_eras(self, earlier: Backup) -> None:
-        """Raise `BadRequest` if the nodes being backed up missed a `kvstore accept-loss` (R19).
+        """Refuse to back up nodes whose data predates a forced recovery in the backup ``earlier``.
 
-        That command lets a cluster continue without nodes that were declared lost. This check fails
-        if the backup ``earlier`` has data from after the command, while the nodes have data from
-        before it.
+        A forced recovery (`kvstore accept-loss`) lets a cluster continue without nodes that were
+        declared lost (rule 19 of `protocol.md`). It increases a counter, the era, of each recovered
+        slot.
+
+        Raises:
+            BadRequest: a slot has a lower era on the nodes than in ``earlier``.
         """
         for slot, (file, holders) in enumerate(
             zip(earlier.slots, self._snapshot.holders, strict=False)

@@ -116,7 +116,7 @@ def open_backup(place: str, *, name: str = "", timeout: float | None = None) -> 
 
 
 class _Block(msgspec.Struct, frozen=True, gc=False):
-    """A cached run of consecutive rows, kept encoded to save memory."""
+    """Consecutive rows of a backup in the read cache, kept encoded to save memory."""
 
     first_key: bytes
     content: bytes
@@ -288,9 +288,10 @@ class BackupTransport:
     def _between(
         self, slot: int, begin: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[Row]:
-        """Yield the rows with ``begin <= key < end`` that had not expired at the backup's time.
+        """Yield a slot's rows with ``begin <= key < end``, in key order or in reverse.
 
-        An empty ``end`` is no bound.
+        If ``end`` is empty, there is no upper bound. Rows that had already expired when the backup
+        was taken are skipped.
         """
         step = -1 if reverse else 1
         pieces = self._indexes.get(slot)

@@ -86,14 +86,17 @@ def files_of(folder: BackupFolder, file: SlotFile) -> list[str]:
 
 
 def piece_with(pieces: Sequence[Piece], key: bytes) -> int:
-    """Return the index of the piece whose key range includes ``key``; -1 if it is below all."""
+    """Return the index of the piece (chunk of a slot's records) whose key range has ``key``.
+
+    Return -1 if ``key`` is below the range of the first piece.
+    """
     return bisect_right(pieces, key, key=_FIRST_KEY) - 1
 
 
 def overlapping(pieces: Sequence[Piece], begin: bytes, end: bytes) -> range:
-    """Return the indexes of the pieces that may have keys with ``begin <= key < end``.
+    """Return the indexes of the pieces (chunks of records) that overlap a key range.
 
-    An empty ``end`` means that there is no upper bound.
+    The range is ``begin <= key < end``. If ``end`` is empty, there is no upper bound.
     """
     first = max(piece_with(pieces, begin), 0)
     return range(first, bisect_left(pieces, end, key=_FIRST_KEY) if end else len(pieces))
