@@ -297,14 +297,15 @@ async def _ask_routes(address: str, timeout_s: float) -> Routes | NoRoutes:
 async def ask_nodes(
     nodes: Sequence[RouteNode | NodeRow], target: str, kind: type[_Kind], timeout: float
 ) -> tuple[dict[int, _Kind], dict[str, str]]:
-    """GET ``target`` from all nodes, for a command that aggregates their answers.
+    """Send an HTTP GET for the path ``target`` to all nodes, and decode the answers as ``kind``.
 
     A request that times out is retried once with the full timeout, unless the node is known to be
     down.
 
     Returns:
         The answers by node id, and the errors by node name. Nodes that are known to be down are
-        left out of the errors. If there is any error, the aggregate is incomplete.
+        left out of the errors. So any error means that a total computed from the answers is
+        incomplete.
     """
     listed = sorted(nodes, key=lambda node: name_order(node.name))
     first = await ask_http([node.http_address for node in listed], target, timeout)

@@ -62,8 +62,9 @@ def backup(
 ) -> ExitStatus:
     """Save a point-in-time snapshot of all keys in FOLDER or kv://OTHER-CLUSTER/PREFIX.
 
-    Writes wait for at most 50 ms. A folder holds many backups, and a new one copies only what is
-    new. If a backup is interrupted, the same command goes on.
+    Taking the snapshot delays writes by at most 50 ms. A folder can hold many backups, and each new
+    backup copies only data that the folder does not have yet. To resume an interrupted backup, run
+    the same command again.
     """
     if sum((lists, check, keep is not None)) > 1:
         raise click.UsageError("--keep, --check and --list go alone")
@@ -196,10 +197,10 @@ def restore(
     exact: bool,
     yes: bool,
 ) -> ExitStatus:
-    """Bring back the keys of a backup, into a cluster of any size.
+    """Restore the keys of a backup into a cluster of any size.
 
-    Keys that exist stay as they are, so after a mistaken delete nothing newer is lost. If a restore
-    is interrupted, the same command goes on.
+    By default, existing keys are not overwritten, so you can undo a mistaken delete without losing
+    newer writes. To resume an interrupted restore, run the same command again.
     """
     if yes and not exact:
         raise click.UsageError("--yes goes with --exact")
@@ -269,10 +270,10 @@ def _restore(job: Restoring, found: Backup) -> None:
 
 
 def _compare(surplus: Surplus, found: Backup, slot_count: int) -> None:
-    """Find the keys that are in the cluster but not in the backup.
+    """Make ``surplus`` collect the keys that are in the cluster but not in the backup ``found``.
 
     Raises:
-        BadRequest: the backup is partial or damaged, so these keys are not known.
+        BadRequest: the backup is partial or damaged, so these keys cannot be determined.
     """
     refusal = "nothing was deleted or restored. Without --exact, restore brings back what it has"
     if found.is_partial:

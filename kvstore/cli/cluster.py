@@ -133,8 +133,8 @@ def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
 def members(url: str, timeout: float, output: str, viewer: str | None) -> None:
     """List the nodes of the cluster and their states.
 
-    A node that answers is alive. For others, STATE is what most nodes report. SINCE is how long it
-    has been in this state.
+    A node that answers is shown as alive. For a node that does not answer, STATE is the state that
+    most other nodes report for it. SINCE is how long the node has been in its state.
     """
     if viewer:
         found = asyncio.run(_report_by(url, timeout, viewer)).nodes

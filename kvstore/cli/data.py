@@ -472,7 +472,16 @@ def scan_pages(
     values: bool,
     skips: bool,
 ) -> Iterator[tuple[list[str | bytes], list[Entry]]]:
-    """Yield the pages of a scan, up to `limit` keys in all, without empty pages."""
+    """Scan the keys with a prefix, and yield each non-empty page as (keys, entries).
+
+    Args:
+        client: The client of the cluster.
+        prefix: What the keys begin with.
+        within: The key range and the direction of the scan.
+        limit: The maximum number of keys in all pages together; None for no limit.
+        values: Whether to read the values too.
+        skips: Whether to continue with the other slots if some do not answer in time.
+    """
     driver = client._driver
     walk = Walk(driver.core, prefix, values=values, within=within, skips=skips)
     left = limit

@@ -148,7 +148,11 @@ class Commands(click.Group):
 def _with_shared_options(
     ctx: click.Context, command: click.Command | None, args: list[str]
 ) -> list[str]:
-    """Insert the options given before the command into its arguments, or its subcommand's."""
+    """Return ``args`` with the shared options that the user typed before the command's name.
+
+    For example, ``kvstore --url U get KEY`` is run as ``kvstore get --url U KEY``. If ``command``
+    is a group, the options are inserted after the name of its subcommand.
+    """
     given = [
         word
         for option in ctx.command.params

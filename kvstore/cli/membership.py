@@ -125,11 +125,11 @@ def leave(
 ) -> ExitStatus:
     """Move the data of NODE to the other nodes, then remove NODE from the cluster.
 
-    NODE may be dead: its data is then copied from the other nodes.
+    This also works if NODE is dead: its data is then copied from the other nodes.
 
-    The remaining nodes must be able to reach each other, and there must be at least as many of them
-    as each key has copies. With --machine, that many machines must remain. --force skips these
-    checks. If too few nodes remain, each key has one copy less until another node joins.
+    The remaining nodes must be able to reach each other. Their number must be at least the number
+    of copies of each key. With --machine, that many machines must remain. --force skips these
+    checks. If too few nodes remain, each key has fewer copies until more nodes join.
     """
     if node is not None and machine is not None:
         raise click.UsageError(NODE_OR_MACHINE)
@@ -160,7 +160,7 @@ def leave(
 
 
 def _name_of(text: str, topology: TopologyStatus) -> str:
-    """Return the name of a node that may be given by its id or an address."""
+    """Return the name of the node whose id or address is ``text``; if none matches, ``text``."""
     names = (n.name for n in topology.nodes if text in (f"{n.id:012x}", n.address, n.http_address))
     return next(names, text)
 
@@ -168,9 +168,11 @@ def _name_of(text: str, topology: TopologyStatus) -> str:
 async def _wait_drained(
     url: str, title: str, names: Sequence[str], epoch: int, timeout: float
 ) -> bool:
-    """Wait until these nodes have left. Return False if any node's leave was cancelled.
+    """Wait until the nodes ``names`` have left the cluster; return False if that is cancelled.
 
-    A node removes itself when its data has moved; the other nodes remove a dead one.
+    A running node removes itself when its data has moved; the other nodes remove a dead one.
+    ``epoch`` is the topology version in which the nodes began to leave. ``title`` names them in the
+    progress line.
     """
     nodes = (await learn_routes(url, timeout)).nodes
     addresses = [node.http_address for node in nodes]
@@ -206,10 +208,11 @@ def can_stop(
     the result is no.
 
     Without NODE, list for each node and each zone how many slots would lose their quorum if it
-    stopped. --pairs also lists pairs of nodes and pairs of zones, with the number of slots that
-    become unavailable only if both fail. It shows the worst 20 pairs of each kind, or all with -o
-    json. The slot that holds the cluster's topology counts too, so there is one slot more than
-    `kvstore status` shows.
+    stopped. The counts include the extra slot that stores the cluster's topology, which
+    `kvstore status` does not count.
+
+    --pairs also lists pairs of nodes and pairs of zones, with the number of slots that become
+    unavailable only if both fail. The worst 20 pairs of each kind are shown; -o json shows all.
     """
     if node is not None and machine is not None:
         raise click.UsageError(NODE_OR_MACHINE)
@@ -422,7 +425,7 @@ def changes_of(
     primary_zone: str | None = None,
     by_machine: bool = False,
 ) -> list[Setting]:
-    """Turn the options into topology changes.
+    """Convert the options of `kvstore rebalance` to topology changes.
 
     Raises:
         BadRequest: Options contradict each other, or a value is not valid.
@@ -465,7 +468,10 @@ def changes_of(
 
 
 def show_plan(found: PlanStatus, output: str) -> None:
-    """Print what a change would move and why, and each node's slots before and after it."""
+    """Print the plan of a topology change: how many slots would move, and why.
+
+    A table shows how many slots each node holds and leads, before and after the change.
+    """
     if output == "json":
         print_json(msgspec.to_builtins(found))
         return

@@ -69,7 +69,7 @@ for _command in (serve, gateway, replicas, canary, limit, usage):
 
 @contextmanager
 def _registry(url: str, timeout: float) -> Iterator[Registry]:
-    """Connect to the registry of a cluster."""
+    """Connect to a cluster, and provide its model registry for a ``with`` block."""
     from kvstore.models import Registry  # takes long to load, as it needs the client
 
     try:
@@ -311,11 +311,13 @@ def download(
     file: str | None,
     offline: bool,
 ) -> None:
-    """Copy a revision to this machine, by default the current one, and print the folder.
+    """Copy a model revision to this machine, by default the current one, and print the folder.
 
-    With --to, the given folder switches to the new revision in one step. If it also has files of
-    your own, those are kept, and the revision's files are replaced one by one, as they are in a
-    mount point. To resume an interrupted download, run the command again.
+    With --to, the given folder switches to the new revision atomically. That is not possible if the
+    folder is a mount point, or also has files of your own. Then the revision's files are replaced
+    one by one, and your files are kept.
+
+    To resume an interrupted download, run the command again.
     """
     with _registry(url, timeout) as registry:
         with _progress(name) as progress:

@@ -28,7 +28,7 @@ LINE_INTERVAL_S: Final = 5.0
 
 
 class Moves(NamedTuple):
-    """A snapshot of the slot moves that the nodes report."""
+    """The progress of the slots that are moving between nodes, as reported by the nodes."""
 
     nodes: list[MovesStatus]
     unknown: tuple[str, ...] = ()
@@ -165,7 +165,7 @@ class Progress:
             self._live.stop()
 
     def show(self, now: Moves) -> None:
-        """Show the current state."""
+        """Update the progress line with ``now``, the current status of the slot moves."""
         line = f"{self._what}: {now.summary}"
         if self._console.is_terminal:
             self._live.update(Text(line), refresh=True)

@@ -56,10 +56,10 @@ def redis(
     certs: Path | None,
     insecure: bool,
 ) -> int:
-    """Let programs for Redis use the cluster: Celery, RQ, Django and others.
+    """Run a Redis-compatible gateway to the cluster, for Celery, RQ, Django and others.
 
-    Run it beside the application, and give the application the address redis://127.0.0.1:6379.
-    An access token is the password.
+    Run the gateway beside the application, and give the application the address
+    redis://127.0.0.1:6379. Use an access token as the Redis password.
     """
     from kvstore.client.address import parse_url
 

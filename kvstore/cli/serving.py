@@ -275,9 +275,9 @@ def gateway(
     tokens: int | None,
     **options: Any,
 ) -> None:
-    """Answer requests for all models that are served, with OpenAI's interface.
+    """Run a gateway that offers all served models through an OpenAI-compatible API.
 
-    Run as many gateways as you like. Clients get the address http://HOST:PORT/v1.
+    Run as many gateways as you like. Give clients the address http://HOST:PORT/v1.
     """
     from kvstore.serving.gateway.replies import TimeLimits
     from kvstore.serving.gateway.run import run_gateway

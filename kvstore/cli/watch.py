@@ -91,7 +91,10 @@ def watch(
 
 
 class _Position:
-    """The resume token in the ``--resume`` file. It is saved only after its events are printed."""
+    """Keeps a watch's resume token in the ``--resume`` file.
+
+    A token is saved only after all events up to it have been printed.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -154,7 +157,7 @@ def _print_event(event: WatchEvent, output: str) -> None:
 
 
 def _fields(event: WatchEvent) -> dict[str, Any]:
-    """Return an event's members for `-o json`."""
+    """Convert a watch event to the dict that `-o json` prints."""
     if event.type == "reset":
         return {"type": "reset", "slots": sorted(event.slots)}
     about = entry_object(event.key, event) if event.type == "put" else {"key": event.key}

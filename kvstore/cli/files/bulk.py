@@ -116,7 +116,10 @@ class Bar:
             )
 
     def advance(self, count: int, done: float) -> None:
-        """Add ``count`` to the number of keys or rows, and move the bar to ``done``."""
+        """Add ``count`` to the displayed number of keys or rows, and update the progress.
+
+        ``done`` is the amount of work done so far, in the same unit as the bar's total.
+        """
         self.count += count
         self._progress.update(self._task, completed=done, count=self.count)
 
@@ -133,7 +136,11 @@ class Pace:
         self._size = BATCH_KEYS_FIRST
 
     def batches(self, rows: Iterable[T]) -> Iterator[list[T]]:
-        """Yield the rows in batches. The caller stores a batch before it takes the next one."""
+        """Yield the rows in batches, adapting the size to how long the caller takes for each.
+
+        The caller must store a batch before it requests the next one, because that time is
+        measured.
+        """
         walk = iter(rows)
         while batch := list(islice(walk, self._size)):
             begun = self._now()
@@ -253,7 +260,11 @@ def regular_file(path: Path) -> Path | None:
 
 @contextmanager
 def claimed(part: Path) -> Iterator[None]:
-    """Create a partial file and lock it for the block, waiting if another command holds it."""
+    """Create and lock ``part``, a temporary output file, for the duration of the ``with`` block.
+
+    If another command holds the lock, wait for it. On a system that cannot rename open files, the
+    file is created but not locked.
+    """
     if not MOVES_OPEN_FILES:  # the caller renames the file in the block, so it cannot be open
         part.touch()
         yield
@@ -270,7 +281,7 @@ def claimed(part: Path) -> Iterator[None]:
 
 
 def remove_unclaimed(part: Path) -> None:
-    """Delete a partial file, unless another command has locked it."""
+    """Delete ``part``, a temporary output file, unless another command has locked it."""
     if not MOVES_OPEN_FILES:
         part.unlink(missing_ok=True)
         return

@@ -71,9 +71,10 @@ def find_delimiter(
     texts = [text for _, text in sample if text and text.strip()]
 
     def is_in_keys(other: str) -> bool:
-        """Return whether the delimiter ``other`` occurs in the first cell of each sampled line.
+        """Return whether the candidate delimiter ``other`` is in every sample line's first cell.
 
-        Lines are split at the delimiter ``chosen``. Text after a double quote is ignored.
+        The first cell is the text before ``chosen``, the best delimiter found. Only the text before
+        the cell's first double quote is searched.
         """
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 

@@ -108,14 +108,18 @@ def dump(
     disks: tuple[str, ...],
     even_lost: bool,
 ) -> int:
-    """Export keys to FILE as JSON lines, CSV or MessagePack, or to stdout for -.
+    """Export keys and their values to FILE, as JSON lines, CSV or MessagePack.
 
-    If the dump is interrupted, the same command continues it. Exit status 2 says that keys were
-    left out: they cannot be read, the access token does not allow it, or CSV cannot hold them
-    (values over 1 MiB, keys that are not text).
+    If FILE is "-", the output goes to stdout. To resume an interrupted dump to a file, run the same
+    command again.
 
-    With --data-dir, this saves the data of a cluster that can no longer serve. `kvstore load`
-    imports the file into a new cluster.
+    Exit status 2 means that some keys were left out. A key is left out if it cannot be read, or if
+    the access token does not allow reading it. CSV also leaves out values over 1 MiB, and keys that
+    are not text.
+
+    With --data-dir, the keys are read directly from the data directories of stopped nodes. Use this
+    to rescue the data of a cluster that can no longer serve requests. `kvstore load` can then
+    import the file into a new cluster.
     """
     form = format_of(file, form)
     if even_lost and not disks:
@@ -256,8 +260,8 @@ class _Writer:
     def walk(self, position: Position) -> Iterator[Position]:
         """Dump the keys from ``position`` on, and yield a resume position after each scan page.
 
-        A large value gets its own page, and is written in pieces of `PIECE_BYTES`. If the output is
-        a file, a position is also yielded after each piece.
+        A large value is scanned as a page of its own, and is written in chunks of `PIECE_BYTES`. If
+        the output is a regular file, a position is also yielded after each chunk.
         """
         limit = PAGE_KEYS
         while True:
@@ -288,7 +292,10 @@ class _Writer:
                 return
 
     def _write(self, page: ScanPage) -> int:
-        """Write the entries of a page, and return how many were written."""
+        """Write a scan page's entries to the dump, and return how many were written.
+
+        An entry that the file format cannot hold is reported and skipped.
+        """
         lines: list[bytes] = []
         for key, entry in zip(page.keys, page.entries, strict=True):
             try:
@@ -301,7 +308,9 @@ class _Writer:
     def _write_large(
         self, key: Key, entry: Entry, position: Position
     ) -> Generator[Position, None, int]:
-        """Write a large value in pieces; if the output is a file, yield a position after each.
+        """Write a large value to the dump, one row for each chunk.
+
+        If the output is a regular file, yield a resume position after each chunk.
 
         Returns:
             The number of keys written: 1, or 0 if the value is left out.

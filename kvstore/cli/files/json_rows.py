@@ -145,8 +145,11 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
     """If a file is a single JSON object, yield each of its members as a key-value entry.
 
     `values` are the file's top-level JSON values. They are yielded unchanged if the file has any
-    other content, or if the object itself looks like one entry (a few members, among them "key" or
-    "value"). If `form` is "jsonl", an error is yielded in place of the members.
+    other content.
+
+    An object that has few members, one of them named "key" or "value", is not split. It is yielded
+    as one entry, or as an error if it is not a valid entry. If `form` is "jsonl", an object that
+    would be split is reported as an error instead.
     """
     first = next(values, None)
     second = next(values, None)
@@ -228,7 +231,10 @@ class _Document:
         self.line = line
 
     def skip(self, count: int) -> str:
-        """Skip some characters and the blanks after them; return the next character, or ""."""
+        """Skip ``count`` characters, and any whitespace after them.
+
+        Return the next character, or an empty string at the end of the file.
+        """
         self._move_to(self._at + count)
         return self.skip_blanks()
 
@@ -266,7 +272,10 @@ class _Document:
         return line, value
 
     def _decode(self, decoder: json.JSONDecoder, length_max: int) -> tuple[Any, int]:
-        """Decode the next value, reading more text until it is complete. Return it and its end."""
+        """Decode the next JSON value, reading more text until the value is complete.
+
+        Return the value, and the index in the buffer at which its text ends.
+        """
         while True:
             try:
                 value, end = decoder.raw_decode(self._buffer, self._at)

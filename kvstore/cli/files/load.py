@@ -134,17 +134,19 @@ def load(
     keep_null: bool,
     restart: bool,
 ) -> ExitStatus:
-    """Import FILE, which may be CSV, JSON or MessagePack, or - for stdin.
+    """Import keys from FILE, which may be CSV, JSON or MessagePack.
+
+    If FILE is "-", the input is read from stdin.
 
     With --key FIELD, each row is stored as a whole, and its field FIELD is the key. Without --key,
     each row needs the fields "key" and "value", and may have "expires_at" and "content_type". In
     CSV, "value" is text; use a column "json" for JSON values. A JSON file may have one object per
     line, an array of objects, or one object with many keys.
 
-    After a mistaken delete, --if-absent brings back what is missing, and overwrites nothing newer.
-    --only compares the keys as they are in FILE, before --prefix is added.
+    After a mistaken delete, use --if-absent to restore the missing keys without overwriting newer
+    values. --only is matched against the keys as they are in FILE, before --prefix is added.
 
-    If the load is interrupted, the same command continues it. Exit status 2 says that the file was
+    To resume an interrupted load, run the same command again. Exit status 2 means that the file was
     refused, or that rows were left out.
     """
     console = stderr_console()
@@ -236,7 +238,13 @@ class Job:
         return slot_count_of(self._client)
 
     def resume(self, job: dict[str, Any], *, restart: bool) -> None:
-        """Load the position saved by an earlier run of this job, and enable saving it."""
+        """Continue from the checkpoint of an interrupted import, if any, and enable checkpoints.
+
+        Args:
+            job: The import's parameters. A checkpoint that was saved with different parameters, or
+                before the input file changed, is ignored.
+            restart: Whether to ignore any checkpoint and start from the beginning.
+        """
         status = self._source.status
         assert status is not None
         job |= {"size": status.st_size, "modified_ns": status.st_mtime_ns}
@@ -274,7 +282,10 @@ class Job:
         return ExitStatus.USAGE if self._bad else ExitStatus.OK
 
     def _chosen(self, rows: Iterator[list[AnyRow]]) -> Iterator[list[AnyRow]]:
-        """Filter the rows by ``--only``, and add the ``--if-absent`` condition."""
+        """Drop the rows whose keys lack the ``--only`` prefix, and yield the rest of each batch.
+
+        With ``--if-absent``, also mark each `Row` to be stored only if its key does not exist.
+        """
         prefix = checked_prefix(key_argument(self._only))
         for found in rows:
             chosen: list[AnyRow] = []
@@ -336,10 +347,14 @@ class Job:
     def _import_in_slot_order(
         self, stretches: Iterator[Stretch], total: int, bar: Bar
     ) -> Iterator[Stretch]:
-        """Sort rows by slot and import them; return the chunks that the caller must still import.
+        """Sort the input rows by slot, and import them in that order.
 
-        Chunks remain if the disk has no room for the temporary sort file, or if the input has a
-        large value that is split over several rows. Sorting stops at that point.
+        ``stretches`` are the chunks of input rows, and ``total`` is the size of the input in bytes.
+        Sorting stops early if the disk has no room for the temporary sort file, or at a large value
+        that is split over several rows.
+
+        Returns:
+            The chunks that were not sorted, which the caller must still import.
         """
         order = open_slot_order(total - self._source.count_bytes, self._slot_count)
         if order is None:
@@ -437,10 +452,10 @@ class Job:
             self._checkpoint.remember(self._position())
 
     def _stretches(self, longest_s: float) -> Iterator[Stretch]:
-        """Group the rows into chunks, and yield each with the number of bytes read so far.
+        """Group the input rows into chunks, and yield each with the number of bytes read so far.
 
-        A chunk ends at a limit on rows or bytes, or after ``longest_s``. The pieces of a large
-        value never share a chunk with other rows.
+        A chunk ends when it reaches a limit on rows or bytes, or after ``longest_s`` seconds of
+        reading. Rows that hold parts of a large value never share a chunk with other rows.
         """
         source = self._source
         stretch: list[AnyRow] = []
@@ -472,7 +487,7 @@ class Job:
     def _slices(self) -> Iterator[tuple[AnyRow, list[AnyRow]]]:
         """Split the input into short lists of rows, and yield ``(rows[0], rows)`` for each list.
 
-        A large value is split over several rows of the file. Each such row is yielded alone.
+        A row that holds one chunk of a large value (a `Piece`) always gets a list of its own.
         """
         for rows in self._rows:
             step = 1 if Piece in set(map(type, rows)) else self._stretch_rows

@@ -39,7 +39,7 @@ _NEVER_ENCLOSED: Final = re.compile(rf"-?[0-9.]*(?:e[-+]?[0-9]+)?|\\N|{NULL}|NUL
 
 
 def with_csv_escapes(line: str) -> str:
-    """Convert the escapes of MySQL to those of `csv`."""
+    """Rewrite the backslash escapes in a line of a MySQL export, so that `csv` can decode them."""
     return _ESCAPE.sub(lambda escape: "\\" + _ESCAPED.get(escape[1], escape[1]), line)
 
 
@@ -199,7 +199,16 @@ class Export:
         return False
 
     def _needs_enclosure(self, record: Record, line_end: str) -> bool:
-        """Return whether a row with quotes can only come from an export with ``ENCLOSED BY``."""
+        """Return whether ``record``, a row with quotes, shows that a MySQL export quotes its cells.
+
+        MySQL quotes cells if the export uses ``ENCLOSED BY``. Otherwise a quote is an ordinary
+        character. Any one of these signs in the row counts as evidence of quoted cells:
+
+        - A quote is escaped with a backslash.
+        - A line break inside the row is not escaped with a backslash.
+        - The row is complete, but splitting it at the delimiter does not give one cell per column.
+        - A quoted cell contains a doubled quote, as in CSV, and the delimiter is not a tab.
+        """
         if '"' in _ESCAPE.findall(record.text) or line_end[0] in _ESCAPE.sub("", record.text):
             return True
         if record.is_complete and not self._fits(record.text):
@@ -219,7 +228,10 @@ class Export:
         return self._fits(text) or self._is_enclosed_row(text)
 
     def _has_text(self, text: str) -> bool:
-        """Return whether a row, other than a header, has an unquoted text cell."""
+        """Return whether a row of a MySQL export has an unquoted cell that is not a number or NULL.
+
+        Return False for the header row, and for a row that does not have one cell per column.
+        """
         cells = self._split(text)
         is_row = fits(cells, self._names) and cells != self._names
         return is_row and not all(
@@ -227,7 +239,7 @@ class Export:
         )
 
     def _split(self, text: str) -> list[str]:
-        """Return the cells of a row, with their escapes."""
+        """Split a row of a MySQL export into cells, without decoding its backslash escapes."""
         if "\\" not in text:
             return text.split(self._delimiter)
         return self._cell.findall(f"{text}{self._delimiter}")[:-1]

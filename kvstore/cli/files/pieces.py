@@ -106,7 +106,7 @@ class Assembly:
 
     @property
     def is_open(self) -> bool:
-        """Whether a value is partly uploaded."""
+        """Whether the upload of a large value has started and is not finished yet."""
         return self._file is not None
 
     @property
@@ -115,10 +115,11 @@ class Assembly:
         return "" if self._file is None else self._file.token
 
     def add(self, piece: Piece) -> list[BadRow]:
-        """Upload the next piece. After its last piece, the value becomes visible at its key.
+        """Upload the next chunk of a large value. After its last chunk, the value becomes visible.
 
         Returns:
-            One `BadRow` for each value that cannot be stored.
+            One `BadRow` for each value that cannot be stored. This includes the previous value, if
+            ``piece`` starts a new value while the previous one is incomplete.
         """
         bad: list[BadRow] = []
         if piece.offset == 0 or piece.key != self._key:
@@ -128,13 +129,14 @@ class Assembly:
         return bad
 
     def end(self, following: Row | Piece | None = None) -> list[BadRow]:
-        """Abort the upload of a large value whose rows in the dump file ended too early, if any.
+        """Abort the upload in progress, if any, because the dump lacks the rest of its value.
 
         Return a list with one `BadRow` that reports the incomplete value, or an empty list.
 
         Args:
-            following: The next row of the dump file. If it has the same key, it holds a newer
-                value, written while the dump was made. Then the incomplete value is not reported.
+            following: The next row of the dump file. If it has the same key, the value was
+                overwritten during the dump, and this row has the newer value. Then the incomplete
+                value is not reported.
         """
         if self._file is None:
             return []

@@ -41,7 +41,10 @@ PIECE_FIELDS: Final = frozenset(("offset", "size"))
 
 
 class Row(Struct, frozen=True, array_like=True, gc=False):
-    """One entry to store. ``number`` is its line, or its index in MessagePack, counted from 1."""
+    """A key-value entry from an input file, ready to be stored.
+
+    ``number`` is the entry's line number, or its position in a MessagePack file, counted from 1.
+    """
 
     number: int
     put: Put
@@ -98,7 +101,7 @@ class Shape(NamedTuple):
 
     @property
     def wanted(self) -> str:
-        """The name of the field that every row must have."""
+        """The name of the field that holds the key, which every input row must have."""
         return "key" if self.key_field is None else self.key_field
 
 
@@ -162,7 +165,12 @@ def _checked(
     content_type: str = "",
     place: tuple[int, int, str] | None = None,
 ) -> AnyRow:
-    """Validate a key and value. Return a `Row`, a `Piece` for a large value, or a `BadRow`."""
+    """Validate the key and value of input row ``number``, and return the row to store.
+
+    The result is a `Row`, a `Piece` if the value is large, or a `BadRow` if validation fails.
+    ``place`` is given if ``value`` is one chunk of a large value. It has the chunk's offset, and
+    the size and SHA-256 of the whole value.
+    """
     try:
         raw_key = check_key(key)
         if place is None and is_large(value):
@@ -178,7 +186,11 @@ def _checked(
 
 
 def _piece_position(fields: dict[Any, Any]) -> tuple[int, int, str] | None:
-    """Return (offset, size, sha256) if the row is a valid piece of a large value, else None."""
+    """Return (offset, size, sha256) if an input row holds a valid chunk of a large value.
+
+    The offset is that of the chunk. The size and the SHA-256 are those of the whole value. Return
+    None for any other row.
+    """
     offset = fields.get("offset")
     size = fields.get("size")
     sha256 = fields.get("sha256", "")

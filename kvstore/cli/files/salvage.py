@@ -94,7 +94,7 @@ class _Copy(NamedTuple):
     def lacks_records(self) -> bool:
         """Return whether this copy of a slot lost records when its damaged store was rebuilt.
 
-        A rebuild leaves out the records that it cannot read (R21).
+        A rebuild leaves out the records that it cannot read (rule 21 of `protocol.md`).
         """
         if not self.is_whole:
             with suppress(EngineError):  # the scan reports read errors
@@ -103,7 +103,10 @@ class _Copy(NamedTuple):
         return False
 
     def is_equal_to(self, other: _Copy) -> bool:
-        """Return whether both copies surely have the same records."""
+        """Return whether two copies of a slot are both intact and at the same log position.
+
+        Such copies are certain to have the same records.
+        """
         is_intact = all(copy.is_whole and copy.disk.is_sound for copy in (self, other))
         return is_intact and self.position == other.position
 
@@ -121,10 +124,11 @@ class _Copy(NamedTuple):
 
 
 class StoppedNodes:
-    """The data directories of one cluster, which can be scanned like a running one.
+    """Reads the data directories of a cluster's stopped nodes, and scans them like a client.
 
     Args:
-        paths: The data directories. One of `serve --processes` includes those of all processes.
+        paths: The data directories. For a machine that ran `serve --processes`, the first process's
+            directory is enough: the directories of the other processes are added.
         even_lost: Also use disks that have failed or are damaged, as far as they can be read.
 
     Raises:
@@ -215,10 +219,13 @@ class StoppedNodes:
         return page._replace(errors={**page.errors, **damage})
 
     def _records(self, slot: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield a slot's records from its best copy, falling back to the next best on errors.
+        """Yield a slot's keys and records from the key ``start`` on.
+
+        Read the most complete and up-to-date copy of the slot. After a read error, continue with
+        the next best copy.
 
         Raises:
-            CorruptValue: No other copy is left.
+            CorruptValue: The last copy has a read error too.
         """
         failure = ""
         for copy in self._copies[slot]:
@@ -244,10 +251,10 @@ class StoppedNodes:
             raise CorruptValue(failure)
 
     def _key_behind_damage(self, slot: int, above: bytes) -> bytes | None:
-        """Return the key at which to resume reading a slot after a damaged block, or None.
+        """Return the key at which to resume reading a slot after a damaged block on disk.
 
-        This is the lowest key above ``above`` such that one of the slot's copies is readable from
-        that key to the end of the slot.
+        This is the lowest key above ``above`` from which some copy of the slot is readable to its
+        end. Return None if there is no such key.
         """
         found = [
             first_key_behind_damage(
@@ -261,7 +268,10 @@ class StoppedNodes:
         return min((key[keyspace.PREFIX_BYTES :] for key in found if key), default=None)
 
     def get_entry(self, key: Key) -> Entry | None:
-        """Return the entry of a key in the best copy that can be read, or None."""
+        """Return a key's value with its metadata, or None if no disk has a readable record of it.
+
+        If several disks have the key, the most complete and up-to-date copy of its slot is used.
+        """
         record = self._find(Table.RECORDS, check_key(key))
         return None if record is None else entry_of(record, key)
 
@@ -300,7 +310,7 @@ class StoppedNodes:
         return next(self._records_of_key(table, key), None)
 
     def _records_of_key(self, table: Table, key: bytes) -> Iterator[bytes]:
-        """Yield the record of a key from each disk that has it, the best copy first."""
+        """Yield a key's record from each disk that has it, the most reliable copy first."""
         for copy in self._copies[slot_of(key, len(self._copies))]:
             with suppress(EngineError):
                 record = copy.disk.engine.get(table, copy.prefix + key)
@@ -440,7 +450,7 @@ def _open(path: str, opened: ExitStack, *, is_sound: bool) -> _Disk:
 
 
 def _copies(disks: Sequence[_Disk]) -> list[list[_Copy]]:
-    """List the copies of each slot, the best one first.
+    """Return, for each slot, its copies on these disks, the most complete and up-to-date first.
 
     Raises:
         SetupError: The disks belong to several clusters.
@@ -463,7 +473,7 @@ def _copies(disks: Sequence[_Disk]) -> list[list[_Copy]]:
 def _is_complete(copies: Sequence[_Copy]) -> bool:
     """Return whether the intact copies of a slot form a quorum.
 
-    If so, the best of them is certain to have every acknowledged write (R9).
+    If so, the most up-to-date one has every acknowledged write (rule 9 of `protocol.md`).
     """
     sure = {copy.disk.member for copy in copies if copy.is_whole and copy.disk.is_sound}
     return is_quorum(sure, copies[0].config)

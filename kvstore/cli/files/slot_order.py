@@ -166,7 +166,10 @@ def in_slot_order(rows: list[Row], slot_count: int) -> list[Row]:
 
 
 def open_slot_order(size_bytes: int, slot_count: int) -> SlotOrder | None:
-    """Create a `SlotOrder` with a temporary file. Return None if the disk lacks the space."""
+    """Create a `SlotOrder`, which sorts ``size_bytes`` of input by slot in a temporary file.
+
+    Return None if the disk lacks the space, or if the file cannot be created.
+    """
     try:
         _, free_bytes = disk_usage(Path(gettempdir()))
         if free_bytes < ROOM_FACTOR * size_bytes:

@@ -55,7 +55,7 @@ _OTHER_FILES: Final = {
 
 
 class Undecodable(BadRequest):
-    """The input cannot be decoded from line ``number`` on."""
+    """Line ``number`` of the input is not valid in the file's encoding, so reading cannot go on."""
 
     def __init__(self, number: int, error: UnicodeDecodeError) -> None:
         super().__init__(f"line {number} is not valid {error.encoding}: {error.reason}")
@@ -128,7 +128,11 @@ class Source(io.RawIOBase):
             raise BadRequest(f"--encoding: there is no text encoding {encoding!r}") from None
 
     def _find_encoding(self) -> str:
-        """Detect the encoding from a whole file, or check that a pipe begins with UTF-8."""
+        """Return the text encoding of the input.
+
+        For a regular file, the encoding is detected from the whole content. A pipe can be read only
+        once, so it must be UTF-8, and only its first bytes are checked.
+        """
         try:
             if self.status is not None:
                 with Path(self.name).open("rb") as file:

@@ -160,7 +160,7 @@ def read_table(
 
 
 def _given_names(columns: str, shape: Shape) -> list[str]:
-    """Return the names in ``--columns``."""
+    """Parse the comma-separated names of ``--columns``, and check that the key column is there."""
     names = [name.strip() for name in columns.split(",")]
     if _match(shape.wanted, names) is None:
         raise BadRequest(f"--columns must name the column {shape.wanted!r}, not only {columns!r}")
@@ -168,7 +168,7 @@ def _given_names(columns: str, shape: Shape) -> list[str]:
 
 
 def has_header(lines: list[str], shape: Shape) -> bool:
-    """Whether `lines` begin with a table whose header has the column ``shape.wanted``."""
+    """Return whether ``lines`` begin with a table header that names the key column."""
     begin = lines[:_HEADER_LINES_MAX]
     return any(_find_header(begin, delimiter, shape.wanted) for delimiter in DELIMITERS)
 
@@ -259,7 +259,12 @@ def _rows(
     shape: Shape,
     note: Callable[[str], None],
 ) -> Iterator[AnyRow]:
-    """Convert the cells below a header to rows. ``title`` has the header's original names."""
+    """Convert the parsed lines below a table's header to the rows to import.
+
+    Each item of ``rows`` is a line number with either its cells or an error message. Empty rows,
+    table borders and repeats of the header are skipped. ``title`` has the column names as written
+    in the file, to recognise such repeats.
+    """
     has_numbers = header.names[0] == "" and any(header.names)
     has_rule = False
     for number, cells in rows:
@@ -293,10 +298,10 @@ def _is_frame(line: str, header: Header) -> bool:
 
 
 def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
-    """Convert the cells of a row to a dict by column name.
+    """Convert the cells of a table row to a dict by column name.
 
     Raises:
-        BadRequest: A cell has no name, or a name has no cell.
+        BadRequest: A non-empty cell has no column name, or the row lacks a named column's cell.
     """
     names = header.names
     if header.is_padded:
@@ -439,10 +444,10 @@ def _reader(lines: Iterable[str], header: Header) -> Iterator[list[str]]:
 
 
 class _Lines:
-    """The lines of a file for `csv.reader`; ``row`` has the lines of the current row.
+    """An iterator that feeds a file's lines to `csv.reader`, and records those of the current row.
 
-    The iterator raises `BadRequest` for a line that is not valid text, and for a row that is too
-    long.
+    The recorded lines are in ``row``. The iterator raises `BadRequest` for a line that is not valid
+    text, and for a row that is too long.
     """
 
     def __init__(self, lines: Iterator[Line]) -> None:

@@ -29,13 +29,14 @@ BODY_BYTES_MAX = 1_024
 
 
 class ControlServer:
-    """The HTTP server for actions from the dashboards.
+    """The HTTP server through which the nodes' web dashboards send actions to `kvstore up`.
 
-    The socket is bound at once, so that nodes can be given ``url``. Requests are answered only
-    inside `serving`.
+    The socket is bound at once, so that ``url`` can be passed to the nodes when they start.
+    Requests are answered only inside `serving`.
 
     Args:
-        command: The socket is closed when this context closes, even if `serving` was never called.
+        command: The click context of the running command. The socket is closed when this context
+            closes, even if `serving` was never called.
     """
 
     def __init__(self, command: click.Context | None = None) -> None:

@@ -34,7 +34,7 @@ def load_line(load: SteadyLoad) -> str:
 
 
 class Dashboard:
-    """The live view and its key presses."""
+    """The live terminal view of the local cluster in `kvstore up`. It also handles key presses."""
 
     def __init__(self, controls: Controls, stopping: threading.Event) -> None:
         self._controls = controls

@@ -46,11 +46,11 @@ It is long because a busy machine may answer slowly.
 
 
 class LocalNode:
-    """One node process.
+    """One node of a local cluster, run as a subprocess.
 
-    Before the start, ``host`` may be set to another address, and ``prefix`` to a command that runs
-    the node's command, for example in a network namespace. ``credentials`` are those for
-    `url` and `open`.
+    Two attributes can be changed before the node is started. ``host`` is the node's address.
+    ``prefix`` is a command that is put in front of the node's command line, for example to run the
+    node in a network namespace. The attribute ``credentials`` is used by `url` and `open`.
     """
 
     def __init__(self, name: str, port: int, http_port: int, directory: Path) -> None:

@@ -24,7 +24,10 @@ WINDOW_S: Final = 2.0
 
 
 class SteadyLoad:
-    """A write load that runs during its ``with`` block. Any thread may read its statistics."""
+    """Writes to a cluster in the background, to measure how faults affect a client.
+
+    The writes run during the ``with`` block. Any thread may read the statistics.
+    """
 
     def __init__(self, url: str) -> None:
         self._url = url

@@ -164,7 +164,11 @@ def _run(
     demo: bool,
     load: bool | None,
 ) -> None:
-    """Wait for the nodes that were just started, and show them until ``stopping`` is set."""
+    """Wait until the newly started nodes are ready, then show their status until ``stopping``.
+
+    ``demo`` first loads the demo data. ``load`` says whether to run a background write load. If it
+    is None, the load runs only on an interactive terminal.
+    """
     begun = time.monotonic()
     from kvstore.cli.local.controls import Controls
     from kvstore.cli.local.demo import load_cities
