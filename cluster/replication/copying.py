@@ -1,4 +1,4 @@
-"""Receives a whole copy, page by page, where the key log cannot bring a replica up to date (R11).
+"""Receives a full copy, page by page, where the key log cannot bring a replica up to date (R11).
 
 The receiver stores the copy in a new generation of the slot, beside its present content, and
 switches to it in one atomic step when it is complete; a crash before that leaves the old content.
@@ -73,7 +73,7 @@ def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
     """Process one page of a full copy of a slot that this node is receiving.
 
     The page is stored. If disk space is short, only its size is counted, to find out whether the
-    whole copy would fit.
+    full copy would fit.
 
     Returns:
         False if the page is a duplicate that must not trigger a request for the next page.

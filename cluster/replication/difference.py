@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 DIFFERENCE_BYTES_MAX = 128 * 1_048_576
 """Maximum size of a difference, which is held in memory and written in one batch. A larger
-difference is replaced by a whole copy. Once all differences of a node together exceed this size,
+difference is replaced by a full copy. Once all differences of a node together exceed this size,
 only the oldest continues."""
 
 ROW_BYTES = 128
@@ -41,7 +41,10 @@ FORGET_MS = 10_000
 
 
 class Difference:
-    """The pages of an incremental state transfer that have arrived so far (rule 11)."""
+    """The pages of an incremental state transfer that have arrived so far.
+
+    See rule 11 of `protocol.md`.
+    """
 
     __slots__ = (
         "content_bytes",

@@ -225,5 +225,5 @@ def meets(expect: bytes, old: bytes | None) -> bool:
 
 
 def conflict(old: bytes | None) -> Conflict:
-    """Return the answer to a failed condition."""
+    """Return the result of a write whose condition failed; ``old`` is the key's record, or None."""
     return Conflict(b"" if old is None else record_version(old))

@@ -31,7 +31,10 @@ class FeedMemory:
 
 @dataclass(slots=True)
 class Joining:
-    """The changes that a new watcher has missed, held until the sequence ``goal`` is committed."""
+    """The changes that a new watcher has missed, waiting to be sent to it.
+
+    They are held until the slot has committed the operation with the sequence number ``goal``.
+    """
 
     watcher: Watcher
     goal: int

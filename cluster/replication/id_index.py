@@ -39,7 +39,10 @@ _ROW = Struct(">IQ")
 
 
 class IdIndex:
-    """An index from operation id to sequence, for key-log entries in ``(above, last]``."""
+    """An index that finds a write's sequence number in a slot's log by its operation id.
+
+    It covers the log entries with ``above < sequence <= last``.
+    """
 
     __slots__ = ("_buckets", "_trimmed_to", "above", "asked_ms", "is_regular", "last")
 

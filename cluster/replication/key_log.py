@@ -45,12 +45,15 @@ Run = tuple[Ballot, int]
 
 
 class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The key-log entry of one operation, stored under the operation's sequence.
+    """One operation's entry in a slot's key log, stored under the operation's sequence number.
 
-    ``result`` is the operation's answer, or None for a plain `Done`. Ignore the version in it,
-    which may be empty: the operation's version consists of the entry's ballot and its sequence
-    (`writes.logged_result`). ``deleted`` has the indices in ``keys`` of the keys that the operation
-    removed. It is None in entries of releases before 0.5.
+    Attributes:
+        keys: The keys that the operation changed.
+        result: The answer to the operation, or None for a plain `Done`. Do not use the version in
+            this answer, which can be empty. `writes.logged_result` rebuilds the version from the
+            entry's ballot and sequence number.
+        deleted: The indices in ``keys`` of the keys that the operation removed. None in entries
+            written by releases before 0.5.
     """
 
     ballot_round: int
@@ -70,10 +73,11 @@ decode_entry = _decoder.decode
 
 
 class LoggedIds:
-    """The operations of a key log after a sequence, by operation id (rule 5).
+    """A slot's log entries after the sequence number ``above``, indexed by operation id.
 
-    After a takeover every operation of a batch is looked up, possibly hundreds in one slot. All
-    lookups of a tick share one read of the log.
+    It detects retried writes (rule 5 of `protocol.md`). After a change of primary, every operation
+    of a batch is looked up, possibly hundreds in one slot. With this index, all lookups of a tick
+    share one read of the log.
     """
 
     __slots__ = ("above", "entries")
@@ -118,7 +122,8 @@ def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
     Args:
         runs: For each ballot (election round) in the log, the ballot and its first sequence number.
         sequence: The sequence number of the newest entry.
-        long_begin: That of the oldest entry if the log keeps extra history, otherwise 0.
+        long_begin: The sequence number of the oldest entry if the log keeps more than the default
+            number of entries, otherwise 0.
     """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 

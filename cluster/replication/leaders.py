@@ -95,7 +95,10 @@ class Leaders:
         return newest, lost
 
     def unreachable(self, node: NodeId) -> None:
-        """Note that a node is unreachable, so that it must report all its slots when it returns."""
+        """Stop treating a node's list of the slots it leads as complete, because it is unreachable.
+
+        The list counts as complete again once the node has reported all its slots.
+        """
         self._complete.discard(node)
 
     def forget(self, node: NodeId) -> None:

@@ -41,8 +41,9 @@ Change = tuple[bytes, bytes | None]
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The primary's request to a replica to store the next operation (R1).
 
-    ``entry`` is the encoded key-log entry. ``long_begin`` is the new start of the key log if the
-    operation changes it, otherwise None (R20).
+    ``entry`` is the operation's encoded entry for the key log, the slot's log of recent writes. If
+    the operation changes where that log begins, ``long_begin`` is the new first sequence number;
+    otherwise it is None (R20).
     """
 
     slot: SlotNumber
@@ -55,7 +56,10 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The sender has fsynced everything up to ``sequence`` in this ballot (R2)."""
+    """A replica's acknowledgement that it has all operations up to ``sequence`` on disk (R2).
+
+    It is sent to the primary of ``ballot``.
+    """
 
     slot: SlotNumber
     ballot: Ballot
@@ -63,9 +67,10 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Acks(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """The acknowledgements of many slots in one message, as parallel lists.
+    """Several `Ack` messages for different slots, merged into one message of parallel lists.
 
-    Only the rounds of the ballots are sent, because their node is always the receiver.
+    A ballot is the pair (round, node id). Only the rounds are sent, because the node is always the
+    receiver.
     """
 
     slots: list[SlotNumber]
@@ -74,7 +79,10 @@ class Acks(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """The sender has promised a higher ballot (R2, R9)."""
+    """A replica's rejection of a primary or candidate whose ballot is too low (R2, R9).
+
+    ``promised`` is the higher ballot (election round) that the replica has promised to follow.
+    """
 
     slot: SlotNumber
     promised: Ballot
@@ -83,8 +91,10 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """A replica's report that it has missed operations and needs a state transfer (R11).
 
-    ``position`` and ``runs`` describe its copy. ``position`` is None if the sender holds no valid
-    state; ``left_at`` is then the position at which it left the slot (R15).
+    Attributes:
+        position: How up to date the sender's copy is; None if it has no valid copy.
+        runs: Each ballot (election round) in the sender's log, with its first sequence number.
+        left_at: If the sender has no copy, its position when it was removed from the slot (R15).
     """
 
     slot: SlotNumber
@@ -115,16 +125,20 @@ class Willing(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Ask for a promise to this ballot (R9). Sent after the candidate's own promise is durable."""
+    """A candidate's request for a vote (`Promise`) to become primary in ``ballot`` (R9).
+
+    The candidate sends it only after its own promise is on disk.
+    """
 
     slot: SlotNumber
     ballot: Ballot
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The sender accepts no ballot lower than this one, and holds this state (R9).
+    """A replica's vote for a candidate: it promises to reject ballots below ``ballot`` (R9).
 
-    Sent after the fsync.
+    This answers `Prepare`, once the promise is on disk. The other fields describe the replica's
+    copy of the slot, so that the candidate can find the most up-to-date copy.
     """
 
     slot: SlotNumber
@@ -140,8 +154,8 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """A candidate's request to the most up-to-date replica to send its state (R9, R11).
 
-    ``common`` is the newest entry that both key logs share, and ``keys`` are those that the
-    candidate changed after it.
+    ``common`` is the sequence number of the last log entry that both replicas have, or None if the
+    candidate needs a full copy. ``keys`` are the keys that the candidate changed after that entry.
     """
 
     slot: SlotNumber
@@ -152,9 +166,10 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class TailQuery(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Ask a replica whose log has diverged which keys it changed after ``common`` (R11).
+    """Ask a replica whose log has diverged from the primary's which keys it changed since (R11).
 
-    ``common`` is in both logs as long as the replica stays at position ``base``.
+    ``common`` is the sequence number of the last entry that both logs have. That number is valid
+    only while the replica is still at the position ``base``.
     """
 
     slot: SlotNumber
@@ -177,10 +192,16 @@ class Tail(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An incremental state transfer, or a page of it: the changes since a common entry (R11).
+    """One page of an incremental state transfer: changes that another replica lacks (R11).
 
-    ``entries`` are the ``(sequence, encoded entry)`` after ``common``; in a later page, after
-    ``after``. All of it was read at ``position``. If the entries end before that, a page follows.
+    Attributes:
+        common: The sequence number of the last log entry that both replicas have.
+        position: The sender's position when it read this page. If ``entries`` end before that
+            position, another page follows.
+        entries: Log entries, as (sequence number, encoded entry) pairs.
+        changes: The current record of each changed key; None for a deleted key.
+        after: The sequence number that ``entries`` follow. None in the first page, whose entries
+            follow ``common``.
     """
 
     common: int
@@ -199,9 +220,9 @@ class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Pulled(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """An incremental state transfer to a candidate, in answer to its `Pull` (R9).
+    """Changes that a candidate for primary lacks, sent in answer to its `Pull` (R9).
 
-    It is valid only while the candidate is at position ``base``.
+    The candidate applies them only if its copy of the slot is still at the position ``base``.
     """
 
     slot: SlotNumber
@@ -211,9 +232,10 @@ class Pulled(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """An incremental state transfer from the primary to a member or learner (R11).
+    """Changes that a replica lacks, sent by the primary as an incremental state transfer (R11).
 
-    It is valid only while the receiver is at position ``base``.
+    The replica, a member or a learner, applies them only if its copy of the slot is still at the
+    position ``base``.
     """
 
     slot: SlotNumber
@@ -223,10 +245,11 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 
 
 class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Ask for the next page of an incremental state transfer, after the entry ``after`` (R11).
+    """Ask for the next page of an incremental state transfer (R11).
 
-    ``read_at`` is the source's sequence when it read the previous page. Without ``after``, the
-    transfer is too large, and the sender asks for a full copy instead.
+    ``after`` is the sequence number of the last log entry received. If it is None, the transfer has
+    turned out too large, and this message asks for a full copy instead. ``read_at`` is the newest
+    sequence number that the source replica had when it read the previous page.
     """
 
     slot: SlotNumber
@@ -240,7 +263,8 @@ class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The metadata in the first page of a full copy of a slot (R11).
 
-    ``entries`` are the key log from its start, as many as fit into a message.
+    ``entries`` are the oldest entries of the slot's log of recent writes, as many as fit into a
+    message.
     """
 
     position: Position
@@ -251,10 +275,19 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """One page of a whole copy: the records after the key ``after``, as of sequence ``at`` (R11).
+    """One page of a full copy of a slot (R11).
 
-    The first page has the ``head``. If the key log did not fit into it, pages with only ``entries``
-    come before the records. Sent by the primary or candidate of ``ballot``, or to that candidate.
+    The primary of ``ballot`` sends it to a replica, or a replica sends it to the candidate of
+    ``ballot``.
+
+    Attributes:
+        head: The slot's metadata and first log entries. Only the first page has it.
+        at: The sender's last sequence number when it read this page.
+        after: The key that the page's records follow.
+        changes: The records, as (key, record) pairs.
+        more: Whether another page follows.
+        entries: Log entries that did not fit into ``head``. They are sent before the records, in
+            pages of their own.
     """
 
     slot: SlotNumber
@@ -268,9 +301,10 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Ask for the next page of a whole copy: the records after the key ``after`` (R11).
+    """Ask for the next page of a full copy of a slot: the records after the key ``after`` (R11).
 
-    With ``logged``, ask for the key log after that sequence; it comes before the records.
+    The slot's log of recent writes is copied before the records. If ``logged`` is not None, this
+    asks instead for the log entries after the sequence number ``logged``.
     """
 
     slot: SlotNumber
@@ -280,9 +314,11 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class Establish(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """Tell a replica to follow this ballot's primary, if its data is at position ``base`` (R9).
+    """A primary's announcement that it leads the slot in ``ballot``, sent to a replica (R9).
 
-    ``newest`` is the sender's last sequence.
+    ``base`` is the position of the data with which that ballot began. A replica at that position
+    can follow the primary at once. ``newest`` is the primary's last sequence number, from which the
+    replica can tell whether it needs to catch up.
     """
 
     slot: SlotNumber
@@ -292,10 +328,16 @@ class Establish(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Ask whether the receiver has promised a higher ballot in any of these slots (R6).
+    """A primary's request to a replica to confirm that the primary still leads some slots (R6).
 
-    One message serves all reads of a tick. ``slots`` has two bytes for the number of each slot, and
-    ``rounds`` four for the round of its ballot. The node of all these ballots is the sender.
+    The replica confirms a slot if it has a copy and has promised no higher ballot (election round).
+    One message serves all reads of a tick.
+
+    Attributes:
+        number: Identifies the request; the answer (`Confirmed`) repeats it.
+        slots: The slot numbers, packed as 16-bit integers.
+        rounds: The round of the sender's ballot in each slot, packed as 32-bit integers. A ballot
+            is the pair (round, node id), and the node is always the sender.
     """
 
     number: int
@@ -304,10 +346,10 @@ class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
 
 
 class Confirmed(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """The answer to a `Confirm`: the sender has promised no higher ballot, except in some slots.
+    """The answer to a `Confirm`: the sender confirms the primary's leadership, with exceptions.
 
-    ``denied`` has two bytes for each exception. In these slots the sender has promised a higher
-    ballot, or holds no state.
+    ``denied`` lists the exceptions, as slot numbers packed into 16-bit integers. In these slots the
+    sender has promised a higher ballot (election round), or has no copy.
     """
 
     number: int
@@ -315,10 +357,10 @@ class Confirmed(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
 
 
 class HandOver(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """Ask the receiver to take over the slot now (R10).
+    """The primary's request to the receiver to become the slot's primary now (R10).
 
-    The sender is the primary of this ballot. Its writes are committed, and it holds new requests
-    until the receiver leads.
+    ``ballot`` is the sender's term of leadership. All of the sender's writes are committed, and it
+    queues new requests until the receiver has taken over.
     """
 
     slot: SlotNumber
@@ -326,13 +368,19 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 
 
 class Retiring(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """The sender is about to stop and hands over its slots; it must not be given others (R10)."""
+    """A node's notice that it is shutting down, and so must not be made primary of a slot (R10).
+
+    The node hands the slots that it leads over to other nodes.
+    """
 
     node: NodeId
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Tell a node to drop its copy, because this committed config does not include it (R15)."""
+    """Tell a node to delete its copy of a slot, because it is no longer a replica (R15).
+
+    ``config`` is the slot's committed membership, which does not include that node.
+    """
 
     slot: SlotNumber
     position: Position
@@ -349,11 +397,15 @@ class Surplus(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """Ask for the digest of the records in ``[begin, end)`` at this position (R18).
+    """The primary's request for a hash of a replica's records in ``[begin, end)`` (R18).
 
-    An empty ``end`` means the end of the slot; then the digest covers config and recent key log
-    too. ``begin`` may also name a page of a long key log (`scheduling.digest`).
-    ``rows`` is the number of records that the sender has there.
+    The hashes are compared to find damaged copies. The replica must be at the same position as the
+    primary, given by ``ballot`` and ``sequence``. ``rows`` is the number of records that the
+    primary has in the range.
+
+    An empty ``end`` means the end of the slot. The hash then also covers the slot's membership and
+    its recent log entries. ``begin`` can also identify a range of older log entries instead of a
+    key (see `scheduling.digest`).
     """
 
     slot: SlotNumber
@@ -379,11 +431,14 @@ class Compared(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
 
 
 class Condemn(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """The primary tells a replica that its copy is damaged and will be replaced (R18).
+    """The primary's notice to a replica that its copy is damaged and will be replaced (R18).
 
-    ``number`` grows with each of these messages, so that a late one does not condemn the new copy.
-    With ``failed``, a record in the range was unreadable or failed its checksum, which the receiver
-    can verify; otherwise its digest differed from the other copies.
+    Attributes:
+        number: Increases with each such notice, so that the replica can ignore a delayed one that
+            concerns a copy which it has already replaced.
+        failed: True if a record in the key range ``[begin, end)`` was unreadable or failed its
+            checksum, which the replica can verify itself. False if the range's hash differed from
+            that of the other copies.
     """
 
     slot: SlotNumber
@@ -407,7 +462,8 @@ class Space(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
 class Step(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     """A transaction message (`replication.steps`), addressed to the primary of ``slot``.
 
-    A node that does not lead the slot forwards the message, unless it was forwarded before.
+    If the receiver does not lead the slot, it forwards the message. ``is_relayed`` marks a
+    forwarded message, which is not forwarded again.
     """
 
     slot: SlotNumber

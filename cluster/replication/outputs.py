@@ -36,10 +36,10 @@ Records = list[bytes | None]
 
 @dataclass(slots=True)
 class Redirect:
-    """An operation that the node has to route again, usually because it lost the slot (rule 4).
+    """An operation that this node must route again, usually because it no longer leads the slot.
 
-    ``started`` means that the operation may have received a sequence. Then the node must mark it as
-    a retry when it sends it again.
+    If ``started`` is set, the operation may already be in the slot's log. The node must then mark
+    it as a retry when it resends it (rule 4 of `protocol.md`).
     """
 
     ticket: Ticket
@@ -68,7 +68,7 @@ class WatchState(IntEnum):
 
 @dataclass(slots=True)
 class CommittedChange:
-    """A committed operation for these watchers: its version and its changes."""
+    """The version and the changes of a committed operation, to be sent to ``watchers``."""
 
     watchers: tuple[Watcher, ...]
     slot: int

@@ -32,10 +32,10 @@ def is_quorum(nodes: Container[NodeId], config: SlotConfig) -> bool:
 
 
 def committed_sequence(durable: Mapping[NodeId, int], config: SlotConfig) -> int:
-    """Return the highest sequence that a quorum has made durable (rule 3), or -1 if there is none.
+    """Return the highest sequence that a quorum has made durable, or -1 if there is none.
 
     `durable` maps a node to the last sequence that it acknowledged in the present ballot. Nodes
-    that acknowledged nothing are missing from it.
+    that acknowledged nothing are missing from it. See rule 3 of `protocol.md`.
 
     >>> from kvstore.cluster.replication.slot_config import SlotConfig
     >>> committed_sequence({1: 9, 2: 7}, SlotConfig(((1, 2, 3),)))

@@ -74,9 +74,10 @@ def is_config_committed(primary: Primary) -> bool:
 def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bool:
     """Return whether enough nodes have caught up to change the slot's config to ``step`` (R14).
 
-    The protocol requires all learners to be up to date. This function also requires a quorum of the
-    new members to be up to date and reachable. Otherwise, if a member that stays is down, the slot
-    could lose its quorum as soon as the joint config is applied.
+    This mainly concerns a joint config, which needs a quorum of both the old and the new members.
+    The protocol requires all learners (non-voting replicas) to be up to date first. This function
+    also requires a quorum of the new members to be up to date and reachable. Otherwise, if a member
+    that stays is down, the slot could lose its quorum as soon as the joint config is applied.
     """
     newcomers = set(step.everyone).difference(slot.config.everyone)
     # R20: the log must be made short first.

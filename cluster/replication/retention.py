@@ -68,7 +68,10 @@ SAMPLE_BYTES = 512
 
 
 class Segment(NamedTuple):
-    """A range of key-log entries that ends before ``end``. The sizes are summed over all copies."""
+    """A range of entries in a slot's log of recent writes; the log is trimmed in these units.
+
+    ``end`` is the sequence number after the last entry. The sizes are summed over all replicas.
+    """
 
     end: int
     ended_ms: int
@@ -78,7 +81,7 @@ class Segment(NamedTuple):
 
 
 class Segments(deque[Segment]):
-    """The segments of one log, the oldest first."""
+    """The segments (ranges of entries) of one slot's log of recent writes, the oldest first."""
 
     def __init__(self, open_at: Segment) -> None:
         super().__init__()
@@ -121,7 +124,11 @@ def _is_mostly_batches(size_bytes: int, batch_bytes: int) -> bool:
 
 
 class Retention:
-    """The retention settings for key logs, and the sizes of the long logs that this node leads."""
+    """Decides how much of each slot's key log (its log of recent writes) is kept.
+
+    It holds the limits on age and disk space. For the slots that this node leads, it also tracks
+    the sizes of the *long* logs: those that are allowed to exceed the default length.
+    """
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
@@ -257,10 +264,12 @@ class Retention:
         return len(segments)
 
     def forget(self, number: int) -> None:
-        """Stop counting the key log (log of recent writes) of slot ``number`` as used disk space.
+        """Stop tracking the size of slot ``number``'s log of recent writes.
 
-        Only logs that may exceed their fixed default length are counted, and only by the primary.
-        So call this when the log is back to that length, or when the slot's primary changes.
+        The log then no longer counts against the disk budget for logs; nothing is deleted. Call
+        this when this node starts or stops leading the slot, or when the log is cut back to its
+        default length. Only a primary tracks the size, and only for a log that is allowed to exceed
+        that length.
         """
         self.unmeasured.pop(number, None)
         self.size_bytes -= sum(segment.size_bytes for segment in self.logs.pop(number, ()))

@@ -49,7 +49,8 @@ several such pages in a row, the replicas fall behind, and gets wait for them.
 def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     """Read one page of a scan from the slot.
 
-    Before answering, the caller must have a quorum confirm that this node still leads (rule 6).
+    Before answering, the caller must have a quorum confirm that this node still leads (rule 6 of
+    `protocol.md`).
 
     Raises:
         Damage: a record on the page fails its checksum (R18).

@@ -14,7 +14,7 @@ slot has no role (rule 12). The rules are functions over a slot, one file for ea
 `scheduling.expiry`          removal of expired keys (7)
 `replication.transfer`       bringing a replica up to date (11)
 `replication.difference`     the same in several pages
-`replication.copying`        the same with a whole copy
+`replication.copying`        the same with a full copy
 `replication.retention`      the length of the key log (20)
 `replication.reconfigure`    changes of members (13 to 15)
 `replication.survivors`      going on after a lost quorum (19)
@@ -51,7 +51,10 @@ operation ids."""
 
 
 class SlotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A slot's durable state apart from records and key log. It is rewritten when it changes."""
+    """A slot's stored metadata: its durable state other than its records and its log.
+
+    It is rewritten in the store whenever it changes.
+    """
 
     format: int
     generation: int
@@ -66,7 +69,7 @@ class SlotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PendingAnswer(msgspec.Struct, eq=False, gc=False):
-    """The answer to a write that waits for a commit."""
+    """The answer to a write, held back until the sequence number ``needs`` is committed."""
 
     needs: int
     """The sequence that must be committed first (R3)."""
@@ -75,7 +78,10 @@ class PendingAnswer(msgspec.Struct, eq=False, gc=False):
 
 
 class Call(msgspec.Struct, eq=False, gc=False):
-    """A client's operation, with its slot and the fields that detect duplicates (rule 5)."""
+    """A client's operation, with its slot and the fields that detect duplicate writes.
+
+    See rule 5 of `protocol.md`.
+    """
 
     slot: int
     operation: Operation
@@ -93,7 +99,7 @@ def _without(nodes: tuple[NodeId, ...], me: NodeId) -> tuple[NodeId, ...]:
 
 
 class Candidate:
-    """The role of a node that is trying to become the slot's primary (rule 9)."""
+    """The role of a node that is trying to become the slot's primary (rule 9 of `protocol.md`)."""
 
     __slots__ = (
         "asked",
@@ -121,7 +127,10 @@ class Candidate:
 
 
 class Primary:
-    """The role of the node that leads the slot: first it establishes ``ballot``, then it serves."""
+    """The state of a node in its role as a slot's primary, for one ``ballot`` (term of leadership).
+
+    The primary serves requests only once a quorum of replicas has adopted that ballot.
+    """
 
     __slots__ = (
         "ballot",
@@ -186,10 +195,11 @@ class Primary:
 
 
 class Copy:
-    """The progress of a full copy of a slot that this replica is receiving (rule 11).
+    """The progress of a full copy of a slot that this replica is receiving.
 
-    ``content`` is a separate slot that will replace the present one. It has a prefix, a sequence
-    and a config, but no role.
+    The data is collected in ``content``, a separate `Slot` object that replaces the present data
+    once the copy is complete (rule 11 of `protocol.md`). That object has its own storage prefix,
+    sequence number and membership, but is never primary or candidate.
     """
 
     __slots__ = (
@@ -300,7 +310,11 @@ class Slot:
 
     @property
     def serving(self) -> Primary | None:
-        """The `Primary` role if this node serves the slot and is not handing it over, else None."""
+        """This node's `Primary` state for the slot if it can execute requests now, otherwise None.
+
+        It cannot while a quorum has yet to accept it as primary, or while it is handing the slot
+        over to another node.
+        """
         role = self.role
         return role if type(role) is Primary and role.serving and role.handing_to is None else None
 

@@ -33,7 +33,10 @@ class SlotConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def everyone(self) -> tuple[NodeId, ...]:
-        """Members, then learners: the nodes that receive every Accept (rule 1)."""
+        """The nodes to which the primary sends every operation: members first, then learners.
+
+        Learners are replicas without a vote. See rule 1 of `protocol.md`.
+        """
         if not self.learners:
             return self.members
         return self.members + tuple(n for n in self.learners if n not in self.members)

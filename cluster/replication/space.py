@@ -19,7 +19,7 @@ it. When that part is used up, the node ignores messages with content, as if the
 until it has room, and slots that need this member wait. Otherwise its disk would fill to the last
 byte and count as lost, and with it the copy that a quorum needs.
 
-The same limit holds on a node that is not full yet. A whole copy or a difference that would exceed
+The same limit holds on a node that is not full yet. A full copy or a difference that would exceed
 it *waits* until there is room, and `Disks.waiting` says how much it needs.
 
 Workers must write to drain a queue (`replication.queue_writes`). Where no quorum has room, these
@@ -126,11 +126,11 @@ class Disks:
             self.without_reserve.discard(node)
 
     def forget(self, node: NodeId) -> None:
-        """Forget that a peer was full. It reports again when it returns."""
+        """Forget an unreachable peer's disk state. The peer reports it again when it returns."""
         self.learn(node, Space(full=False, reserve_used=False))
 
     def refuses(self, slot: Slot, changes: list[Change]) -> bool:
-        """Return whether this follower ignores an operation because its disk is full."""
+        """Return whether a full disk forces this replica to ignore the primary's ``changes``."""
         if self._me not in self.full:
             return False
         stored = [key for key, record in changes if record is not None]

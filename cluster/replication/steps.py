@@ -28,7 +28,11 @@ _ONE_PER_KEY = msgspec.Meta(max_length=TRANSACTION_KEYS_MAX)
 
 
 class CoordinationId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The id of one two-phase commit: the home slot, its primary's ballot, and a counter."""
+    """The id of one two-phase commit.
+
+    It consists of the coordinating slot (``home``), the ballot of that slot's primary, and a
+    counter.
+    """
 
     home: _SlotNumber
     ballot: Ballot
@@ -38,8 +42,8 @@ class CoordinationId(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Lock(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The prepare request of two-phase commit: check the conditions and lock the keys (R22).
 
-    The participant stores the writes as an intent. Without ``may_wait``, it votes "busy" if a key
-    is locked already (R24).
+    The participant stores ``writes`` as pending writes (an intent). If a key is locked already, the
+    participant waits if ``may_wait`` is set, and otherwise votes "busy" (R24).
     """
 
     id: CoordinationId
@@ -85,7 +89,10 @@ class Inquire(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Delay the writes to these keys, while ``node`` runs its read with this number (R29)."""
+    """Ask a slot's primary to delay writes to ``keys`` while a transaction reads them (R29).
+
+    ``node`` is the node that runs the read, and ``number`` identifies the read on that node.
+    """
 
     node: NodeId
     number: int
@@ -93,7 +100,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Allow the writes again that a `Pause` has delayed (R29)."""
+    """Ask a slot's primary to stop delaying writes for a read that sent `Pause` (R29)."""
 
     node: NodeId
     number: int

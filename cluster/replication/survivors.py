@@ -48,9 +48,11 @@ class HeldCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Rescue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An order to force the recovery of a slot that has lost its quorum for good (rule 19).
+    """An order to force the recovery of a slot that has permanently lost its quorum.
 
-    The first of ``members`` carries it out with its ``copy``. Without a copy the slot begins empty.
+    ``members`` become the slot's replicas, and the first of them carries out the order. ``copy``
+    describes that node's copy, from which the slot is recovered. If ``copy`` is None, the slot
+    restarts empty. See rule 19 of `protocol.md`.
     """
 
     slot: Annotated[int, msgspec.Meta(ge=0, le=SLOT_COUNT_MAX)]

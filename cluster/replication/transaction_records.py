@@ -30,9 +30,9 @@ DECISIONS: Final = TRANSACTION_RECORDS + b"d"
 
 
 class Intent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The writes that a participant has promised to store if the transaction commits.
+    """A transaction's pending writes in one slot, to be applied if the transaction commits.
 
-    The version of an intent is that of its record.
+    An intent is stored as a record, and the version of that record is the intent's version.
     """
 
     id: CoordinationId

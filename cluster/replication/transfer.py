@@ -5,7 +5,7 @@ The two key logs are compared by their runs (`replication.key_log`). The source 
 newest shared entry, together with its log entries. A large one goes in pages
 (`replication.difference`). The receiver stores it in one batch of its tick, so a crash leaves the
 old or the new state, and the position tells which. If the logs share no entry, or the difference is
-too large for one batch, the source sends a whole copy (`replication.copying`).
+too large for one batch, the source sends a full copy (`replication.copying`).
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ PAGE_BYTES = 4 * 1_048_576
 
 MESSAGE_BYTES_MAX = 12 * 1_048_576
 """Maximum size of a page of a difference, which must fit into a frame. If one entry makes a page
-larger, a whole copy is sent instead."""
+larger, a full copy is sent instead."""
 
 NO_COMMON = -1
-"""In a `Tail`: the logs share no entry, so a whole copy is needed."""
+"""In a `Tail`: the logs share no entry, so a full copy is needed."""
 
 CHUNK_BYTES = 65_536
-"""Size of a page of a whole copy, which its last record may exceed. Other traffic waits a few
+"""Size of a page of a full copy, which its last record may exceed. Other traffic waits a few
 milliseconds behind it."""
 
 CHUNK_ROWS_MAX = 4_096
-"""Maximum number of records in a page of a whole copy."""
+"""Maximum number of records in a page of a full copy."""
 
 
 def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
@@ -206,7 +206,11 @@ def on_more(slot: Slot, sender: NodeId, more: More, ctx: Context) -> None:
 
 
 def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
-    """Send the next page of a whole copy."""
+    """Answer a peer that is receiving a full copy of the slot by sending it the next page.
+
+    The page has records, or log entries if ``fetch.logged`` is set. Nothing is sent if the transfer
+    is no longer valid (`_continue_transfer`).
+    """
     if not _continue_transfer(slot, sender, fetch.ballot, ctx):
         return
     entries: list[tuple[int, bytes]] = []

@@ -467,7 +467,10 @@ def acknowledge(
 def answer_when(
     slot: Slot, primary: Primary, needs: int, ticket: Ticket, result: Result, ctx: Context
 ) -> None:
-    """Answer the caller once the sequence ``needs`` is committed, which may be now (R3)."""
+    """Send ``result`` to the caller ``ticket`` once sequence number ``needs`` is committed (R3).
+
+    If it is committed already, the answer is sent at once.
+    """
     if needs <= primary.committed:
         ctx.out.answers.append((ticket, result))
         return
