@@ -92,7 +92,7 @@ RESERVATIONS: Final = HIDDEN + b"r"
 
 
 class State(IntEnum):
-    """The state of an upload."""
+    """Whether the upload of a large value is still in progress (open) or has been published."""
 
     OPEN = 0
     PUBLISHED = 1
@@ -106,7 +106,10 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The location of the appended content of a large value.
+    """Where the content that was appended to a large value is stored.
+
+    A large value is stored in numbered *parts* of a fixed size, which never change. So if appends
+    leave the last part incomplete, that part is stored as smaller numbered *pieces*.
 
     Attributes:
         from_part: The number of the first part that was written by an append.
@@ -150,7 +153,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
         It is the id of the upload that created the value, plus the current size after any append.
         It is unique, with one exception: if an operator forces a recovery that loses an append
-        (rule 19), a later append can produce the same size, and so the same id.
+        (rule 19 of `protocol.md`), a later append can produce the same size, and so the same id.
         """
         return self.upload if self.appended is None else b"%b-%x" % (self.upload, self.size)
 

@@ -43,10 +43,15 @@ _BY_IS_IN_AMOUNT = 1 << 63
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Store a value. ``ttl_ms`` is its time to live, 0 for ever, or `KEEP_TTL_MS`.
+    """Store a value under a key.
 
-    A number below `KEEP_TTL_MS` is a point in time: the value expires at the Unix time ``-ttl_ms``,
-    in milliseconds. Nodes of the first release refuse such a number.
+    ``ttl_ms`` sets when the value expires:
+
+    - A positive number is the time to live in milliseconds.
+    - 0 means never.
+    - `KEEP_TTL_MS` keeps the time to live of an existing key.
+    - A number below `KEEP_TTL_MS` means the Unix time ``-ttl_ms``, in milliseconds. Nodes of the
+      first release refuse such a number.
 
     If ``asks`` is set, the answer says whether the key existed, which costs the primary a read.
     """
@@ -73,8 +78,9 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Incr(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """Add to a 64-bit signed integer; an absent key counts as 0.
 
-    A counter that this creates gets the time to live ``ttl_ms`` (0: it does not expire). To learn
-    the number to add, read `step`: with a time to live it is in ``amount``, otherwise in ``by``.
+    If this creates the counter, its time to live is ``ttl_ms`` (0: it does not expire). Use the
+    property `step` to get the number to add. That number is stored in ``by`` if ``ttl_ms`` is 0,
+    and otherwise in ``amount`` (see `incr_with_ttl`).
     """
 
     key: bytes
@@ -100,7 +106,8 @@ def incr_with_ttl(key: bytes, by: int, ttl_ms: int) -> Incr:
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Give an existing key a new time to live (0: it no longer expires), and keep its value.
 
-    Read `lifetime_ms`, not ``ttl_ms``, which is negative if there is a condition.
+    Use the property `lifetime_ms` to get the time to live. The field ``ttl_ms`` holds it in an
+    encoded, negative form if the operation has a condition (see `touch_if`).
     """
 
     key: bytes
@@ -123,9 +130,10 @@ def touch_if(key: bytes, ttl_ms: int, expect: bytes | None) -> Touch:
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """In a batch: write nothing, but refuse the batch unless this key meets the condition.
+    """A condition in an `Atomic` batch: the batch is refused unless ``key`` matches ``expect``.
 
-    So a batch can depend on keys that it only read. Earlier releases refuse such a batch.
+    The key is not written, so a batch can depend on keys that the client has only read. Earlier
+    releases refuse a batch that contains a `Check`.
     """
 
     key: bytes
@@ -135,8 +143,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 class Atomic(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """Write several keys as one operation: all of them or none.
 
-    The keys are in one slot, unless the batch says ``across_slots`` (rule 22). Releases up to 0.5
-    ignore that field, and refuse keys of several slots.
+    The keys must be in one slot, unless ``across_slots`` is set (rule 22 of `protocol.md`).
+    Releases up to 0.5 ignore that field, and refuse keys of several slots.
     """
 
     writes: Annotated[
@@ -146,7 +154,10 @@ class Atomic(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 def transaction_bytes(writes: Iterable[Put | Delete | Check]) -> int:
-    """Return the size of a batch, as `limits.TRANSACTION_BYTES_MAX` counts it."""
+    """Return the total size in bytes of the keys, values and content types of ``writes``.
+
+    This is the size that `limits.TRANSACTION_BYTES_MAX` limits.
+    """
     size = 0
     for write in writes:
         size += len(write.key)
@@ -156,10 +167,11 @@ def transaction_bytes(writes: Iterable[Put | Delete | Check]) -> int:
 
 
 class Get(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Read one key. With ``eventual`` any replica may answer, possibly with an old value.
+    """Read one key. If ``eventual`` is set, any replica can answer, possibly with an old value.
 
-    A non-zero ``turn_ms`` announces that the caller will write the key within this time. The answer
-    then waits for the caller's turn to update the key. Nodes of earlier releases answer at once.
+    A non-zero ``turn_ms`` announces that the caller will write the key within that many
+    milliseconds. Such callers of one key take turns: each gets its answer once the previous one has
+    written the key or has run out of time. Nodes of earlier releases answer at once.
     """
 
     key: bytes
@@ -168,22 +180,31 @@ class Get(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Read a page of a slot's keys with this prefix, in order, after the key ``after`` (rule 6).
+    """Read one page of the keys in ``slot``, in key order (rule 6 of `protocol.md`).
 
-    With ``heads`` the records of the page are cut off (`records.HEAD_BYTES_MAX`): they tell the
-    type and size of a value, but not its content.
+    Nodes of earlier releases ignore the fields that they do not know, and return an ordinary page
+    of ``slot``.
 
-    With ``slots``, two bytes for each, this is a *search*: a node that leads all of them says which
-    have no key with the prefix (`Page`). It stops looking after ``limit`` slots that have one.
-
-    With ``unconfirmed`` the primary answers without asking other members, which saves a round trip.
-    The page may then be old, or show writes that never commit.
-
-    With ``start``, ``stop`` or ``reverse`` this is a *range*: only ``start <= key < stop``, where
-    an empty bound is none. With ``reverse`` the highest key comes first, and the page continues
-    below ``after``. Read `keys_max`, not ``limit``, which is negative for a range.
-
-    Nodes of earlier releases ignore the fields that they do not know, and give a page of ``slot``.
+    Attributes:
+        slot: The number of the slot to read.
+        prefix: Only keys that start with these bytes are returned.
+        after: The last key of the previous page; empty for the first page.
+        limit: The maximum number of keys. It is negated if ``start``, ``stop`` or ``reverse`` is
+            set (see `scan_within`), so use `keys_max` to get the number.
+        values: Whether to return each key's record too.
+        heads: Whether to truncate each record to `records.HEAD_BYTES_MAX` bytes. That is enough to
+            tell the type and size of its value.
+        slots: Slot numbers, packed as 16-bit integers. If given, the request is a *search*, which
+            returns no keys. Instead, a node that leads all these slots reports which of them have
+            no key with the prefix (`Page`), so that a scan can skip them. The search stops early
+            once ``limit`` slots have turned out to have such a key.
+        unconfirmed: If set, the primary answers without having other replicas confirm that it still
+            leads. This saves a round trip, but the page can be outdated, or show writes that never
+            commit.
+        start: The lowest key to return; empty for no lower bound.
+        stop: Only keys below this one are returned; empty for no upper bound.
+        reverse: Whether to return the keys in descending order. The page then continues below
+            ``after``.
     """
 
     slot: int
@@ -241,9 +262,9 @@ def first_key(op: Write | Get) -> bytes:
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A put, touch or atomic batch is committed under this version.
+    """The result of a committed put, touch or atomic batch, with the ``version`` of that write.
 
-    ``existed`` is set only if `Put.asks` was set.
+    ``existed`` says whether the key existed before. It is None unless `Put.asks` was set.
     """
 
     version: bytes
@@ -271,7 +292,10 @@ class Found(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Absent(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """The key does not exist. A node that cannot read answers `Failed` instead, never this."""
+    """The result of reading a key that does not exist.
+
+    If a node is unable to read the key, the result is always `Failed`, not `Absent`.
+    """
 
 
 _ABSENT = Absent()
@@ -283,15 +307,16 @@ def results_of(records: Iterable[bytes | None]) -> list[Result]:
 
 
 class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """One page of a scan: keys of a slot in order, with their records if requested.
+    """The result of a `Scan`: one page of a slot's keys, in order.
 
-    ``more`` is set if further keys follow.
-
-    A page may be empty and still say ``more``. Then the caller repeats the request with the same
-    ``after`` (`replication.scan`).
-
-    The answer to a search has no keys. ``of_all`` is set if none of `Scan.slots` has a key with the
-    prefix. Otherwise ``empty`` lists the slots that have no such key.
+    Attributes:
+        keys: The keys. Empty in the answer to a search (`Scan.slots`).
+        records: The record of each key, if the scan asked for values.
+        more: Whether the scan must continue. This can be set even if ``keys`` is empty. The caller
+            then repeats the request with the same ``after`` (see `replication.scan`).
+        of_all: For a search: whether no searched slot has a key with the prefix.
+        empty: For a search in which ``of_all`` is not set: the slots that were found to have no key
+            with the prefix, packed as 16-bit integers.
     """
 
     keys: list[bytes]
@@ -302,9 +327,10 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False, omit_defaults=True):
-    """The condition was not met; ``current`` is the present version, empty if the key is absent.
+    """The result of a write whose condition (``expect``) was not met.
 
-    For an `Atomic`, ``key`` is the first key whose condition failed. Nodes up to 0.5 leave it out.
+    ``current`` is the key's present version, or empty if the key is absent. For an `Atomic`,
+    ``key`` is the first key whose condition failed. Releases up to 0.5 leave ``key`` out.
     """
 
     current: bytes
@@ -338,11 +364,12 @@ class Code(IntEnum):
 
 
 class Failed(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The operation was not carried out. With every code but UNKNOWN nothing was written.
+    """The result of a failed operation. Nothing was written, unless ``code`` is `Code.UNKNOWN`.
 
-    ``detail`` is for people. ``reason`` is for programs: a stable word that tells failures with the
-    same code apart, as `kvstore.AuthError.reason` does. It is text, so that a new word breaks no
-    older reader. Releases before 0.6 ignore it, and drop it when they forward a result.
+    ``detail`` is a message for people. ``reason`` is a stable identifier by which programs can tell
+    failures with the same code apart, like `kvstore.AuthError.reason`. It is a string, so that new
+    reasons do not break older readers. Releases before 0.6 ignore ``reason``, and drop it when they
+    forward a result.
     """
 
     code: Code
@@ -369,21 +396,23 @@ NO_MEMBER = Failed(
 
 
 def forbidden(detail: str) -> Failed:
-    """Return the failure for a caller who is known, but lacks the right for an operation.
+    """Build the `Failed` result for an authenticated caller who lacks permission for an operation.
 
-    Gateways before release 0.6 recognize a forbidden read by the words "may not" in ``detail``.
+    ``detail`` is the error message. Gateways before release 0.6 recognize a forbidden read by the
+    words "may not" in that message.
     """
     return Failed(Code.FORBIDDEN, detail, reason="forbidden")
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The write was not executed, because the key log cannot rule out that it is a duplicate.
+    """The result of a write that was not executed, because it cannot be checked for duplication.
 
-    The write's ``seen``, the slot position that the client last saw, is too old. Only a first
-    attempt gets this result (rule 5).
+    A write carries ``seen``, the position in the slot's log that the client last saw. The primary
+    searches its log from there for an earlier attempt. This result means that ``seen`` is too old
+    for that search. Only a first attempt gets it (rule 5 of `protocol.md`).
 
-    If the caller has sent nothing else under this id, it starts again with a new id and with
-    ``position`` as ``seen``.
+    If the client has sent nothing else under this operation id, it sends the write again with a new
+    id, and with ``position`` as ``seen``.
     """
 
     position: bytes

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Chance(Protocol):
-    """A seeded generator (`random.Random`)."""
+    """A source of random numbers: the part of `random.Random` that is used here."""
 
     def randrange(self, stop: int, /) -> int:
         """Return a number from 0 to below ``stop``."""

@@ -80,12 +80,12 @@ class Relay(msgspec.Struct, frozen=True, gc=False):
 
 
 class Swim:
-    """The failure detector of one node.
+    """One node's failure detector, which probes other members by the SWIM gossip protocol.
 
     Args:
         me: The id of this node.
         settings: See `SwimSettings`.
-        rng: Chooses the order of probes and the helpers.
+        rng: Chooses the order of probes, and the members that are asked to probe indirectly.
         now_ms: Monotonic time.
     """
 

@@ -23,8 +23,8 @@ BEGIN_S = 2.0
 class Share(msgspec.Struct, frozen=True):
     """The effect of a topology change on one node: slots held, led, received and sent.
 
-    ``sends`` counts the copies that it sends as the primary of a slot, ``changes`` the slots that
-    it leads and that get other members.
+    ``sends`` is the number of slot copies that the node sends as primary. ``changes`` is the number
+    of slots that the node leads and whose members change.
     """
 
     node: NodeId
@@ -38,7 +38,7 @@ class Share(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The data that a topology change moves.
+    """A summary of how much data must move between nodes because of a topology change.
 
     ``slots`` counts the slots whose owners change, and ``copies`` the copies sent to new owners.
     """

@@ -38,12 +38,12 @@ ANSWER_TIMEOUT_MS = 1_000
 
 
 class CatchingUp:
-    """Brings returning peers up to date, a limited number of slots at a time.
+    """Brings reconnected peers up to date, a limited number of slots at a time.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
         ctx: The node's context.
-        handovers: Hands back the slots in which a peer is up to date.
+        handovers: Used to return a slot's leadership to a peer that has caught up in that slot.
     """
 
     def __init__(self, slots: Sequence[Slot | None], ctx: Context, handovers: Handovers) -> None:

@@ -48,14 +48,18 @@ _DIGEST_BYTES = 16
 
 
 class RangeDigest(NamedTuple):
-    """The digest of a range at one replica, or a description of the damage."""
+    """One replica's hash of a key range, or a description of the damage that it found there."""
 
     digest: bytes
     damage: str
 
 
 class Verdict(NamedTuple):
-    """Which replicas are right, which are damaged, and which differ without a majority."""
+    """The result of comparing the replicas' hashes of a key range.
+
+    It says which replicas are correct (``right``), which are ``damaged``, and which are ``unclear``
+    because their hashes differ and no hash has a majority.
+    """
 
     right: frozenset[NodeId]
     damaged: frozenset[NodeId]
@@ -95,7 +99,11 @@ def log_range(slot: Slot, above: int) -> bytes:
 def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int]:
     """Find the range of the key log (the slot's recent operations) that replicas compare next.
 
-    Return its entry count, its end bound and its size in bytes.
+    ``begin`` identifies the start of the range, in the form that `log_range` returns.
+
+    Returns:
+        The number of entries in the range, the ``begin`` of the next range (empty if there is
+        none), and the size of the entries in bytes.
     """
     entries = _log_entries_of_range(slot, begin, store)
     end = log_range(slot, entries[-1][0]) if entries else b""

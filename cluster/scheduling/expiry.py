@@ -46,7 +46,7 @@ LOCKED_RETRY_MS = 100
 
 
 class _Due(NamedTuple):
-    """The keys that an expiry step has found due in one slot."""
+    """The keys of one slot that the expiry index lists as due for deletion."""
 
     slot: Slot
     primary: Primary
@@ -60,7 +60,7 @@ class Expiry:
     """Deletes the expired keys in the slots that one node leads.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
     """
 
     def __init__(self, slots: Sequence[Slot | None]) -> None:

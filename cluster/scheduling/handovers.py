@@ -39,7 +39,7 @@ class Handovers:
     """Transfers the leadership of this node's slots to the members that should lead them.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
         ctx: The node's context.
         replay: Carries out the requests that waited for a handover that was cancelled.
     """

@@ -1,4 +1,4 @@
-"""Bound how many whole copies a new member receives at once (rule 13).
+"""Bound how many full copies a new member receives at once (rule 13).
 
 Many primaries may move slots to the same node at the same time. The node reserves a place for each
 copy that it agrees to receive. Primaries that find no place try again later.
@@ -28,9 +28,10 @@ class IncomingCopies:
     """Limits the number of slots that this node receives at once as a new member.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
         ctx: The node's context.
-        moves_max: Returns how many slots this node would move at once as their primary.
+        moves_max: Returns this node's limit on concurrent outgoing slot moves. The limit on
+            incoming copies is derived from it.
     """
 
     def __init__(

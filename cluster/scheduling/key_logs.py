@@ -48,12 +48,15 @@ INDEX_UNUSED_MS = 600_000
 
 
 class KeyLogs:
-    """Measures, trims and indexes the long key logs of the slots that this node leads.
+    """Maintains the key logs (logs of recent writes) of the slots that this node leads.
+
+    It measures, trims and indexes the logs that are allowed to exceed the default length.
 
     Args:
-        slots: By number, including the topology's slot; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy. Includes the
+            extra slot that stores the topology.
         ctx: The node's context.
-        replay: Resubmits the writes that have waited for an index.
+        replay: Resubmits the writes that have waited for a log's index of operation ids.
     """
 
     def __init__(
@@ -76,7 +79,10 @@ class KeyLogs:
         self.retention.has_earlier = has_earlier
 
     def on_lead_changed(self, slot: Slot) -> None:
-        """Note that this node has begun or ceased to serve a slot."""
+        """Discard the measured size of a slot's log when this node gains or loses leadership.
+
+        If this node is now the primary and the log keeps extra history, the log is measured again.
+        """
         self.retention.forget(slot.number)
         if slot.long_begin and isinstance(slot.role, Primary):
             self.retention.unmeasured[slot.number] = None

@@ -4,7 +4,7 @@
 
     primary: digest of a range at (b, s) ── Compare(b, s) ──> members: digest at (b, s), or nothing
              judge <── Compared ──────────────────────────┘
-      a member is damaged: Condemn ──> it receives a whole copy (rule 11)
+      a member is damaged: Condemn ──> it receives a full copy (rule 11)
       this node is damaged: it hands over to an undamaged member, then the same
 
 *Comparing without stopping writes.* A range is small enough to be read in one go. The primary reads
@@ -15,7 +15,7 @@ answer does not count. So busy slots are compared as fast as idle ones, and an o
 never taken for damage.
 
 *A damaged replica* (`Slot.damaged`, durable) applies and acknowledges nothing, does not become
-primary, and is not used as the source of a copy. It keeps its content until the whole copy has
+primary, and is not used as the source of a copy. It keeps its content until the full copy has
 replaced it. It still promises ballots, with the position where it stopped
 (`docs/operate/storage.md`).
 
@@ -95,7 +95,7 @@ ROWS_ASKED = 256
 """Number of rows that the members are asked to compare when this node cannot read its own."""
 
 REQUESTS_MAX = 64
-"""Maximum number of whole copies that a restarted node requests per `RECHECK_MS`."""
+"""Maximum number of full copies that a restarted node requests per `RECHECK_MS`."""
 
 NOBODY: NodeId = 0
 """The `Finding.node` used when replicas differ and nobody can tell which is right."""
@@ -329,10 +329,10 @@ class Scrub:
         return self._ctx.repaired_total
 
     def receive(self, slot: Slot, sender: NodeId, message: Compare | Compared | Condemn) -> None:
-        """Handle a message of the scrub, which compares replicas to find corrupt data (rule 18).
+        """Handle a message of the scrub, which compares replicas to find corrupt data.
 
         `Compare` asks for the digest of a key range, and `Compared` is the reply. `Condemn` tells a
-        replica that its copy is damaged.
+        replica that its copy is damaged. See rule 18 of `protocol.md`.
         """
         match message:
             case Compare():
@@ -385,7 +385,7 @@ class Scrub:
             self._conclude(check)
 
     def _on_condemn(self, slot: Slot, sender: NodeId, message: Condemn) -> None:
-        """Mark this copy as damaged at the primary's request, and ask for a whole copy."""
+        """Mark this node's copy as damaged at the primary's request, and ask for a full copy."""
         ballot = message.ballot
         in_ballot = slot.holds_state and slot.established == ballot == slot.promised
         newest = (ballot, message.number)

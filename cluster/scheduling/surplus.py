@@ -22,9 +22,9 @@ many takes 20 ms."""
 
 
 class _Budget:
-    """Limits how many slots are queried in each pass over all slots.
+    """Limits how many `Surplus` queries this node sends in each pass over all slots.
 
-    Each pass resumes where the previous one reached the limit.
+    If a pass reaches the limit, the next pass resumes after the last slot that was queried.
     """
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class _Budget:
 
 
 class Surpluses:
-    """Asks the leaders whether this node may drop the slots that it no longer owns."""
+    """Asks leaders whether this node can delete its copies of slots now assigned to other nodes."""
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
@@ -55,7 +55,7 @@ class Surpluses:
         """Whether this walk has found any surplus slot."""
 
     def begin_walk(self) -> None:
-        """Reset the limits on queries to leaders, at the start of a pass over all slots."""
+        """Start a new pass over all slots: reset the limits on the queries of `ask_leader`."""
         self._excluded.begin()
         self._others.begin()
         self.found_any = False

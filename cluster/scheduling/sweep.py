@@ -54,11 +54,11 @@ class Sweep:
     """Periodically checks all slots for missing leaders, stalled handovers and lagging peers.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
         ctx: The node's context.
-        takeovers: Take over the slots that the sweep finds without a leader.
-        handovers: Hand over the slots that another node should lead.
-        catching_up: Peers that are being brought up to date.
+        takeovers: Used to start elections for the slots that have no leader.
+        handovers: Used to transfer the slots that another node should lead.
+        catching_up: Tracks the peers that are already being brought up to date.
     """
 
     def __init__(

@@ -65,9 +65,9 @@ class Takeovers:
     """Decides when this node tries to become primary of slots that have no leader.
 
     Args:
-        slots: By number; None where this node holds nothing.
+        slots: This node's slots, indexed by slot number; None where it has no copy.
         ctx: The node's context.
-        rng: For jitter.
+        rng: Adds random jitter to delays.
         catching_up: Peers that are being brought up to date.
     """
 

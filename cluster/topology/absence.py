@@ -75,7 +75,10 @@ class Absences:
         self._since_ms: dict[NodeId, int] = {}
 
     def look(self, topology: Topology, dead: Collection[NodeId], now_ms: int) -> Node | None:
-        """Return the node that has been dead longest, if it is time to reassign its slots.
+        """Track how long members have been dead; return one whose slots are due for reassignment.
+
+        If several nodes are due, return the one that has been dead longest. If none is, return
+        None.
 
         Args:
             topology: The newest topology that this node knows.
