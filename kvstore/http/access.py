@@ -63,10 +63,11 @@ def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Ac
 
 
 def watchable_prefix(prefix: bytes) -> bytes:
-    """Narrow a prefix to the keys that the caller may read, which must form a single prefix.
+    """Return the prefix to watch: `prefix`, narrowed to the keys that the HTTP caller may read.
 
     Raises:
-        ProblemError: 403, the caller may read none of these keys, or several separate prefixes.
+        ProblemError: status 403, if the caller may read no key under `prefix`. Also raised if the
+            readable keys lie under several separate prefixes, because a watch has only one.
     """
     caller = CALLER.get()
     readable = visible(caller, prefix)
@@ -85,10 +86,13 @@ def is_still_admitted(node: Node) -> bool:
 def check_site(
     request: web.BaseRequest, origins: Collection[str], members: Iterable[Member]
 ) -> None:
-    """Refuse a cross-site request. Only browsers' requests need this.
+    """Refuse a request that a browser sends for a page of another site.
+
+    Pages from `origins` are allowed. The host names of `members`, the cluster's nodes, count as
+    this server's own names. Clients that are not browsers are not affected.
 
     Raises:
-        ProblemError: 403.
+        ProblemError: status 403, if the request is refused.
     """
     names = (member.http_address.rpartition(":")[0] for member in members)
     if why := cross_site.refusal(request.method, request.headers, origins, names):

@@ -76,7 +76,11 @@ async def live(call: Call) -> Answer:
 
 
 async def ready(call: Call) -> Answer:
-    """Answer 200 if the node knows the primary of each slot that has a quorum, else 503."""
+    """Answer the readiness probe: 200 if this node can serve requests, and otherwise 503.
+
+    To be ready, the node must be a member of the cluster, and know the primaries of its slots.
+    Slots that have lost their quorum are ignored.
+    """
     reason = call.context.node.board.not_ready_reason()
     if reason:
         raise ProblemError("not-ready", reason)

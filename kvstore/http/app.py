@@ -112,9 +112,10 @@ class App:
     `server.start_http` starts the listener that passes the requests to this application.
 
     Args:
-        host: The node, or `Startup` until `hand_over` is called.
+        host: The node that serves the requests. While the node is still starting, pass its
+            `Startup` object, and later pass the node to `hand_over`.
         metrics: Counts requests and refusals.
-        settings: The limits of the port.
+        settings: The timeouts and size limits of the HTTP server.
     """
 
     def __init__(self, host: Node | Startup, metrics: Metrics, settings: HttpSettings) -> None:
@@ -200,7 +201,10 @@ class App:
         return error.response()
 
     def count(self, operation: str, outcome: str, begun: float, count: int = 1) -> None:
-        """Record outcome and latency of requests; `begun` is a `time.perf_counter` value."""
+        """Record the outcome and latency of `count` requests in the metrics.
+
+        `begun` is the time at which the requests began, from `time.perf_counter`.
+        """
         tally = self.metrics.http.tally(ENTRY_POINT, operation)
         tally.add(outcome, time.perf_counter() - begun, count)
 

@@ -99,7 +99,11 @@ ROUTES: Final = (Route("POST", "/v1/batch", "batch", batch, ("timeout",)),)
 
 
 def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], budget: int) -> bytes:
-    """Encode the results of a batch, with values up to a total of `budget` bytes."""
+    """Encode the results of a batch request as a response body in the format `form`.
+
+    `budget` limits the total bytes of the values that were read. Values beyond that limit are
+    replaced by a "too large" error.
+    """
     results = []
     for op, outcome in zip(ops, outcomes, strict=True):
         if isinstance(outcome, Found):
@@ -111,9 +115,9 @@ def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], bu
 def _check_id(id_: OwnId | None, ops: list[Operation]) -> None:
     """Refuse a batch of several writes whose `Idempotency-Key` is the id of a single write.
 
-    After a write with an unknown outcome, a client may retry it by sending its operation id in this
-    header. The id protects only that one write from being applied twice, not the other writes of a
-    batch (R5).
+    After a write with an unknown outcome, a client can retry the write by sending its operation id
+    in this header. The id protects only that one write from being applied twice, not the other
+    writes of a batch (rule 5 of `protocol.md`).
     """
     writes = sum(not isinstance(op, Get) for op in ops)
     if id_ is not None and id_.settles and writes > 1:
@@ -168,11 +172,12 @@ def _failed_condition(result: Conflict, keys: Container[bytes]) -> ProblemError:
 
 
 def _parse(form: str, body: bytes) -> tuple[list[Operation], bool]:
-    """Return the operations of a batch, and whether it is atomic.
+    """Parse the body of a batch request; return its operations, and whether the batch is atomic.
 
     Raises:
-        BadRequest: the body is not JSON or MessagePack.
-        ProblemError: it is not a batch; the message names the wrong operation.
+        BadRequest: the body cannot be decoded in the format `form` (JSON or MessagePack).
+        ProblemError: the decoded body is not a valid batch. If an operation is invalid, the message
+            says which one.
     """
     document = load(form, body)
     atomic = False

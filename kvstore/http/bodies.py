@@ -38,7 +38,7 @@ def refuse_if_overloaded(call: Call) -> None:
     Two kinds of requests skip this check, though the node may still refuse them later:
 
     - A retry of a write whose outcome is unknown. A refusal would tell the client that nothing was
-      written, but the earlier attempt may have succeeded (R5).
+      written, but the earlier attempt may have succeeded (rule 5 of `protocol.md`).
     - A request with a short body. Such a body has usually arrived already. If it is still on its
       way, refusing the request would close the connection, and a new connection costs more than
       reading the body.

@@ -144,11 +144,15 @@ class _ForCaller:
 
     @property
     def watching(self) -> Watching:
-        """The watches that are registered on the node."""
+        """The object that manages all watches on this node."""
         return self._node.watching
 
     def routes(self, id: int, source: int, since: int) -> Routes:  # noqa: A002
-        """Return the node's routing table, or its changes after version `since`."""
+        """Return the node's routing table, or only the changes to the table that a client has.
+
+        `id` is the id of the request. `source` and `since` are the id and the version of the
+        client's table.
+        """
         return self._node.routes(id, source, since)
 
     def submit(self, request: Request) -> Coroutine[None, None, Response]:
@@ -156,12 +160,18 @@ class _ForCaller:
         return self._node.submit(request, CALLER.get())
 
     def read_paused(self, question: PausedRead) -> Coroutine[None, None, Response]:
-        """Read a snapshot of keys while their writers are paused, with the caller's permissions."""
+        """Read several keys as one consistent snapshot, with the HTTP caller's permissions.
+
+        Writes to these keys are paused during the read.
+        """
         return self._node.read_paused(question, CALLER.get())
 
 
 class _NodeTransport:
-    """Transport that sends requests to the local node, and watches to each slot's primary."""
+    """The transport through which the HTTP server's internal client reaches the cluster.
+
+    Requests go to the node in this process. Watches connect directly to each slot's primary.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -47,12 +47,12 @@ _RANGE: Final = re.compile(r"(\d*)-(\d*)", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class EntityTags:
-    """A parsed `If-Match` or `If-None-Match`.
+    """The ETags listed in an `If-Match` or `If-None-Match` request header.
 
     Attributes:
-        anything: The header was ``*``.
-        tags: The texts of the strong tags, without quotes.
-        weak: The texts of the weak tags.
+        anything: Whether the header was ``*``, which matches any ETag.
+        tags: The strong ETags, without quotes.
+        weak: The weak ETags, which the header marks with ``W/``.
     """
 
     anything: bool

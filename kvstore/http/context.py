@@ -86,7 +86,7 @@ class AppContext:
 
 
 class Call(msgspec.Struct, frozen=True):
-    """A request that passed the checks of its route."""
+    """A validated HTTP request, with its parsed key and query, as passed to a route's handler."""
 
     request: web.BaseRequest
     context: AppContext
@@ -134,16 +134,16 @@ class Call(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A method of a resource: its handler, and what it supports.
+    """One endpoint of the HTTP API: its method, its path, its handler and what it accepts.
 
     Attributes:
-        method: The HTTP method; GET also stands for HEAD.
-        path: The exact path. For the resources of a key, the part that follows the key ("",
-            "/incr", ...).
+        method: The HTTP method. A GET route also answers HEAD.
+        path: The exact URL path. For routes under ``/v1/kv/{key}``, only the part after the key,
+            such as "" or "/incr".
         operation: A stable name, for the metrics label and the OpenAPI ``operationId``.
-        handle: The handler.
-        parameters: The query parameters that it supports.
-        conditions: The condition headers that it supports.
+        handle: The function that answers the request.
+        parameters: The names of the supported query parameters.
+        conditions: The supported conditional headers, such as `If-Match`.
         needs: The credentials required if the cluster has authentication: any token, an
             administrator's token, or nothing.
     """

@@ -55,7 +55,7 @@ def _pages() -> dict[str, bytes]:
 
 
 async def page(call: Call) -> Answer:
-    """Answer with the front page, or with a file of the dashboard."""
+    """Serve the HTTP port's front page (``/``), or one of the dashboard's static files."""
     return page_for(call.request, call.context.settings)
 
 

@@ -53,7 +53,8 @@ def structured_type(header: str) -> str | None:
     Returns None for any other type or an empty header: such a body is stored as plain bytes.
 
     Raises:
-        ProblemError: it is not a content type, too long, or JSON in another encoding than UTF-8.
+        ProblemError: the header is malformed or too long, or it declares JSON in an encoding other
+            than UTF-8.
     """
     if not header:
         return None
@@ -108,10 +109,11 @@ def dump(form: str, value: Any) -> bytes:
 
 
 def stored_form(header: str, body: bytes) -> Form:
-    """Convert the content type and body of a PUT to the value to store.
+    """Convert the `Content-Type` header and the body of a PUT to the value to store.
 
     Raises:
-        ProblemError: the type or the value is wrong, or the value too large.
+        ProblemError: the header is invalid, the body is not valid for its content type, or the
+            value is too large.
     """
     form = structured_type(header)
     try:
@@ -125,12 +127,13 @@ def stored_form(header: str, body: bytes) -> Form:
 
 
 def negotiate(headers: MultiMapping[str]) -> str:
-    """Choose `JSON` or `MSGPACK` by `Accept`; JSON if both have the same weight.
+    """Choose the response format, `JSON` or `MSGPACK`, from the request's `Accept` header.
 
-    Several `Accept` lines are one list (RFC 9110, 5.3).
+    JSON is chosen if the client prefers both equally. Several `Accept` headers are read as one list
+    (RFC 9110, 5.3).
 
     Raises:
-        ProblemError: 406, neither is accepted.
+        ProblemError: status 406, if the client accepts neither format.
     """
     accept = ",".join(headers.getall("Accept", ()))
     if accept in ("", "*/*", JSON):
@@ -148,7 +151,11 @@ _FORMS: Final[dict[str, tuple[str, ...]]] = {JSON: (JSON,), MSGPACK: _MSGPACK_NA
 
 
 def _quality(accept: str, names: tuple[str, ...]) -> float:
-    """Return the weight of a media type. The most specific range decides (RFC 9110, 12.5.1)."""
+    """Return the preference (``q`` value) that an `Accept` header gives to a media type.
+
+    `names` has the names of that one media type. If several entries of the header match, the most
+    specific one decides (RFC 9110, 12.5.1). The result is 0 if no entry matches.
+    """
     best = (0, 0.0)  # specificity and weight
     for part in accept.split(","):
         name, *parameters = (piece.strip().lower() for piece in part.split(";"))

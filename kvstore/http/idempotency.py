@@ -28,12 +28,14 @@ _KEY_TEXT: Final = re.compile(r"[\x21-\x7e]+")
 
 
 def operation_id_of(key: str, content: bytes) -> OwnId:
-    """Return the operation id for an `Idempotency-Key`.
+    """Derive a write's operation id, by which retries are detected, from its `Idempotency-Key`.
+
+    If the header is itself an operation id, from an "outcome unknown" response, that id is used.
 
     Args:
-        key: The header.
-        content: The request's method, key and value. The same header with other content is another
-            operation.
+        key: The value of the `Idempotency-Key` header.
+        content: The request's method, store key and value. It is hashed together with the header,
+            so a different request with the same header gets a different id.
 
     Raises:
         ProblemError: the header is empty, too long or not printable ASCII.

@@ -152,7 +152,11 @@ async def get(call: Call) -> Answer | web.StreamResponse:
 
 
 def _headers(record: Record, form: str | None, primary: dict[str, str]) -> dict[str, str]:
-    """Return the headers that describe a value; ``form`` is None for a raw value."""
+    """Return the response headers for a stored value: its ETag, content type and expiry time.
+
+    `form` is the response format (JSON or MessagePack), or None for plain bytes. `primary` has the
+    header that names the key's primary node, which is included too.
+    """
     headers = dict(_VALUE_HEADERS)
     if form is not None:
         headers["Vary"] = "Accept"
@@ -210,10 +214,13 @@ async def put(call: Call) -> Answer:
 
 
 def _conditions_of_put(call: Call) -> tuple[EntityTags | None, bool]:
-    """Return `If-Match`, and whether the key must not exist.
+    """Return a PUT's parsed `If-Match` header (or None), and whether the key must not exist yet.
+
+    The key must not exist if the request has ``If-None-Match: *``.
 
     Raises:
-        ProblemError: the request has a condition that PUT does not support, or `Content-Range`.
+        ProblemError: the request has an unsupported combination of conditional headers, or it has a
+            `Content-Range` header.
     """
     request_headers = call.request.headers
     match = _tags(call, "If-Match") if "If-Match" in request_headers else None
@@ -252,7 +259,10 @@ async def _put_large(
     *,
     if_absent: bool,
 ) -> Answer:
-    """Store a large value from a streamed body. The arguments are those of `receive`."""
+    """Store the streamed body of a PUT as a large value, and return the HTTP response.
+
+    `match` is the `If-Match` header. See `large_values.receive` for the other arguments.
+    """
     if "Idempotency-Key" in call.request.headers:
         raise ProblemError(
             "bad-header",
@@ -334,10 +344,10 @@ ROUTES: Final = (
 
 
 def open_record(record: bytes, record_format: int = RECORD_FORMAT) -> Record:
-    """Decode a record.
+    """Decode the stored bytes of a key into a `Record`: the value with its version and metadata.
 
     Raises:
-        ProblemError: 500, the record is damaged.
+        ProblemError: status 500, if the bytes are damaged.
     """
     try:
         return decode_record(record, record_format)
@@ -399,8 +409,9 @@ async def _write_matching(
 ) -> Outcome:
     """Execute a write on condition that the key's version matches the `If-Match` header.
 
-    A write can expect only one version. If the header lists several, the last is tried first. If
-    the conflict shows that the key has another listed version, a new write is sent for that one.
+    `write` builds the operation for one expected version, but the header can list several versions.
+    The highest one is tried first. If that write fails because the key has another of the listed
+    versions, the write is repeated with that version.
     """
     client = call.context.client
     if match.anything:

@@ -106,10 +106,10 @@ async def receive(
         call: The request.
         begin: The start of the body, which has been read already.
         pieces: The rest of the body.
-        condition: `If-Match`.
+        condition: The request's `If-Match` header; None if it has none.
         content_type: Stored with the value.
-        ttl_ms: The time to live, as in `cluster.operations`; 0 for ever.
-        if_absent: ``If-None-Match: *``.
+        ttl_ms: The time to live, as in `cluster.operations`; 0 if the value never expires.
+        if_absent: Whether the key must not exist yet (``If-None-Match: *``).
 
     Returns:
         The new version, and whether the key existed.
@@ -173,13 +173,13 @@ async def _windows(begin: bytes, pieces: AsyncIterator[bytes]) -> AsyncIterator[
 async def _expected(
     call: Call, condition: EntityTags | None, *, if_absent: bool
 ) -> tuple[bytes | None, bool]:
-    """Return the expected version for a conditional write, and whether the key exists now.
+    """Return the version that a conditional write must expect, and whether its key exists now.
 
-    The expected version may also be `ABSENT`, `PRESENT`, or None for an unconditional write.
-    If `If-Match` has several tags, the write uses the one that is the present version.
+    The expected version is `ABSENT` if `if_absent` is true, and None if there is no `condition`. It
+    is `PRESENT` for ``If-Match: *``. For any other `If-Match`, it is the key's current version.
 
     Raises:
-        ProblemError: no tag is the present version.
+        ProblemError: `If-Match` does not list the key's current version, or the read has failed.
     """
     found = await call.context.client.call_one(Get(call.key), call.timeout_s)
     if not isinstance(found, Found | Absent):

@@ -201,7 +201,16 @@ def _encode_page(
     describe: Callable[[bytes], dict[str, Any]],
     skipped: int,
 ) -> bytes:
-    """Encode a page of a listing: entries, or only keys if `records` is None."""
+    """Encode one page of a key listing as a response body.
+
+    Args:
+        form: The response format, JSON or MessagePack.
+        keys: The keys on this page.
+        records: The stored record of each key; None to list only the keys.
+        cursor: The cursor with which the client requests the next page; None on the last page.
+        describe: Converts a record to the fields of its entry in the listing.
+        skipped: The number of slots that were left out because they did not answer.
+    """
     skipped_member = {"slots_skipped": skipped} if skipped else {}
     if records is None:
         return dump(form, {"keys": text_keys(keys), "next": cursor, **skipped_member})
@@ -212,7 +221,10 @@ def _encode_page(
 def _entry(
     key: bytes, record: bytes, describe: Callable[[bytes], dict[str, Any]]
 ) -> dict[str, Any]:
-    """Return a key's listing entry. A value that cannot be decoded is replaced by an error."""
+    """Build the entry for one key in a key listing: the key, plus ``describe(record)``.
+
+    If the value cannot be decoded, the entry has an error in its ``problem`` field instead.
+    """
     entry: dict[str, Any] = {"key": text_key(key)}
     try:
         return entry | describe(record)

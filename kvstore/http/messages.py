@@ -25,7 +25,8 @@ _PHRASES: Final = {status.value: f"{status.value} {status.phrase}" for status in
 class Request(web.BaseRequest):
     """An aiohttp request that also exposes the parsed request line and headers as `head`.
 
-    Each field of the head can be read without a call, unlike the properties of the base class.
+    Reading a field of `head` is a plain attribute access, which is faster than the properties of
+    the base class.
     """
 
     ATTRS = web.BaseRequest.ATTRS | {"head"}
@@ -40,11 +41,11 @@ class Answer(msgspec.Struct):
 
     Attributes:
         status: The status code.
-        headers: Header fields, without those that follow from the rest: length, date, connection.
-        body: The content; for HEAD only its length is sent.
-        is_stream: True for the response to HEAD of a stream, whose length is not known.
+        headers: The headers, except `Content-Length`, `Date` and `Connection`, which `encode` adds.
+        body: The content. In response to a HEAD request, only its length is sent.
+        is_stream: True if this answers a HEAD request for a stream, whose length is unknown.
         keep_alive: False closes the connection after this answer.
-        request_id: Names the request in logs, here and at the client.
+        request_id: The id that identifies the request in the server's and the client's logs.
     """
 
     status: int = 200

@@ -35,10 +35,10 @@ _decode_report: Final = msgspec.json.Decoder(NodeReport).decode
 
 
 class Overview:
-    """Builds and caches the cluster report from the reports of all nodes.
+    """Collects the status reports of all nodes into one cluster report, and caches that.
 
     Args:
-        node: The node that is asked.
+        node: The local node, which queries the other nodes.
     """
 
     def __init__(self, node: Node) -> None:
@@ -156,7 +156,11 @@ class Overview:
 
 
 def _merged(known: NodeReport | None, report: NodeReport) -> NodeReport:
-    """Return `report` with the samples and events of the node's earlier report prepended."""
+    """Return a node's new `report`, extended with the history from its previous report, `known`.
+
+    The history consists of metric samples and events. Only the newest `SAMPLES_MAX` samples and
+    `EVENTS_MAX` events are kept.
+    """
     if known is None:
         return report
     samples = {sample.at_s: sample for sample in (*known.history, *report.history)}

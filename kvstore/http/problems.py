@@ -34,7 +34,10 @@ PROBLEM_TYPE: Final = "application/problem+json"
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A type of HTTP error. If ``refusal`` is set, the metrics count it as a refused input."""
+    """A type of HTTP error, with its short name (``slug``), status code and title.
+
+    If ``refusal`` is true, errors of this type are counted in the metric of refused requests.
+    """
 
     slug: str
     status: int
@@ -118,14 +121,14 @@ RETRY_S_DEFAULT: Final = 1
 
 
 class ProblemError(Exception):
-    """An HTTP error that a handler raises, sent to the client as a problem document.
+    """An HTTP error that a handler raises; sent as a JSON problem document (RFC 9457).
 
     Args:
         slug: The name of the error type, a key of `PROBLEMS`.
         detail: A human-readable message: what happened, and what to do.
-        headers: Added to the answer.
-        members: Added to the document (``current``, ``operation_id``).
-        retry_s: For `Retry-After`, which 429 and 503 always have.
+        headers: Extra headers for the response.
+        members: Extra fields for the JSON document, such as ``current`` or ``operation_id``.
+        retry_s: The seconds for the `Retry-After` header, which is sent with status 429 and 503.
     """
 
     def __init__(

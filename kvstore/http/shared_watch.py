@@ -60,11 +60,13 @@ class Message(NamedTuple):
 
 
 class SharedWatch:
-    """A watch shared by several streams, with a buffer of recent messages numbered from 0.
+    """One watch on a key prefix that is shared by several HTTP event streams (its readers).
+
+    It keeps recent messages in a buffer. The messages are numbered from 0.
 
     Args:
-        context: Has the client, and the shared watches of this node.
-        prefix: The key prefix to watch. All readers may read all of these keys.
+        context: Provides the cluster client, and the registry of this node's shared watches.
+        prefix: The key prefix to watch. Every reader must have permission to read all its keys.
         resume: The resume token to continue from; None to watch only new changes.
     """
 
@@ -109,10 +111,13 @@ class SharedWatch:
         return position if position is not None and position <= self._first_reset else None
 
     def _position_of(self, token: str | None) -> int | None:
-        """Return the number of the first message after a resume token; None if it is not buffered.
+        """Return the number of the first message after the resume token `token`.
 
-        A ``token`` of None asks for new changes only, and maps to the next message to be published.
-        A watch that was itself started from a resume token cannot offer that, and returns None.
+        Returns None if the token's position is not in the buffer of recent messages.
+
+        A `token` of None asks for new changes only, so the result is the number of the next
+        message. But if this watch was itself started from a resume token, it may still be replaying
+        old changes, and the result is None.
         """
         if token is None:
             is_caught_up = self._resume is None  # a resumed watch may still be catching up
@@ -129,9 +134,10 @@ class SharedWatch:
         return self._token if number == self.first else self._buffer[number - self.first - 1].token
 
     async def message(self, number: int) -> Message | None:
-        """Return message `number`, waiting up to `IDLE_WAKE_S` for it to arrive.
+        """Return the watch's message with the sequence number `number`.
 
-        Returns None if the message has not arrived, or has already left the buffer.
+        Waits up to `IDLE_WAKE_S` for the message. Returns None if it has still not arrived, or was
+        already evicted from the buffer of recent messages.
         """
         if number > self._fastest_position:
             self._fastest_position = number
@@ -280,10 +286,13 @@ class Reader:
         return self._token
 
     async def next(self) -> bytes | None:
-        """Return the next message; None if none arrives within `IDLE_WAKE_S` or the watch ended.
+        """Return the next encoded message of the watch, waiting up to `IDLE_WAKE_S` for it.
 
-        If this reader is so slow that its next message has left the shared buffer, it switches to
-        another watch that resumes from the reader's position.
+        Returns None if no message arrives in that time, or if the watch has ended.
+
+        The readers of a watch share a buffer of recent messages. If this reader's next message was
+        already evicted from the buffer, the reader switches to another watch, which resumes from
+        the reader's position.
 
         Raises:
             KVError, ProblemError: that other watch cannot start.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class StartupContext(NamedTuple):
-    """Answers health checks, metrics and pages while the process waits for its cluster."""
+    """Serves health checks, metrics and static pages while the node is still starting."""
 
     startup: Startup
     metrics: Metrics

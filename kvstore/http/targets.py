@@ -32,12 +32,12 @@ _ABSOLUTE: Final = re.compile(r"https?://[^/?]*", re.IGNORECASE)
 
 
 def split_target(target: str) -> tuple[str, str]:
-    """Split a request target into path and query, both still encoded.
+    """Split the URL in an HTTP request line into path and query, both still percent-encoded.
 
-    The absolute form that proxies use loses its scheme and authority (RFC 9112, 3.2.2).
+    If the URL is absolute, as proxies send it, its scheme and host are dropped (RFC 9112, 3.2.2).
 
     Raises:
-        ProblemError: it has a fragment, which no client sends.
+        ProblemError: the URL contains a fragment (``#``), which is not valid in a request.
     """
     if "#" in target:
         raise ProblemError("bad-http", "A '#' in the request line must be written as %23.")
@@ -70,11 +70,11 @@ class Query(dict[str, bytes]):
     """A request's query parameters, as a mapping from name to percent-decoded bytes.
 
     Args:
-        text: The encoded query.
-        known: The names that this resource supports.
+        text: The URL's query string, still percent-encoded.
+        known: The parameter names that the requested route supports.
 
     Raises:
-        ProblemError: an unknown or repeated name, or a wrong escape.
+        ProblemError: a parameter is unknown or repeated, or has invalid percent-encoding.
     """
 
     def __init__(self, text: str, known: Collection[str]) -> None:
