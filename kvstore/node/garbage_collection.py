@@ -96,10 +96,14 @@ RECLAIM_AFTER_S: Final = 60.0
 
 
 class _PartsCheck(NamedTuple):
-    """The result of the last check for orphaned parts of large values in one slot.
+    """The result of the last search for orphaned parts (chunks) of large values in one slot.
 
-    ``parts`` is the number of parts at the slot's log ``position``. The upload records of all these
-    parts existed at the time ``at``.
+    A part is orphaned if the record that tracks its value's upload no longer exists.
+
+    Attributes:
+        position: The slot's log position when the search began.
+        at: A time at which none of the parts was orphaned; minus infinity if none is known.
+        parts: The number of parts that the search found in the slot.
     """
 
     position: Position
@@ -113,9 +117,10 @@ class GarbageCollection:
     Args:
         me: This node.
         deps: What all components of the node share.
-        node: Carries out operations.
+        node: Executes this object's operations, such as deletes.
         table: The replication core: the state machine of this node's slots.
-        is_backup_running: Whether a backup still needs replaced content.
+        is_backup_running: Returns whether a backup is running. A backup may still need the content
+            of values that have been overwritten.
     """
 
     def __init__(

@@ -42,10 +42,11 @@ class GossipDriver:
         swim: The failure detector.
         links: Connections to the peers.
         on_state: Called with each change of a member's state.
-        epoch: Gives the epoch of this node's topology.
-        start: Returns the id and progress counter of the node's current run (`topology.starts`).
+        epoch: Returns the epoch (version number) of this node's topology.
+        start: Returns the record that identifies this run of the node's process, and counts its
+            progress. Peers use the record to detect an outdated data directory (`topology.starts`).
         now_ms: Monotonic time in milliseconds.
-        room: Gives the node's free disk space above its reserve, in bytes.
+        room: Returns the node's free disk space in bytes, minus the space that must stay free.
         disk: Identifies the node's disk; nodes on the same disk have the same number.
     """
 

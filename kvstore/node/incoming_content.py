@@ -50,7 +50,7 @@ Smaller parts go into the log: a file and its sync cost more than writing them t
 
 
 class IncomingParts(NamedTuple):
-    """Parts of large values that wait to be written to files."""
+    """Received parts (chunks) of large values that are waiting to be written to files."""
 
     contents: dict[bytes, bytes]
     """The content of each part, by the part's key."""
@@ -64,15 +64,19 @@ class IncomingParts(NamedTuple):
 
 
 class IncomingContent:
-    """Writes incoming parts of large values to files, and delays messages until that is done.
+    """Writes received parts (chunks) of large values to files before they are replicated.
+
+    A message that carries such parts reaches the replication core only once the files are durable.
 
     Args:
-        store: Stores the rows that refer to the files.
-        files: Writes the files. None if the node does not wait for fsync: then no part gets a file,
-            because writing twice costs less than a sync.
+        store: The node's database, whose rows refer to the files.
+        files: Writes the files. None if the node runs without fsync. Then parts go through the
+            database's log like other values, because writing them twice costs less than syncing a
+            file.
         offload: Runs a blocking function outside the event loop.
         receive: Passes messages of a peer to the replication core.
-        has_gathered: Says whether a key of a slot is in catch-up data that is not stored yet.
+        has_gathered: Takes a slot number and a key. Returns whether this node has received the key
+            while catching up with a peer, but has not stored it yet.
     """
 
     def __init__(
@@ -99,10 +103,13 @@ class IncomingContent:
         """
 
     def write_first(self, key: bytes, content: bytes, then: Callable[[bool], None]) -> bool:
-        """Start writing one part (chunk) of a large value to a file, before its put is replicated.
+        """Start writing a part (chunk) of a large value, sent by a client, to a file of its own.
 
-        When the write ends, ``then`` is called with whether the content is durable. Return False,
-        and do nothing, if the part is too small for a file or this node uses no such files.
+        The file must be durable before the put of the part is replicated. When the file write ends,
+        ``then`` is called with True if the content is durable, and otherwise with False.
+
+        Returns False, and does nothing, if the part is too small for a file, or if this node does
+        not store parts in files.
         """
         if self._files is None or len(content) < FILE_BYTES_MIN:
             return False
@@ -112,7 +119,8 @@ class IncomingContent:
     def receive(self, sender: NodeId, messages: list[SlotMessage]) -> None:
         """Pass a peer's messages to the replication core.
 
-        A message with parts of a large value is delayed until these parts are durable.
+        If a message carries parts (chunks) of a large value, it waits until these parts are durable
+        on disk. The peer's later messages for the same slot wait behind it.
         """
         passing: list[SlotMessage] = []
         for message in messages:
@@ -149,7 +157,11 @@ class IncomingContent:
             self._task = background(self._write(), "content of large values", is_vital=True)
 
     def _hold(self, sender: NodeId, message: SlotMessage, slot: int) -> bool:
-        """Start writing the large parts in a message to files; return False if there are none."""
+        """Start writing the parts (chunks) of large values in a peer's message to files.
+
+        Returns True if the message must wait for these writes. Returns False if the message has no
+        part that needs a file.
+        """
         if type(message) is Accept and len(message.changes) > 1:
             return False  # a client stores each part alone; these are the keys of an import
         # Not copied: a frame may have several parts, and copying all of them takes too long.

@@ -67,28 +67,34 @@ class DiskHealth(Protocol):
     """The value of `Engine.written_bytes` at which `check_space` is due."""
 
     def check_space(self, offered_bytes: int) -> None:
-        """Measure the free disk space, and tell the replication core how much is left."""
+        """Measure the free disk space, and tell the replication core how much is left.
+
+        `offered_bytes` is the size of the files of large values that this node has received, but
+        not yet added to its store. These bytes count as free space.
+        """
 
     def on_alarms(self, alarms: Iterable[Finding]) -> None:
         """Log damage that the replication core has found."""
 
 
 class CoreLoop:
-    """Runs the replication core in ticks, each of which processes one batch of input.
+    """Drives the replication core: feeds it input, and carries out the resulting actions.
 
-    It passes each tick's outputs to the disk, to peers and to callers, in the required order.
+    Input is processed in batches, called ticks. The outputs of each tick go to the disk, to peers
+    and to callers, in the order that the protocol requires.
 
     Args:
         me: This node.
         deps: What all components of the node share.
         table: The replication core: the state machine of this node's slots.
-        router: Receives results and operations that lost their primary.
-        ticker: The node's timer; its idle interval is cut short when new work arrives.
+        router: Receives the results of operations, and the operations that must be sent to another
+            primary.
+        ticker: The node's timer. It slows down while the node is idle, and new work wakes it.
         links: Connections to the peers.
         watching: Receives the events for watchers.
         health: Checks the free disk space, and logs the damage that the core has found.
         on_leads: Called with the slots that this node began or stopped leading.
-        on_freeze: Called after the process was frozen, with the duration in milliseconds.
+        on_freeze: Called after the whole process was paused, with the pause in milliseconds.
     """
 
     def __init__(
@@ -158,7 +164,10 @@ class CoreLoop:
             self._end_tick()
 
     def submit(self, requests: Sequence[PendingRequest]) -> None:
-        """Pass requests to the router (`Router.submit`); they have been checked and admitted."""
+        """Pass requests to `Router.submit` for execution.
+
+        The caller must already have validated and admitted the requests.
+        """
         if not self._is_tick_open:
             self._begin_tick()
         self._router.submit(requests)
@@ -261,7 +270,10 @@ class CoreLoop:
             self._health.on_alarms(out.alarms)
 
     def _on_synced(self, after: dict[NodeId, list[SlotMessage]]) -> None:
-        """Send the messages that had to wait until this tick's writes were durable (R2, R9)."""
+        """Send the messages that had to wait until a batch of writes was durable on disk.
+
+        `after` has the messages for each recipient. See rules 2 and 9 of `protocol.md`.
+        """
         if self._is_closed:
             return
         to_myself = after.pop(self._me, None)

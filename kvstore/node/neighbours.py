@@ -35,10 +35,10 @@ START_GRACE_S = 3.0
 
 
 class PeerLinks(Protocol):
-    """The part of `ports.peers.Peers` that is used here."""
+    """Manages this node's connections to its peers; implemented by `ports.peers.Peers`."""
 
     def add(self, node: NodeId, name: str, address: str) -> None:
-        """Connect to this node, and connect again whenever the link breaks."""
+        """Connect to the peer `node` at `address`, and reconnect whenever the connection breaks."""
 
     def remove(self, node: NodeId) -> None:
         """Close the links to a node, and do not reconnect."""
@@ -72,8 +72,9 @@ class Neighbours:
         table: The replication core: the state machine of this node's slots.
         links: Connections to the peers.
         gossip: The failure detector.
-        router: Learns from this object which peers are lost, and which nodes lead slots.
-        newer_topology: Gives this node's topology if it is newer than an epoch.
+        router: Routes requests. This object tells it about lost peers and the leaders of slots.
+        newer_topology: Takes an epoch (a topology's version number). Returns this node's topology
+            if that is newer, and otherwise None.
         now_ms: Monotonic time in milliseconds.
         wake: Schedules the replication core to process its new input.
     """
@@ -129,7 +130,7 @@ class Neighbours:
         return self._gossip.swim.members()
 
     def is_down(self, node: NodeId) -> bool:
-        """Whether gossip believes that this node is dead or stopped, or has forgotten it."""
+        """Whether `node` is dead or stopped according to gossip, or is not in the topology."""
         return not self.knows(node) or self._gossip.swim.state(node).is_down
 
     # -- the list of nodes -----------------------------------------------------------------------
@@ -197,8 +198,9 @@ class Neighbours:
 
         Args:
             other: The peer.
-            epoch: The epoch (version) of the peer's topology, or 0 if that topology lists this
-                node. If it is not 0 and this node has a newer topology, the peer is sent that too.
+            epoch: The epoch (version) of the peer's topology. The peer reports it only if that
+                topology does not list this node; otherwise it is 0. If this node's topology is
+                newer than a reported epoch, it is sent to the peer too.
         """
         self._starting.discard(other)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have
@@ -209,13 +211,19 @@ class Neighbours:
         self._update_reachable(other)
 
     def link_down(self, other: NodeId) -> None:
-        """Note that a data link was refused, could not be opened, or broke."""
+        """Handle a broken or failed data connection to the peer `other`.
+
+        This informs the failure detector, the replication core and the request router.
+        """
         self._gossip.unreachable(other)
         self._update_reachable(other)
         self._router.peer_lost(other)
 
     def caught_up(self, other: NodeId) -> None:
-        """Resynchronise a peer that had read so slowly that messages to it were dropped (R11)."""
+        """Resynchronise a slow peer that is able to receive messages again.
+
+        The peer had read so slowly that messages to it were dropped (rule 11 of `protocol.md`).
+        """
         if self._reachable.get(other):
             self._wake()
             self._table.peer_up(other)
@@ -244,11 +252,11 @@ class Neighbours:
             self._router.peer_lost(other)  # the connections of a frozen node do not break
 
     def detour(self, slot: int) -> NodeId | None:
-        """Choose a peer that can relay a request to a slot's unreachable leader (R10).
+        """Choose a peer to relay a request to a slot's leader that this node cannot reach.
 
-        The reachable peers are chosen in rotation. Return None if there is no such peer, or if
-        relaying is pointless: the leader is unknown, is directly reachable, or is not alive
-        according to gossip.
+        The reachable peers are chosen in rotation (rule 10 of `protocol.md`). Returns None if there
+        is no reachable peer. Also returns None if the leader is unknown, directly reachable, or not
+        alive according to gossip.
         """
         leader = self._table.leaders.announced.get(slot)
         if leader is None or self._reachable.get(leader, True) or not self.knows(leader):

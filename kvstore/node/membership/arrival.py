@@ -46,12 +46,13 @@ class Arrival:
     """Gets a starting node's topology: from its disk, or by joining or founding a cluster.
 
     Args:
-        me: The node as it was started, with the member id of its disk.
-        entry: The cluster, and how the node enters it.
+        me: This node: its startup name and addresses, and the member id from its data directory.
+        entry: The startup options that say which cluster to create or join.
         engine: The node's store.
-        rng: Draws the cluster's id.
+        rng: Generates the id of a new cluster.
         dialler: Connects to other nodes.
-        before_storing: Called with the topology of a cluster that this node has joined.
+        before_storing: Called with the cluster's topology after this node has joined, before the
+            topology is written to disk.
     """
 
     def __init__(
@@ -186,10 +187,11 @@ class Arrival:
         return self._me.address, self._me.http_address
 
     def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
-        """Return the addresses of the peers that must be told this node's address.
+        """Return the peer addresses to contact after this node moved or was restored from a backup.
 
-        The result is empty unless this node has a new address or was restored from a backup. It
-        includes the addresses from the startup options as well as those in ``topology``.
+        The peers there must be told this node's address. The addresses come from the startup
+        options and from ``topology``. The result is empty if this node has neither a new address
+        nor restored data.
         """
         # The peers may have new addresses too, or may not have answered when this node started.
         listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))

@@ -44,12 +44,14 @@ CHANGE_TIMEOUT_MS: Final = 5_000
 
 
 class AutomaticChanges:
-    """The background task that makes the topology changes which need no operator.
+    """The background task that changes the topology without an operator's request.
+
+    For example, it records this node's new address, and reassigns the slots of a long-dead node.
 
     Args:
         me: This node.
-        membership: Has the topology, and makes the changes.
-        neighbours: Know which nodes are dead.
+        membership: Provides the current topology, and commits the changes.
+        neighbours: Reports which nodes are dead.
         table: The replication core: the state machine of this node's slots.
         now_ms: Monotonic time in milliseconds.
         dialler: Connects to other nodes.
@@ -127,10 +129,11 @@ class AutomaticChanges:
         return removal if removal == before else None
 
     async def _removal(self) -> Remove | None:
-        """Return the topology change that removes a node that is both leaving and dead, or None.
+        """Return the topology change that removes a node which died while leaving the cluster.
 
-        Only the primary of the cluster's metadata slot proposes this, and only after all live nodes
-        have confirmed that the removal is safe.
+        Returns None if no such change is due. Only the primary of the slot that stores the topology
+        proposes the change. First, all live nodes must confirm that they have the same topology,
+        and that the slots which they lead have finished moving.
         """
         topology = self._membership.topology
         if not self._leads_system_slot():

@@ -1,4 +1,4 @@
-"""Changes of the topology; any node can make one (rule 17).
+"""Changes of the topology; any node can make one (rule 17 of `protocol.md`).
 
 A change is applied to the newest document, and the result replaces that document only if it has not
 changed meanwhile. Otherwise the change is applied again, to the newer document. So the changes of
@@ -51,7 +51,7 @@ class TopologyChanges:
         record: Reads and replaces the stored topology document.
         known: Returns the newest topology that this node knows.
         on_committed: Called with each topology that this node has committed.
-        tasks: Run the changes that are requested over the peer port.
+        tasks: Runs, as background tasks, the changes that are requested over the peer port.
     """
 
     def __init__(
@@ -84,8 +84,8 @@ class TopologyChanges:
         Args:
             change: The change.
             timeout_ms: The time limit for all attempts together.
-            knows_transactions: False if the requester's release has no transactions across slots
-                (rule 31).
+            knows_transactions: False if the requester runs a release without transactions across
+                slots. Such a node cannot join a cluster that uses them (rule 31 of `protocol.md`).
 
         Raises:
             TopologyError: the change is refused; nothing was changed.

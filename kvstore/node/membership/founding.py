@@ -1,4 +1,4 @@
-"""How a cluster is founded: all founders take the same document, once (rule 16).
+"""How a cluster is founded: its initial nodes agree once on a topology (rule 16 of `protocol.md`).
 
 All founders are started with the same list of addresses. Each asks the others for their member ids,
 and whether they are founded already. Only the first founder in the list makes the document, and
@@ -66,7 +66,10 @@ class ClusterEntry(NamedTuple):
 
 
 class NoMember(SetupError):
-    """The cluster does not list this node: it was removed, or the member had another disk."""
+    """This node cannot start, because the cluster does not count it as a member.
+
+    Either the node was removed, or it has lost the data directory with which it was a member.
+    """
 
 
 def make_founding(topology: Topology | None, node: Node) -> Founding:
@@ -94,13 +97,13 @@ async def ask(
     dialler: Dialler,
     timeout_s: float = ASK_TIMEOUT_S,
 ) -> Frame:
-    """Send one request over a new connection, and return the response.
+    """Send `question` to the node at `address` over a new connection, and return the response.
 
-    If ``question`` is None, return the `Welcome` of the other side.
+    If ``question`` is None, send only the handshake `hello`, and return the node's reply to that.
 
     Raises:
         OSError, TimeoutError: there is no answer.
-        SetupError: the other side refuses, or is not a node.
+        SetupError: the node refuses the connection, or the server is not a ringkv node.
     """
     async with asyncio.timeout(timeout_s):
         reader, writer = await dialler.open_stream(address)

@@ -1,4 +1,4 @@
-"""A surviving node's part in `kvstore accept-loss` (rule 19).
+"""A surviving node's part in `kvstore accept-loss` (rule 19 of `protocol.md`).
 
 The command asks each survivor for its copies, and then tells it which nodes are lost and which
 slots it has to rescue (`replication.survivors`). The node checks that the state which the command

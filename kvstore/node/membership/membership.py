@@ -63,22 +63,23 @@ log = get_logger(__name__)
 
 
 class Membership:
-    """Keeps one node's view of its cluster.
+    """Maintains this node's copy of the cluster topology, and handles requests to change it.
 
     Args:
         me: This node.
         topology: The initial topology, as `Arrival` found it.
-        arrival: Knows how this node was started.
+        arrival: Provides the addresses and options with which this node was started.
         old_copies: Detects nodes that run on an outdated copy of their data directory.
         transaction_support: Knows whether this node uses transactions across slots.
         deps: What all components of the node share.
         table: The replication core: the state machine of this node's slots.
         links: Connections to the peers.
         neighbours: Connects to the nodes of each new topology.
-        submit: Carries out a request on the slot that stores the topology (`Node.submit`).
+        submit: Executes a request on the slot that stores the topology (`Node.submit`).
         tasks: Runs this object's background tasks.
         wake: Schedules the replication core to process its new input.
-        stop_serving: Called when this node was removed, or its data is an old copy.
+        stop_serving: Called when this node was removed from the cluster, or its data directory
+            turns out to be outdated.
     """
 
     def __init__(
@@ -144,10 +145,11 @@ class Membership:
         self._note_releases()
 
     def _note_releases(self) -> None:
-        """Tell the replication code which members can keep longer logs of recent writes (R20).
+        """Tell the replication core which nodes run a release that supports long key logs.
 
-        Earlier releases limit that log (the key log) to a fixed length. Each member says in its
-        handshake whether it supports a longer one.
+        A key log is a slot's log of recent writes (rule 20 of `protocol.md`). Earlier releases
+        limit it to a fixed length. Each node says in its handshake whether it supports a longer
+        one.
         """
         hellos = [self.hellos[node.id] for node in self.topology.nodes if node.id in self.hellos]
         upgraded = [hello.node for hello in hellos if hello.knows_long_logs]
@@ -199,9 +201,12 @@ class Membership:
     def may_take_part(self, welcome: Welcome) -> bool:
         """Return whether this node may stay in the cluster, judging by a peer's handshake reply.
 
-        The reply may show that this node's data directory was rolled back, or that an operator has
-        declared this node lost. Then this node stops serving, and the result is False. Otherwise
-        this node records which other nodes were declared lost, according to the peer (R19).
+        The reply can show that this node's data directory is outdated, or that an operator has
+        declared this node permanently lost. In both cases this node stops serving, and the result
+        is False.
+
+        Otherwise, this node copies the peer's list of nodes that were declared lost, unless the
+        peer itself is one of them (rule 19 of `protocol.md`).
         """
         if not self.old_copies.check(welcome):
             asyncio.get_running_loop().call_soon(self._stop_serving)
@@ -298,7 +303,10 @@ class Membership:
             raise Unavailable("this node is still entering its new address into the topology")
 
     def on_loss(self, query: LossQuery) -> LossReply:
-        """Handle a request of `kvstore accept-loss`, or refuse it if this node is no member."""
+        """Handle a request of `kvstore accept-loss`, which declares nodes permanently lost.
+
+        The request is refused if this node is no longer a member of the cluster.
+        """
         not_serving = self.not_serving()
         if not_serving is not None:
             return LossReply(query.id, refusal=not_serving.detail)

@@ -102,9 +102,10 @@ async def tell_members(topology: Topology, me: Member, hello: Hello, dialler: Di
 
 
 def next_readdress(topology: Topology, me: NodeId, addresses: tuple[str, str]) -> Readdress:
-    """Return the next topology change needed to list this node at its new addresses.
+    """Return the next topology change needed to record the new `addresses` of the node `me`.
 
-    If another node is still listed at one of them, that node's addresses are cleared first.
+    If the topology still lists another node at one of these addresses, the returned change gives
+    that other node placeholder addresses. Otherwise it sets the addresses of `me`.
     """
     for node in topology.nodes:
         if node.id != me and not {node.address, node.http_address}.isdisjoint(addresses):
@@ -138,10 +139,13 @@ async def find_moved_nodes(me: Member, addresses: Iterable[str], links: PeerLink
 async def _exchange_addresses(
     address: str, me: Member, links: PeerLinks
 ) -> tuple[NodeId, set[str]]:
-    """Exchange addresses with the node at ``address``, and connect to it.
+    """Send our new address to the node at ``address``, and ask for the addresses of other peers.
 
-    Return its id, and the addresses that it has for the nodes which this node cannot reach. The id
-    is 0 if no node answers.
+    If our link to that node is down, the link is redirected to ``address``.
+
+    Returns:
+        The id of that node, and the addresses that it lists for the peers that this node cannot
+            reach. If no node answers, the id is 0 and the set is empty.
     """
     hello = links.hello("node")
     dialler = links.dialler

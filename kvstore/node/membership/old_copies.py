@@ -87,14 +87,14 @@ class OldCopy(SetupError):
 class OldCopies:
     """Detects nodes that run on an outdated data directory, such as a restored disk snapshot.
 
-    Each run of a node has a `Start` record with an id and a progress counter. Peers remember the
-    newest record, and so notice when a node comes back with an older one.
+    Each time a node's process starts, it makes a `Start` record with an id and a progress counter.
+    Peers remember the newest record, and so notice when a node comes back with an older one.
 
     Args:
         engine: The node's store.
-        commit: Makes batches durable.
+        commit: Makes batches of writes durable.
         now_ms: Monotonic milliseconds.
-        rng: Draws the nonce of a start.
+        rng: Generates the random part of each `Start` record's id.
     """
 
     def __init__(
@@ -133,17 +133,18 @@ class OldCopies:
     async def check_start(
         self, topology: Topology, me: NodeId, hello: Hello, dialler: Dialler, *, restored: bool
     ) -> None:
-        """Ask the peers whether this node's data directory is outdated, then record this run.
+        """Ask the peers whether this node's data directory is outdated, then record this startup.
 
         Args:
-            topology: The newest topology on this disk.
+            topology: The newest topology in the data directory, which lists the peers.
             me: This node.
             hello: This node's handshake.
             dialler: Connects to the other nodes.
-            restored: Whether the operator has chosen to accept the data even if it is an old copy.
+            restored: Whether the operator has chosen to accept the data even if it is outdated. The
+                peers are then not asked.
 
         Raises:
-            OldCopy: the data is an old copy.
+            OldCopy: the data directory is outdated, for example restored from a disk snapshot.
         """
         addresses = [node.address for node in topology.nodes if node.id != me]
         if not addresses:
@@ -259,10 +260,11 @@ class OldCopies:
         return self._remembered.get(node)
 
     def remember(self, node: NodeId, start: Start | None) -> None:
-        """Record a run of a peer's process, to detect if the peer later restarts with older data.
+        """Record how far a peer has progressed, to detect if it later restarts with older data.
 
-        ``start`` has the run's number, and a counter that grows during the run. It is ignored
-        unless it is later than the recorded `Start`, compared by number and then by counter.
+        ``start`` says how often the peer's process has been started (`Start.number`), and has a
+        counter that grows while the process runs. A ``start`` that is not newer than the recorded
+        one is ignored. The numbers are compared first, then the counters.
         """
         known = self._remembered.get(node)
         if start is None or (known and (start.number, start.marks) <= (known.number, known.marks)):
@@ -274,7 +276,10 @@ class OldCopies:
             self.store_remembered()
 
     def give_up(self, nodes: Iterable[NodeId]) -> None:
-        """Record permanently that these nodes are lost and must never rejoin (R19)."""
+        """Record that an operator has declared these nodes permanently lost.
+
+        They must never rejoin the cluster (rule 19 of `protocol.md`).
+        """
         new = sorted(set(nodes).difference(self.given_up))
         if not new:
             return

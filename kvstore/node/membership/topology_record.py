@@ -1,4 +1,4 @@
-"""The topology document in the system slot: read and replaced like any other key (rule 17).
+"""The stored topology, which is read and replaced like any other key (rule 17 of `protocol.md`).
 
 A replacement is a put with a condition: the version that it was made from must still be the current
 one. So of two changes at the same time one succeeds, and the other is told about the conflict.
@@ -39,9 +39,10 @@ class TopologyRecord:
     The record is in the system slot, which is reserved for the cluster's metadata.
 
     Args:
-        submit: Carries out a request, here or at the slot's primary (`routing.router`).
-        clock: For the timeout of a call.
-        rng: Draws the id of this client, and jitter.
+        submit: Executes a request on this node, or forwards it to the slot's primary
+            (`routing.router`).
+        clock: Measures the timeouts.
+        rng: Generates this object's client id, and the random jitter of retries.
     """
 
     def __init__(

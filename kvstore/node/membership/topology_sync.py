@@ -1,4 +1,4 @@
-"""Keeps a node's topology up to date (rule 17).
+"""Keeps a node's topology up to date (rule 17 of `protocol.md`).
 
 ::
 
@@ -64,13 +64,13 @@ class Host(Protocol):
 
 
 class TopologySync:
-    """Fetches and adopts newer topologies for one node.
+    """Keeps a node's copy of the cluster topology up to date by fetching newer versions.
 
     Args:
-        host: The node, which has a topology.
-        read: Reads the committed document (`TopologyRecord.read`).
-        offload: See `kvstore.node.tasks.Offload`.
-        clock: For timers.
+        host: The node whose topology is updated.
+        read: Reads the committed topology (`TopologyRecord.read`).
+        offload: Runs a blocking function outside the event loop (`kvstore.node.tasks.Offload`).
+        clock: Measures the timeouts.
     """
 
     def __init__(

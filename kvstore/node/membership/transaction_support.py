@@ -1,4 +1,4 @@
-"""Keeps transactions across slots away from nodes of earlier releases (rule 31).
+"""Keeps transactions across slots away from nodes of earlier releases (rule 31 of `protocol.md`).
 
 A node of release 0.5 would store an intent like any other record, and ignore its locks when it
 leads the slot. So it must never receive an intent. Safety rests on a local rule alone: before a
@@ -48,11 +48,13 @@ _IN_PROGRESS: Final = Failed(
 
 
 class TransactionSupport:
-    """Tracks whether transactions across slots are in use, and then refuses older releases.
+    """Tracks whether the cluster uses transactions across slots.
+
+    Once it does, this node refuses peers that run a release without such transactions.
 
     Args:
         store: The node's store.
-        directory: Its data directory, if it has one.
+        directory: The node's data directory; None if the node has none.
     """
 
     def __init__(self, store: TickStore, directory: DataDir | None) -> None:
@@ -99,7 +101,10 @@ class TransactionSupport:
             self.begin_use()
 
     def refusal(self, handshake: Hello | Welcome) -> str:
-        """Return why the sender of a handshake is refused (its release is too old), or ""."""
+        """Return the reason to refuse the node that sent `handshake`, or "" to accept it.
+
+        A node is refused if transactions across slots are in use, and its release lacks them.
+        """
         if handshake.knows_transactions or not self.is_used:
             self.earlier_nodes.discard(handshake.node)
             return ""
@@ -108,7 +113,11 @@ class TransactionSupport:
 
 
 def must_upgrade(name: str) -> str:
-    """Return the message for a node of an earlier release in a cluster that uses transactions."""
+    """Return the error message that says to upgrade the node `name`.
+
+    The message is for a node whose release lacks the transactions across slots that the cluster
+    uses.
+    """
     return (
         f"this cluster uses transactions across slots, and {name!r} runs a release before 0.6,"
         " which does not know them: upgrade that node"
@@ -121,8 +130,8 @@ class Enabling:
     Args:
         me: This node.
         support: Knows whether transactions are already enabled.
-        membership: Has the handshakes of the other nodes, and changes the topology.
-        tasks: Run the change.
+        membership: Knows what the other nodes' releases support, and commits topology changes.
+        tasks: Runs the topology change as a background task.
         now_ms: Monotonic time in milliseconds.
     """
 
