@@ -58,8 +58,9 @@ assert LINGER_S < shared_directory.OWNER_EXIT_TIMEOUT_S
 def main(mode: str, path: str, durability: str, reserve: str) -> None:
     """Open the store in `path`, and serve it to other processes over Unix sockets.
 
-    In the mode "shared", any process of this user may connect. In the mode "private", only the
-    process that started this one may.
+    If `mode` is "shared", any process of the same user may connect. If it is "private", only the
+    process that started this one may connect. `reserve` is the disk space to keep free, in bytes;
+    an empty string means the default.
     """
     identity = Path(path, "IDENTITY")
     had_store = os.path.exists(identity)
@@ -186,7 +187,10 @@ def _is_same_file(name: str, before: os.stat_result) -> bool:
 
 
 def _serve_private(store: EmbeddedTransport, path: str) -> None:
-    """Serve one worker process, which passes its sockets over stdin, until it closes the store."""
+    """Serve the store to the one process that started this helper, until that process closes it.
+
+    Stdin is a Unix socket, over which that process passes the socket of each new connection.
+    """
     _redirect_log(path)
     # A signal to all processes of a service must leave the worker time for its last writes.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -46,9 +46,10 @@ PICKLED: Final = (
 
 
 class PrivateOwner(LocalAddress):
-    """A helper process that runs the store for one forked worker.
+    """A helper process that runs an embedded store on behalf of one forked child process.
 
-    The object is also the address to which the worker's client connects.
+    A forked child cannot run the store itself if its parent has used RocksDB. The child's client
+    uses this object as the address to connect to.
     """
 
     _control: socket.socket

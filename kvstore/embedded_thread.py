@@ -33,7 +33,10 @@ class Stopped(Exception):
 
 
 class CallTimedOut(Exception):
-    """The call timed out. It is not a `TimeoutError`, because signal handlers may raise those."""
+    """A call to the event loop's thread did not finish within its timeout.
+
+    This is not a `TimeoutError`, so that it cannot be confused with one raised by a signal handler.
+    """
 
 
 class _Call(Generic[T]):

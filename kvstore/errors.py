@@ -70,7 +70,7 @@ class BadRequest(KVError):
 
 
 class ValueTooLarge(BadRequest):
-    """The value exceeds the limit of one record."""
+    """A value, or an atomic batch of writes, exceeds its size limit. The message has the limit."""
 
 
 class WrongType(BadRequest):
@@ -139,7 +139,8 @@ class SlotsMissing(Unavailable):
     """A scan or a watch cannot reach some slots, usually because most of their nodes are down.
 
     Attributes:
-        slots: Their numbers. A scan without ``skip_stopped`` names only the first one that it met.
+        slots: The numbers of the unreachable slots. A scan stops at the first such slot and reports
+            only that one, unless it was called with ``skip_stopped=True``.
     """
 
     def __init__(self, message: str, slots: Iterable[int]) -> None:
@@ -156,10 +157,13 @@ class DeadlineExceeded(Unavailable):
 
 
 class OutcomeUnknown(KVError):
-    """The write may have happened, or may still happen; only a retry with its id can tell.
+    """The client cannot tell whether a write was applied. It may also still be applied later.
+
+    To find out, retry the write with `operation_id`.
 
     Attributes:
-        operation_id: Pass it to the retry, so that the operation happens once.
+        operation_id: The id of the write. Pass it to the retry, so that the write is applied only
+            once.
     """
 
     def __init__(self, message: str, operation_id: str) -> None:
@@ -187,10 +191,11 @@ class PartialFailure(KVError):
 
 
 class SlowWatcher(KVError):
-    """A node closed a watch whose reader fell too far behind. No events are lost.
+    """A node closed a watch because the program read its events too slowly.
 
-    Changes that had arrived were returned first. Begin again with ``resume=watch.token``, and read
-    faster or watch a narrower prefix.
+    No events are lost if you start a new watch with ``resume=watch.token``. Events that had already
+    arrived were delivered before this error. To avoid the error, read faster or watch a narrower
+    prefix.
     """
 
 
@@ -199,14 +204,18 @@ class CorruptValue(KVError):
 
 
 class ValueReplaced(KVError):
-    """A large value was replaced or removed while it was read; what was read so far is right.
+    """A large value was overwritten or deleted while it was being read.
 
-    Replaced content stays for half a minute, so only reads that take longer get this error.
+    The bytes that were read before this error are correct. The store keeps the old content for 30
+    seconds, so only reads that take longer than that can get this error.
     """
 
 
 class ClientClosed(KVError):
-    """The client was used after it was closed, or in a process that it cannot serve."""
+    """The client was used after it was closed, or from the wrong process or event loop.
+
+    For example, an embedded store that is not shared cannot be used in a forked child process.
+    """
 
 
 class SetupError(KVError):
@@ -258,7 +267,9 @@ def error_text(number: int) -> str:
 
 
 def _refused_certificate(why: str) -> str:
-    """Say why a certificate is refused, and what to do about it.
+    """Turn the TLS error text `why` into a message that explains the refused certificate.
+
+    The message also says how to fix the problem.
 
     >>> _refused_certificate("CA cert does not include key usage extension")[:54]
     'its authority lacks what Python 3.13 and newer insist '

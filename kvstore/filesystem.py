@@ -50,13 +50,14 @@ _MODIFIED_MODULUS_S: Final = 1 << 37
 
 
 class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
-    """The keys of a cluster as files.
+    """An fsspec file system that presents the keys of a cluster as files.
 
     Args:
-        cluster: The address of the cluster, as for `kvstore.connect`; ``KVSTORE_URL`` without it.
+        cluster: The address of the cluster, as for `kvstore.connect`. By default, the environment
+            variable ``KVSTORE_URL`` is used.
         timeout: Timeout of each step of an operation, in seconds.
-        url: The same as `cluster`. Many functions have a parameter ``url`` of their own, and cannot
-            pass this one on.
+        url: An alternative name for `cluster`. Prefer `cluster`: many functions that pass options
+            on to fsspec use the name ``url`` for a parameter of their own.
         storage_options: Options for fsspec's base class.
     """
 
@@ -97,7 +98,7 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         return self._find_file(self._strip_protocol(path)) is not None
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
-        """List a folder, or the file with this name."""
+        """List the files and folders in the folder `path`. If `path` is a file, list only that."""
         path = self._strip_protocol(path)
         files, folders = self._list_below(path, depth=1)
         if not files and not folders and path:
@@ -356,9 +357,10 @@ class _WithoutCache(AbstractBufferedFile):  # type: ignore[misc] # it has no typ
 
 
 class _Compressed(io.BufferedIOBase):
-    """A file that compresses what is written to it, and also closes the underlying file.
+    """A writable file that compresses its data into another file, and closes that file too.
 
-    Most compressors leave the underlying file open, and then its content would never be stored.
+    Most compressors leave the underlying file open. But a file in the store is saved only when it
+    is closed.
     """
 
     def __init__(self, compressor: Any, file: Any) -> None:

@@ -30,7 +30,8 @@ LOAD_FACTOR: Final = 1.25
 class HashRing:
     """Assigns keys to nodes, so that few keys move when a node is added or removed.
 
-    All processes that know the same nodes agree, without asking each other.
+    This is consistent hashing: processes that know the same nodes assign each key to the same node,
+    without communicating.
 
     >>> ring = HashRing(["cache1", "cache2", "cache3"])
     >>> ring.node("user:7")
@@ -39,9 +40,10 @@ class HashRing:
     'cache1'
 
     Args:
-        nodes: The names of the nodes, in any order, or a single name. A string of distinct letters
-            or distinct digits, such as ``"abc"``, counts as one node per character. Bytes and
-            members of enums mean their text.
+        nodes: The names of the nodes, in any order. A plain string is the name of a single node,
+            with one exception: if it consists only of distinct letters or only of distinct digits,
+            such as ``"abc"``, each character is a node. Bytes and enum members are converted to
+            text.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:
@@ -55,11 +57,12 @@ class HashRing:
         """Return the node that ``key`` is assigned to.
 
         Args:
-            key: Any text.
+            key: The key to assign, such as a user id.
             loads: The current load of each node, such as its number of open requests. If given,
-                the result is the first node in ``order(key)``, the key's order of preference,
-                whose load is less than 1.25 times the average.
-            free: A node with a load below this is always accepted, whatever the average is.
+                busy nodes are skipped: the result is the first node in ``order(key)`` that is not
+                busy. A node is busy if its load is at least 1.25 times the average load. The
+                average includes this new request.
+            free: A node whose load is below this number never counts as busy.
 
         Raises:
             BadRequest: there are no nodes.

@@ -60,10 +60,12 @@ def configure_logging(level: str = "info", form: str = "auto", node: str = "") -
     """Send this process's log to stderr.
 
     Args:
-        level: "debug", "info", "warning" or "error", for our own packages. Of other packages
-            only warnings and errors are logged.
-        form: "text", "json" (one object a line), or "auto": text on a terminal, else JSON.
-        node: Added to each line that names no node, where several nodes share a log.
+        level: The lowest level to log for ringkv's packages: "debug", "info", "warning" or "error".
+            Other packages log only warnings and errors.
+        form: The log format: "text", "json" (one object per line), or "auto". With "auto", the
+            format is text on a terminal, and otherwise JSON.
+        node: A node name, added to each log line that does not already have one. This helps if
+            several nodes write to the same log.
     """
     import structlog
 

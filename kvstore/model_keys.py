@@ -43,18 +43,19 @@ def new_files_id(name: str) -> str:
 
 
 def owner_of_id(files_id: str) -> str | None:
-    """Extract the hash of the model's name from a revision id.
+    """Return the hash of the model's name that ends the id of a model revision (`files_id`).
 
-    Returns None for an id from an earlier release, which contains no such hash.
+    Returns None for an id that an earlier ringkv release made: such an id contains no hash.
     """
     found = re.fullmatch(_ID, files_id)
     return found[1] if found else None
 
 
 def owner_of_key(key: bytes) -> str | None:
-    """Extract the hash of the model's name from the key of a revision's file list or lease.
+    """Return the hash of the name of the model that a store key belongs to.
 
-    Returns None for any other key, and if the revision id contains no such hash.
+    This works for the keys of a revision's file list and leases, which contain the revision's id.
+    That id ends with the hash. Returns None for any other key, and for an id without a hash.
     """
     found = _KEY_OF_REVISION.match(key)
     return found[1].decode() if found else None

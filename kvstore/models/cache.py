@@ -31,13 +31,15 @@ _STAGING_FOLDER: Final = re.compile(rf"\.({_COPY.pattern})\.ringkv\..+")
 
 
 class HeldCopy:
-    """A copy that stays in the cache while this object is open and referenced, like an open file.
+    """A lock that keeps a downloaded model revision from being evicted from the local cache.
+
+    Like an open file, the lock is released when this object is closed or garbage-collected.
 
     Attributes:
-        folder: The folder of the copy. ``with`` gives this path.
+        folder: The folder with the revision's files. ``with ... as folder`` also gives this path.
 
     Raises:
-        FileNotFoundError: the copy was removed just now.
+        FileNotFoundError: the folder was removed before it could be locked.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -165,15 +167,17 @@ class Cache:
         return sorted(found.values(), key=lambda copy: -copy.unused_s)
 
     def complete_copy(self, model: str, number: int | str | None, cluster: str) -> Path | None:
-        """Find a cached copy that has all files of its revision, without contacting the store.
+        """Return the folder of a complete cached copy of a model revision; None if there is none.
+
+        This does not contact the cluster.
 
         Args:
             model: The name of the model.
-            number: The number of the revision; None for the one that was used last.
-            cluster: The id of the cluster; empty if it is not known.
+            number: The number of the revision; None for the most recently used revision.
+            cluster: The id of the cluster that the copy must come from; empty for any cluster.
 
         Raises:
-            BadRequest: the cache has such copies from several clusters.
+            BadRequest: `cluster` is empty, and the cache has matching copies from several clusters.
         """
         copies = [
             copy

@@ -53,13 +53,13 @@ Progress = Callable[[int, int], None]
 
 
 class FileInfo(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A file of a revision.
+    """The metadata of one file in a model revision.
 
     Attributes:
-        name: Its path within the revision, with slashes.
-        size: Bytes.
-        sha256: In hex.
-        executable: Whether it is a program.
+        name: The file's path within the revision, with forward slashes.
+        size: The size in bytes.
+        sha256: The SHA-256 digest of the content, in hex.
+        executable: Whether the file had its executable bit set.
     """
 
     name: str
@@ -79,12 +79,13 @@ anything. Their error message shows the name, and so tells the user to upgrade.
 class Selection:
     """The exclude and include patterns that decide which files and folders are published.
 
-    A pattern matches the end of a path, as ``*.pt``, ``logs`` and ``runs/*/tmp`` do. Nothing
-    within a folder that is left out is looked at.
+    Patterns are globs, such as ``*.pt``, ``logs`` or ``runs/*/tmp``, and are matched against the
+    end of a path. An excluded folder is skipped with all its contents.
 
     Args:
         exclude: Patterns of the paths to leave out.
-        include: Patterns of the paths to publish even if `exclude` or `OF_TOOLS` matches them.
+        include: Patterns of the paths to publish even if they match `exclude`, or are excluded by
+            default, like ``.git`` (`OF_TOOLS`).
 
     Raises:
         BadRequest: a pattern is empty or absolute, or has ``**`` in its middle.
@@ -143,7 +144,9 @@ def _patterns(given: Iterable[str]) -> set[str]:
 
 
 def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
-    """Return the files to publish by their names within the revision.
+    """Collect the files to publish as a model revision, leaving out those `selection` excludes.
+
+    The result maps each file's name within the revision to its local path or its content.
 
     Raises:
         BadRequest: there are no files, or a file cannot be published.

@@ -54,13 +54,14 @@ NO_LOCKS: Final = (errno.ENOLCK, errno.EOPNOTSUPP, *_NO_EXCHANGE)
 
 
 class Filled(msgspec.Struct):
-    """The manifest of a folder: the files that downloads have put there.
+    """The manifest of a model folder: a record of the files that were downloaded into it.
 
     Attributes:
         files: The names of the files.
-        cluster: The id of the cluster that they come from.
-        model: The name of their model. Earlier releases wrote neither this nor `whole`.
-        whole: All files of the revision, if the folder has them.
+        cluster: The id of the cluster that the files come from.
+        model: The name of the model; empty if an earlier release wrote the manifest.
+        whole: The name, size and digest of every file of the revision. Empty if the folder has only
+            some of these files, or if an earlier release wrote the manifest.
     """
 
     files: set[str] = set()
@@ -104,7 +105,11 @@ class Folder:
                 self.lock.unlink()
 
     def read_list(self) -> Filled | None:
-        """Return the manifest; None if the folder has files but no readable manifest."""
+        """Read the folder's manifest, which lists the files that were downloaded into it.
+
+        If there is no readable manifest, return an empty one if the folder has no files, and
+        otherwise None.
+        """
         return read_list(self._manifest) or (None if _files_in(self._path) else Filled())
 
     def has_only(self, infos: Sequence[FileInfo], others: set[str]) -> bool:
@@ -127,7 +132,10 @@ class Folder:
             Copy(info, self._path).set_mode()
 
     def note(self, filled: Filled) -> None:
-        """Write the manifest of a complete folder, ignoring errors."""
+        """Write `filled` as the manifest of a folder that already has all its files.
+
+        Nothing is written if the manifest is up to date. Write errors are ignored.
+        """
         if read_list(self._manifest) != filled:
             with suppress(OSError):
                 self._write_manifest(filled)
@@ -289,7 +297,7 @@ class Folder:
 
 
 class Copy:
-    """The copy of a published file on this machine.
+    """The local file into which one file of a model revision is downloaded.
 
     Data is only appended, so an interrupted download can resume.
 
@@ -367,12 +375,18 @@ class Copy:
 
 
 def list_of(path: Path) -> Path:
-    """Return the path of the manifest beside a folder."""
+    """Return the path of the manifest that lists the files downloaded into the folder `path`.
+
+    The manifest is a hidden file next to the folder, not inside it.
+    """
     return path.with_name(f".{path.name}.ringkv")
 
 
 def read_list(path: Path) -> Filled | None:
-    """Read a manifest; None if it is missing or invalid."""
+    """Read the manifest file at `path`, which lists the files downloaded into a model folder.
+
+    Returns None if the manifest is missing or invalid.
+    """
     try:
         found = msgspec.json.decode(path.read_bytes(), type=Filled)
         check_names(found.files | {info.name for info in found.whole})

@@ -55,14 +55,14 @@ class NoSuchRevision(BadRequest):
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True):
-    """A published revision; it never changes.
+    """One published version of a model. It never changes.
 
     Attributes:
-        number: 1 for the first of a model; each later one is higher.
+        number: The revision number: 1 for a model's first revision, and higher for each later one.
         created: When it was published.
-        size: Bytes of all files.
-        metrics: As they were given to `publish`.
-        tags: As they were given to `publish`.
+        size: The total size of its files in bytes.
+        metrics: The metrics that were passed to `publish`, such as the accuracy.
+        tags: The labels that were passed to `publish`.
         files_id: The id under which its files are stored.
     """
 
@@ -317,7 +317,11 @@ def check_new_name(name: str) -> None:
 
 
 def check_alias(alias: str) -> None:
-    """Refuse a malformed alias, and one that looks like a number or like "current"."""
+    """Raise `BadRequest` unless `alias` is a valid alias for a model revision.
+
+    An alias has 1 to 100 letters, digits, dots, underscores or hyphens. It must not consist only of
+    digits, and must not be "current".
+    """
     if not _ALIAS.fullmatch(alias):
         raise BadRequest(
             f"{alias!r:.200} cannot name a revision: use letters, digits and . _ -, not only digits"

@@ -32,13 +32,13 @@ Adjacent smaller tensors share a part, because a request would cost more than th
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """A range of a file's bytes that is stored under one key.
+    """One chunk of a model file: a range of the file's bytes that is stored under one key.
 
     Attributes:
         key: The key in the store.
-        size: Bytes.
-        sha256: In hex; empty if it is not known.
-        offset: Where the bytes begin in the value of the key.
+        size: The length of the chunk in bytes.
+        sha256: The SHA-256 digest of the chunk, in hex; empty if it is not known.
+        offset: The position of the chunk within the value that is stored under `key`.
     """
 
     key: Annotated[str, msgspec.Meta(pattern="^model-files:")]

@@ -28,7 +28,10 @@ HEADER_BYTES_MAX: Final = 100_000_000
 
 
 class TensorPlace(msgspec.Struct, frozen=True):
-    """A tensor's entry in the header. The offsets are relative to the end of the header."""
+    """A tensor's type, shape and byte offsets, as listed in a ``.safetensors`` file's header.
+
+    The offsets are relative to the end of the header.
+    """
 
     dtype: str
     shape: tuple[int, ...]
@@ -55,10 +58,10 @@ class ShardIndex(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """A tensor as it is stored.
+    """A tensor from a ``.safetensors`` file: its element type, its shape and its raw bytes.
 
-    ``numpy.frombuffer(tensor.data, "float32").reshape(tensor.shape)`` makes an array of one whose
-    ``dtype`` is "F32".
+    For example, if ``dtype`` is "F32", this converts the tensor to a NumPy array:
+    ``numpy.frombuffer(tensor.data, "float32").reshape(tensor.shape)``.
     """
 
     dtype: str
@@ -67,10 +70,10 @@ class Tensor:
 
 
 def header_bytes(head: bytes) -> int:
-    """Decode the length of the header from the first 8 bytes of a file.
+    """Return the length of a ``.safetensors`` file's header, given the file's first 8 bytes.
 
     Raises:
-        BadRequest: the file is of another format.
+        BadRequest: the length is not plausible, so this is not a ``.safetensors`` file.
     """
     length = int.from_bytes(head, "little")
     if not 2 <= length <= HEADER_BYTES_MAX:
@@ -79,10 +82,10 @@ def header_bytes(head: bytes) -> int:
 
 
 def tensor_places(header: bytes) -> dict[str, TensorPlace]:
-    """Parse a header, and return the type, shape and offsets of each tensor, by its name.
+    """Parse a ``.safetensors`` header; map each tensor's name to its type, shape and offsets.
 
     Raises:
-        BadRequest: the file is of another format.
+        BadRequest: the data is not a ``.safetensors`` header.
     """
     try:
         places = msgspec.json.decode(header, type=dict[str, msgspec.Raw])
@@ -93,10 +96,10 @@ def tensor_places(header: bytes) -> dict[str, TensorPlace]:
 
 
 def find_tensor(header: bytes, name: str) -> TensorPlace:
-    """Find a tensor in the header.
+    """Return the type, shape and offsets of the tensor `name` from a ``.safetensors`` header.
 
     Raises:
-        BadRequest: the file has no such tensor, or is of another format.
+        BadRequest: the header lists no such tensor, or is not a ``.safetensors`` header.
     """
     return _named(tensor_places(header), name)
 

@@ -84,7 +84,11 @@ class Snapshot:
         return name in self._stats and bool(self._stats[name].st_mode & 0o100)
 
     def check(self, name: str, source: BinaryIO, sha256: str) -> None:
-        """Raise `BadRequest` if the file that was just read has changed since the snapshot."""
+        """Raise `BadRequest` if the file `name` has changed since publishing began.
+
+        Call this after reading the file. `source` is the open file, and `sha256` is the digest of
+        the bytes that were read.
+        """
         if name in self._digests:
             is_same = sha256 == self._digests[name]
         else:

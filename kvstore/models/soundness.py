@@ -51,12 +51,14 @@ _TRUNCATED_ADVICE: Final = "wait until it is saved, or fetch it again"
 
 
 class _Gap(NamedTuple):
-    """A file that a revision refers to but lacks: a missing shard, or a Git LFS pointer's target.
+    """A missing file that was found while checking a model's files before publishing.
+
+    It is either a shard of the weights, or the real file behind a Git LFS pointer.
 
     Attributes:
-        name: The file that shows the gap.
+        name: The file that reveals the problem, such as the shard index or the LFS pointer.
         message: What is missing, and the remedy.
-        useless: The files of the revision that cannot be loaded because of the gap.
+        useless: The files of the revision that cannot be loaded without the missing file.
     """
 
     name: str
@@ -65,10 +67,14 @@ class _Gap(NamedTuple):
 
 
 def check_files(snapshot: Snapshot) -> None:
-    """Validate the files to publish: raise an error for broken weights, warn of other faults.
+    """Check that a model's files are complete and undamaged before they are published.
+
+    A missing shard, or a Git LFS pointer in place of a file, causes only a warning if the model has
+    other complete weights to use instead.
 
     Raises:
-        BadRequest: a file is broken. The message names the first such file, and the remedy.
+        BadRequest: a file is broken or missing. The message names the first such file, and the
+            remedy.
     """
     try:
         gaps = _find_gaps(snapshot)
