@@ -91,20 +91,22 @@ class Guard(Protocol):
     """
 
     def expected_version(self) -> bytes:
-        """Return the version that a lock's key must have for the transaction to commit.
+        """Return the version that the guarded key must have for the transaction to commit.
 
-        Any other key that is made a commit condition works in the same way.
+        The guarded key is typically the key of a lock that the caller holds.
 
         Raises:
-            KVError: the lock that this guard checks is no longer held.
+            KVError: the lock is no longer held.
         """
 
     def note_mismatch(self, expected: bytes) -> None:
         """Handle a commit that failed because a lock's key did not have the `expected` version.
 
-        Renewing the lock also changes that version. If a renewal by this process may be the cause,
-        return normally, and the transaction is retried. Otherwise the lock is lost: raise a
-        `KVError`.
+        Either the lock is lost, or it was renewed, which also changes the version. If a renewal by
+        this process could be the cause, return normally; the transaction is then retried.
+
+        Raises:
+            KVError: the lock is lost.
         """
 
 
@@ -199,7 +201,8 @@ class Attempt:
     def note_implicit_join(self, inner: Attempt) -> None:
         """Record that a nested transaction, called without ``tx=``, is merged into this attempt.
 
-        `inner` is the nested transaction's first attempt, which ran separately and did not commit.
+        Such a transaction first runs on its own, and is merged only if it turns out to depend on
+        the enclosing one. `inner` is that first run, which was not committed.
         """
         # Merging must not turn two transactions with one hash tag each into a transaction with two
         # hash tags. If either has used no key yet, that can only be checked as keys are added.
@@ -214,9 +217,10 @@ class Attempt:
         self.writes |= {write.key: self._with_kept_ttl(write) for write in writes}
 
     def note_implicit_writes(self, keys: set[bytes]) -> None:
-        """Record the keys written by a nested transaction that was merged into this attempt.
+        """Record the keys that a nested transaction has written into this attempt's write buffer.
 
-        This is only for nested transactions that were called without a ``tx=`` argument.
+        This is only for nested transactions that were called without a ``tx=`` argument. Their
+        callers assume that the writes are committed, although the writes are only buffered.
         """
         self.implicit_keys |= keys
         self._is_read_current |= {key: False for key in keys if key in self._is_read_current}
@@ -245,7 +249,10 @@ class Attempt:
         return self.drop("an inner transaction must commit by itself")
 
     def drop(self, reason: str) -> VersionConflict:
-        """Abort the outermost attempt so that it is retried; return the error to raise."""
+        """Mark the outermost transaction for a retry, and return the error for the caller to raise.
+
+        `reason` becomes part of the error message.
+        """
         self.root.has_conflict = True
         return VersionConflict(f"{self.what}: {reason}, the function will run again", None)
 
@@ -307,10 +314,11 @@ class Attempt:
     def can_include(self, other: Attempt) -> bool:
         """Whether `other`, an attempt of a nested transaction, can be merged into this attempt.
 
-        This applies to nested transactions called without ``tx=``. Merging is refused if it would
-        turn two transactions with one hash tag each into a transaction with two hash tags. If
-        either attempt already has several hash tags, merging is refused only if the total would
-        exceed `TRANSACTION_KEYS_MAX` keys.
+        This applies to nested transactions called without ``tx=``. The answer depends on the hash
+        tags (the part of a key in braces) that the two attempts use:
+
+        - If each uses at most one tag, they can be merged unless their tags differ.
+        - Otherwise, they can be merged if together they use at most `TRANSACTION_KEYS_MAX` keys.
         """
         if max(len(self._tags), len(other._tags)) <= 1:
             return len(self._tags | other._tags) <= 1
@@ -343,9 +351,10 @@ class Attempt:
 
     @property
     def _is_joined_across_tags(self) -> bool:
-        """Whether this attempt has several hash tags and includes a merged nested transaction.
+        """Whether this attempt includes a merged nested transaction, and uses several hash tags.
 
-        Only nested transactions that were called without ``tx=`` count.
+        A hash tag is the part of a key in braces, which determines the key's slot. Only nested
+        transactions that were called without ``tx=`` are considered.
         """
         # If a node rejects such an attempt, the outer and the nested transaction may still succeed
         # separately: a transaction with several hash tags has lower limits, and nodes of earlier
@@ -358,7 +367,7 @@ class Attempt:
         self.note([write])
 
     def _pending(self, key: bytes) -> Put | Delete | None:
-        """Return the uncommitted write that a read of this key must see."""
+        """Return the buffered write to `key` that this transaction's reads must see, if any."""
         return self.writes.get(key)
 
     def _with_kept_ttl(self, write: Put | Delete) -> Put | Delete:
@@ -392,7 +401,11 @@ class Attempt:
         self._keys[key] = None
 
     def _read(self, keys: Iterable[bytes]) -> Flow[None]:
-        """Read keys into the read set; raise `VersionConflict` if earlier reads no longer hold."""
+        """Fetch `keys`, and add them to the transaction's read set.
+
+        Raises:
+            VersionConflict: a key that the transaction read earlier has changed since.
+        """
         while not self._reading.acquire(blocking=False):  # tasks or threads read one at a time
             yield Pause(_READ_WAIT_S)
         try:

@@ -38,10 +38,11 @@ class Attempts:
     """Schedules the retries and the commit of one transaction. The caller must `close` it.
 
     Args:
-        core: The client's core.
+        core: The client's sans-I/O core, which executes the requests.
         deadline: When to give up.
-        signal: A new event object, blocking or asyncio to match the client.
-        is_nested: Whether the caller is the function of another transaction.
+        signal: A new event, on which other transactions of this client can wait for this one. It
+            must be a blocking or an asyncio event, to match the client.
+        is_nested: Whether this transaction was started inside another transaction's function.
     """
 
     def __init__(
@@ -176,8 +177,11 @@ class Attempts:
     def _wait_in_line(self, attempt: Attempt) -> Flow[bool]:
         """Delay a commit that would make earlier transactions of this client conflict.
 
-        Wait for the earlier transactions that have read a key which `attempt` writes. Return True
-        if any of them has changed a key that `attempt` read, so that `attempt` is outdated.
+        Wait for the earlier transactions that have read a key which `attempt` writes.
+
+        Returns:
+            True if `attempt` is now outdated, because one of those transactions has changed a key
+            that `attempt` read.
         """
         if self._is_nested:
             return False
@@ -203,7 +207,11 @@ class Attempts:
         return is_outdated
 
     def _acquire_turn(self, attempt: Attempt, until: float) -> Flow[None]:
-        """If a key is contended, queue at its node for a short reservation of it (a turn)."""
+        """If the transaction uses a contended key, wait for a turn to update that key.
+
+        A turn is a short reservation of the key, for which clients queue at the key's node. `until`
+        is the deadline for the wait.
+        """
         key = self._shared.needing_turn(self._contended, self._core.now())
         if key is None:
             return

@@ -42,15 +42,17 @@ class JoinedAttempt(Attempt):
 
     @property
     def root(self) -> Attempt:
-        """The outermost attempt, which commits."""
+        """The attempt of the outermost transaction, which commits for all nested transactions."""
         return self._parent.root
 
     def adopt(self, alone: Attempt) -> Flow[bool]:
         """Reuse the reads and writes of an earlier run of this nested transaction's function.
 
-        `alone` is that run: it began as a separate transaction, and was not committed. Returns
-        False if the function must run again, because `alone` had a conflict, or read values that
-        differ from those in the enclosing transaction.
+        `alone` is that earlier run. It began as a separate transaction, and was not committed.
+
+        Returns:
+            False if the function must run again: either `alone` had a conflict, or the enclosing
+            transaction sees other values than `alone` read.
         """
         self.root.note_implicit_join(alone)
         if alone.has_conflict:
@@ -66,7 +68,10 @@ class JoinedAttempt(Attempt):
         return True
 
     def merge(self) -> bool:
-        """Merge the buffered writes into the parent; return False if a retry is needed."""
+        """Add this nested transaction's buffered writes to those of the enclosing transaction.
+
+        Return False, and add nothing, if the nested transaction has a conflict and must run again.
+        """
         with self.root.merging:
             self._parent.check_open()
             if self.has_conflict or not self.is_current():
@@ -119,10 +124,10 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the innermost transaction that this thread or task is running inside `attempt`.
+    """Return the innermost nested transaction that this thread or task is running in `attempt`.
 
-    Only nested transactions that commit as part of `attempt` count. If there is none, returns
-    `attempt` itself.
+    Only nested transactions that commit as part of `attempt` are considered. If there is none,
+    return `attempt` itself.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -134,15 +139,18 @@ def innermost_part(attempt: Attempt) -> Attempt:
 
 
 def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
-    """Return the enclosing attempt that a nested transaction must join; None to commit separately.
+    """Return the enclosing attempt that a nested transaction must be merged into, if any.
 
-    To join is to commit as part of the enclosing transaction, like a savepoint. `alone` is a run of
-    the nested function as a separate transaction, and `outers` are the attempts that enclose it.
-    The nested transaction must join in two cases:
+    A merged transaction commits as part of the enclosing one, like a savepoint. None means that the
+    nested transaction commits separately.
 
-    - Its commit would change a key that an enclosing transaction has read, forcing a retry.
-    - It uses a key written by a nested function that joined earlier. That write is not committed
-      yet, but the calling code assumes that it is.
+    `alone` is a run of the nested function as a separate transaction, and `outers` are the attempts
+    that enclose it. Merging is needed in two cases:
+
+    - A separate commit would change a key that an enclosing transaction has read, and so force that
+      transaction to retry.
+    - `alone` uses a key written by a nested transaction that was merged earlier. That write is not
+      committed yet, but the calling code assumes that it is.
     """
     if alone.has_stopped_joining or not _can_join(alone, outers):
         return None
@@ -161,10 +169,12 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 def check_middle(parent: Attempt) -> None:
     """Prevent a call with ``tx=parent`` from being applied twice when transactions are nested.
 
-    Suppose that transaction B runs inside `parent` but commits separately, and that B's function
-    makes a call with ``tx=parent``. A retry of B would repeat that call in `parent`. So B is
-    aborted, and runs again as part of its enclosing transaction. If B cannot become part of that
-    transaction, it is marked instead, so that a retry of B also restarts `parent`.
+    The problem needs three levels. A middle transaction runs inside `parent`, but commits
+    separately. Its function makes a call with ``tx=parent``. Each retry of the middle transaction
+    would add that call's writes to `parent` again.
+
+    If the middle transaction can become part of its enclosing transaction, it is aborted and runs
+    again in that way. Otherwise it is marked, so that retrying it also restarts `parent`.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]
@@ -182,8 +192,9 @@ def check_commit(alone: Attempt, outers: list[Attempt]) -> None:
     """Check that a nested transaction does not make an enclosing one retry for ever.
 
     `alone` is a nested transaction that is about to commit separately, and `outers` are the
-    transactions that enclose it. If `alone` writes a key that one of them has read, that one has to
-    retry, and its retry runs the nested transaction again.
+    transactions that enclose it. If `alone` writes a key that an enclosing transaction has read,
+    the enclosing transaction must retry. The retry runs the nested transaction again, which can
+    cause the same conflict again.
 
     Raises:
         VersionConflict: the same key would force an enclosing transaction to retry for the second

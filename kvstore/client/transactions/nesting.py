@@ -45,9 +45,9 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
     """Abort an enclosing transaction if ``ops`` would miss a write of a nested transaction.
 
-    A transaction that is started inside another one, without ``tx=``, joins the outer one. Its
-    writes are then only buffered, although its caller assumes that they are committed. ``ops`` are
-    sent directly through the client, so they would not see those writes.
+    A transaction that is started inside another one, without ``tx=``, can be merged into the outer
+    one. Its writes are then only buffered, although its caller assumes that they are committed.
+    ``ops`` are sent directly through the client, so they would not see those writes.
 
     When the aborted transaction is retried, its nested transactions commit separately.
     """

@@ -29,7 +29,10 @@ Records = dict[bytes, bytes | None]
 
 
 def read_validated(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[Records | None]:
-    """Return the records that the keys had at one point in time; None if one changed meanwhile."""
+    """Read a consistent snapshot of the keys' records, without blocking writers.
+
+    The keys are read, and then checked for changes. Return None if a key changed in between.
+    """
     records = yield from read_records(core, deadline, keys)
     if len(records) <= 1:
         return records
@@ -64,7 +67,11 @@ def read_records(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[R
 
 
 def still_hold(core: ClientCore, deadline: float, records: Records) -> Flow[bool]:
-    """Validate a read set: return whether all keys still had these records at one point in time."""
+    """Validate a transaction's read set: return whether its keys are unchanged.
+
+    `records` maps each key to the record that was read. True means that there was one point in time
+    at which all keys had these records.
+    """
     versions = versions_of(records)
     if ABSENT not in versions.values():
         return versions_of((yield from read_records(core, deadline, [*records]))) == versions

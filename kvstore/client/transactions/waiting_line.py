@@ -115,10 +115,11 @@ class WaitingLine:
     def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
         """Return the queue entry that the transaction at `place` must wait for, or None.
 
-        The candidates are the earlier transactions that read a key which this transaction writes.
-        The result is the last candidate whose queue entry has not expired. If any candidate has
-        waited ``stall_s`` seconds for a node's response, the result is None, because an outage is
-        likely.
+        A transaction waits for the earlier transactions that have read a key which it writes. The
+        result is the last of them in the queue, ignoring expired entries.
+
+        If one of those earlier transactions has waited `stall_s` seconds for a node's response, an
+        outage is likely. The result is then None.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class _KeySession(WatchSession):
-    """A watch session on a prefix that covers only the slots of the given keys."""
+    """A `WatchSession` that subscribes only to the slots that hold `keys`, not to all slots."""
 
     def __init__(self, core: ClientCore, prefix: str, keys: list[str]) -> None:
         super().__init__(core, check_key(prefix), resume=None)
@@ -33,7 +33,10 @@ class _KeySession(WatchSession):
 
 
 class KeyWatch(Watch):
-    """A context manager that watches given keys, which share a prefix."""
+    """A watch on `prefix` that subscribes only to the slots that hold `keys`.
+
+    Use it in a ``with`` statement, which starts the watch.
+    """
 
     def __init__(self, client: Client, prefix: str, keys: list[str]) -> None:
         driver = client._driver
@@ -46,7 +49,10 @@ class KeyWatch(Watch):
 
 
 class AsyncKeyWatch(AsyncWatch):
-    """An async context manager that watches given keys, which share a prefix."""
+    """An asyncio watch on `prefix` that subscribes only to the slots that hold `keys`.
+
+    Use it in an ``async with`` statement.
+    """
 
     def __init__(self, client: AsyncClient, prefix: str, keys: list[str]) -> None:
         driver = client._driver

@@ -28,20 +28,27 @@ if TYPE_CHECKING:
 
 
 class Reset(NamedTuple):
-    """An event saying that changes in these slots were missed. Their current state follows."""
+    """A notice that a watch has missed changes in these slots.
+
+    It is followed by a `State` item for each watched key that now exists in the slots.
+    """
 
     slots: frozenset[int]
 
 
 class State(NamedTuple):
-    """The present state of a key, after a `Reset`."""
+    """The current record of one key, which a watch delivers after missing changes (`Reset`)."""
 
     key: bytes
     record: bytes
 
 
 class KeyChange(NamedTuple):
-    """A change of one key."""
+    """A change of one key, as a watch reports it.
+
+    ``record`` is the key's new record. It is None for a delete, and empty if the value was
+    overwritten before the node could send it.
+    """
 
     version: bytes
     key: bytes
@@ -52,7 +59,10 @@ Item = KeyChange | State | Reset
 
 
 class SlotProgress(NamedTuple):
-    """A queue marker: all operations of the slot up to ``sequence`` have been received."""
+    """A marker in a watch's queue that records how far the changes of a slot have arrived.
+
+    All operations of ``slot`` up to the sequence number ``sequence`` have been received.
+    """
 
     slot: int
     sequence: int
@@ -68,11 +78,11 @@ class Operation(NamedTuple):
 
 
 class WatchQueue:
-    """A queue of watch events that tracks how far each slot has been delivered.
+    """A queue of watch events that tracks how far each slot's events have been delivered.
 
     Args:
-        first: The first slot of the watch.
-        slots: The number of slots.
+        first: The lowest slot that the watch covers.
+        slots: The number of consecutive slots that the watch covers.
     """
 
     def __init__(self, first: int, slots: int) -> None:

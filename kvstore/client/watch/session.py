@@ -79,9 +79,10 @@ class WatchSession:
 
     Args:
         core: The client's core, for its routing table, clock and random numbers.
-        prefix: What the keys begin with.
-        resume: A token to continue from; None begins now.
-        skips: Whether to begin without the slots that do not answer in time. They follow later.
+        prefix: The prefix of the keys to watch.
+        resume: A token from an earlier watch to continue from; None watches only future changes.
+        skips: Whether to start without the slots that do not answer in time. Those slots are added
+            once they answer.
     """
 
     def __init__(
@@ -121,13 +122,13 @@ class WatchSession:
         """For each slot, the keys in its fetched state, with the sequence that wrote each key."""
 
     def begin(self, deadline: float) -> WatchFlow[None]:
-        """Begin the watch; returns when every slot is watched.
+        """Start the watch, and return once it is subscribed to its slots.
 
         Raises:
-            BadRequest: the token does not belong to this watch.
-            Unavailable: some slots were not watched before the deadline.
+            BadRequest: the resume token does not belong to this watch.
+            Unavailable: some slots could not be subscribed to before the deadline.
             Overloaded: a node has reached its limit of watches.
-            AuthError: the caller may not read these keys.
+            AuthError: the caller has no permission to read these keys.
         """
         yield from self.core.ready(deadline)
         if not self._subscribed_to:
@@ -154,10 +155,13 @@ class WatchSession:
         return frozenset(self._unstarted)
 
     def _begin_without_the_rest(self) -> bool:
-        """Let the watch start although some slots are unreachable.
+        """Let the watch start although some of its slots are unreachable.
 
-        Return whether every slot now has a starting sequence number. The result is False while a
-        node has yet to answer a subscription request that decides where a slot starts.
+        The unreachable slots are set to start at sequence number 0, so that no change is missed.
+
+        Returns:
+            Whether the starting sequence number of every slot is now known. False means that a node
+            has yet to answer a subscription request.
         """
         # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
         # slot's recovery and the next attempt to subscribe.

@@ -42,9 +42,11 @@ class WatchPlace(NamedTuple):
     Attributes:
         cluster_id: The id of the cluster.
         slot_count: The number of slots of the cluster.
-        first: The first slot of ``sequences``: 0, or the only slot of the watch.
-        sequences: For each slot, the sequence of the last fully delivered operation.
-        parts: By slot: how many changes of the next operation were delivered, if any.
+        first: The slot that ``sequences[0]`` belongs to. It is 0 unless the watch has only one
+            slot.
+        sequences: For each slot, the sequence number of the last fully delivered operation.
+        parts: For each slot with a partly delivered operation, the number of that operation's key
+            changes that were delivered.
     """
 
     cluster_id: str
@@ -55,7 +57,10 @@ class WatchPlace(NamedTuple):
 
 
 def encode_token(place: WatchPlace, prefix: bytes) -> str:
-    """Encode a watch position as a token. Takes about half a millisecond for 16,384 slots."""
+    """Encode the position of a watch on `prefix` as a resume token.
+
+    This takes about half a millisecond for 16,384 slots.
+    """
     raw = array("Q", place.sequences).tobytes()
     planes = b"".join(raw[at::_SEQUENCE_BYTES] for at in _byte_order())
     head = _HEAD.pack(

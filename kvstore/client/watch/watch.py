@@ -51,20 +51,21 @@ takes longer is waiting for a node, so the next watch may start."""
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent(Generic[V]):
-    """An event of a watch. It can be pickled, but then it has no token.
+    """An event of a watch. It can be pickled, but the unpickled copy has no `token`.
 
     Attributes:
-        type: "put": the key has this value now. "delete": the key is gone. "superseded": the key
-            was changed, and changed again before this watch could be sent the first value, which is
-            lost; the newer change follows. "reset": changes were missed and are no longer
-            available. Forget the keys that `covers` names; their present state follows as "put"
-            events.
-        key: Text if it is valid UTF-8, otherwise bytes; empty for "reset".
+        type: One of four kinds. "put": the key was set to ``value``. "delete": the key was removed.
+            "superseded": the key was changed, but the value is lost, because the key changed again
+            before the value could be sent; an event for the newer change follows. "reset": the
+            watch has missed changes that are no longer available. Discard what you know about the
+            keys for which `covers` is true; their current state follows as "put" events.
+        key: The key: a `str` if it is valid UTF-8, otherwise `bytes`. Empty for "reset".
         value: The new value of a "put", else None.
         version: The version that the operation gave the key; empty for "reset".
-        expires_at: When the value of a "put" expires, in UTC; None for never.
-        content_type: The media type of a "put" of raw bytes that had one, else empty.
-        slots: The slots of a "reset"; `covers` is easier to use.
+        expires_at: When the value of a "put" expires, in UTC; None if it never expires.
+        content_type: For a "put" of bytes that were stored with a media type, that type; else
+            empty.
+        slots: The slots that a "reset" affects. To test a key, use `covers`.
     """
 
     type: EventType
@@ -90,7 +91,8 @@ class WatchEvent(Generic[V]):
         Read this property before you take the next event from the watch.
 
         Raises:
-            BadRequest: a later event was taken, or the event came from another process.
+            BadRequest: the watch has already returned a later event, or this event was pickled, for
+                example to send it to another process.
         """
         if self._session is None:
             raise BadRequest(
@@ -113,8 +115,8 @@ def _event_of(item: Item, session: WatchSession, convert: Converter | None) -> W
     """Convert an item of the watch's queue into a `WatchEvent`.
 
     Raises:
-        CorruptValue: the record is damaged.
-        WrongType: the value does not fit the type of the watch.
+        CorruptValue: the item's stored record is damaged.
+        WrongType: the value does not fit the ``type=`` that the watch was created with.
     """
     kind: EventType
     key: Key = ""
@@ -154,11 +156,13 @@ def _event_of(item: Item, session: WatchSession, convert: Converter | None) -> W
 
 
 class Watch(Generic[V]):
-    """A watch; iterate over it. Made by ``Client.watch``.
+    """An iterator over the changes of the keys with a prefix. Made by ``Client.watch``.
 
-    Iterating waits for the next event, through failovers and outages however long they take. It
-    ends when any thread closes the watch or its client, or after an interrupt; a new watch can then
-    resume from its token. One thread may read at a time.
+    Iterating blocks until the next event, however long a failover or an outage takes. The iteration
+    ends when any thread closes the watch or its client, or after an interrupt such as
+    `KeyboardInterrupt`. A new watch can then resume from this watch's `token`.
+
+    Only one thread at a time can read from a watch.
     """
 
     def __init__(
@@ -191,16 +195,16 @@ class Watch(Generic[V]):
         raise StopIteration
 
     def poll(self, timeout: float) -> WatchEvent[V] | None:
-        """Return the next event, or None after `timeout` seconds. A timeout of 0 does not wait.
+        """Return the next event, or None if `timeout` seconds pass or the watch is closed.
 
-        None also means that the watch was closed.
-
-        This may take half a second longer after missed changes, while their state is fetched.
+        A timeout of 0 does not wait. If the watch has missed changes, it fetches the current state
+        of the keys, and the call can then exceed `timeout` by half a second.
 
         Raises:
-            SlowWatcher: a node ended this watch; resume from its token.
-            CorruptValue: a value is damaged; the next call returns the event after it.
-            WrongType: a value does not fit ``type``; the next call returns the event after it.
+            SlowWatcher: a node ended this watch; start a new watch that resumes from `token`.
+            CorruptValue: an event's value is damaged; the next call returns the following event.
+            WrongType: an event's value does not fit the ``type`` that the watch was created with;
+                the next call returns the following event.
         """
         seconds = _checked_seconds(timeout)
         if self._process != os.getpid():
@@ -251,7 +255,10 @@ class Watch(Generic[V]):
         self._finalizer()
 
     def begin(self, deadline: float) -> Self:
-        """Begin the watch; returns when every slot is watched. ``Client.watch`` calls this."""
+        """Start the watch, and block until it is subscribed to its slots.
+
+        ``Client.watch`` calls this.
+        """
         try:
             self._drive(self._session.begin(deadline))
         except BaseException:
@@ -283,12 +290,13 @@ class Watch(Generic[V]):
 
 
 class AsyncWatch(Generic[V]):
-    """A watch on an event loop; iterate over it. Made by ``AsyncClient.watch``.
+    """An async iterator over the changes of the keys with a prefix. Made by ``AsyncClient.watch``.
 
-    The watch starts at once in the background. The next client call of the task that created it
-    waits until it has started, so the watch sees that call's writes. If no loop is running, it
-    begins when it is first used. Waiting for an event may be cancelled and loses nothing. One task
-    may read at a time.
+    The watch starts in the background as soon as it is created, or on first use if no event loop is
+    running. When the creating task next calls the client, that call waits until the watch has
+    started. So the watch sees the writes of that call.
+
+    Cancelling the wait for an event loses no events. Only one task at a time can read from a watch.
     """
 
     def __init__(
@@ -344,11 +352,11 @@ class AsyncWatch(Generic[V]):
         return None if item is None else _event_of(item, self._session, self._convert)
 
     async def begin(self) -> None:
-        """Begin the watch, unless it has begun; returns when every slot is watched.
+        """Start the watch if it has not started, and wait until it is subscribed to its slots.
 
         Raises:
-            Unavailable: some slots were not watched within the timeout.
-            BadRequest: the token does not belong to this watch.
+            Unavailable: some slots could not be subscribed to within the timeout.
+            BadRequest: the ``resume`` token does not belong to this watch.
         """
         if self._beginning is not None or not self._closed:
             await shield(self.begin_soon())
@@ -424,7 +432,10 @@ class AsyncWatch(Generic[V]):
 
 @asynccontextmanager
 async def _permit(permits: Semaphore) -> AsyncIterator[None]:
-    """Hold the semaphore until the block ends, but for at most `_PERMIT_S`."""
+    """Hold one permit of the semaphore during an ``async with`` block.
+
+    If the block takes longer than `_PERMIT_S` seconds, the permit is released early.
+    """
     await permits.acquire()
     over = get_running_loop().create_future()
     over.add_done_callback(lambda _: permits.release())
