@@ -55,9 +55,10 @@ class Appending(Writing):
     """A writer that appends bytes to an existing value, keeping its content type and expiry.
 
     Args:
-        core: The client's core.
-        key: The key.
-        record: The record of the key, which holds bytes or a manifest.
+        core: The client's sans-I/O core, which executes the requests.
+        key: The key whose value is extended.
+        record: The key's current record. It holds the bytes of a small value, or the manifest (the
+            description of the parts) of a large value.
     """
 
     def __init__(self, core: ClientCore, key: Key, record: bytes) -> None:

@@ -109,10 +109,13 @@ class AsyncValueReader:
 
 
 class AsyncValueWriter:
-    """A file for writing, which becomes the value of a key when it is closed.
+    """A writable file whose content becomes the value of a key when the file is closed.
 
-    Made by `AsyncClient.open`. The key stays as it was if the file is never closed, or if it is
-    closed because of an exception that was raised since it was opened: `close` raises it again.
+    Made by `AsyncClient.open`. The key is left unchanged in two cases:
+
+    - The program never closes the file.
+    - The file is closed while an exception is being handled, and that exception was raised after
+      the file was opened. `close` then raises the exception again.
 
     Attributes:
         version: The version of the new value; empty until the file is closed.
@@ -160,12 +163,13 @@ class AsyncValueWriter:
         return self._writing.token
 
     async def close(self) -> None:
-        """Store what was written as the value of the key; closing twice is fine.
+        """Close the file, and store the written bytes as the key's value. A second call is a no-op.
 
         Raises:
-            VersionConflict: the condition is not met any more.
-            Unavailable: nothing was written.
-            OutcomeUnknown: the value may have been written, or may yet be.
+            VersionConflict: the file was opened for a conditional write (such as mode "xb"), and
+                the key no longer meets that condition.
+            Unavailable: the value was not stored.
+            OutcomeUnknown: the value may have been stored, or may still be stored later.
         """
         if self.closed:
             return

@@ -44,12 +44,12 @@ class Content:
     """Reads byte ranges of one version of a large value, which is stored in parts.
 
     Args:
-        core: The client's core.
+        core: The client's sans-I/O core, which executes the reads.
         key: The key of the value.
-        record: The record of its manifest.
+        record: The record stored under ``key``. It holds the manifest that describes the parts.
 
     Raises:
-        CorruptValue: the manifest cannot be read.
+        CorruptValue: the manifest cannot be decoded.
     """
 
     def __init__(self, core: ClientCore, key: Key, record: bytes) -> None:
@@ -69,11 +69,13 @@ class Content:
         self._checked_at = core.now()
 
     def read(self, begin: int, end: int, deadline: float) -> Flow[list[memoryview]]:
-        """Return the bytes from ``begin`` to ``end``, cut off after `WINDOW_PARTS` parts.
+        """Return the value's bytes from offset ``begin`` to ``end``, as one buffer for each part.
+
+        At most `WINDOW_PARTS` parts are fetched, so the result can stop before ``end``.
 
         Raises:
-            ValueReplaced: the value was replaced, and its parts are gone.
-            Unavailable: no answer in time.
+            ValueReplaced: the key was overwritten, and the parts of this value are gone.
+            Unavailable: the nodes did not answer before the deadline.
         """
         size = self.part_bytes
         first = begin // size
@@ -138,14 +140,15 @@ class Content:
         return [list(islice(rest, len(of_part))) for of_part in of_parts]
 
     def _check_era(self, deadline: float) -> Flow[None]:
-        """Check that recovery from data loss cannot have changed the value being read (R19).
+        """Check that no recovery from data loss can have changed the value that is being read.
 
-        `kvstore accept-loss` forces such a recovery. It may lose appends to the value, and a later
-        append may then store different bytes under the same keys.
+        `kvstore accept-loss` forces such a recovery (rule 19 of `protocol.md`). The recovery can
+        lose appends to the value. A later append can then store different bytes under the keys of
+        the lost parts.
 
         Raises:
-            ValueReplaced: the key was written or removed after a recovery that is newer than the
-                value being downloaded.
+            ValueReplaced: a recovery happened after the value was stored, and the key has been
+                written or removed since.
         """
         core = self._core
         raw_key = check_key(self._key)
@@ -187,7 +190,7 @@ class Content:
             yield from self._core.execute_one(renewal, check_key(self._key), deadline)
 
     def _is_current(self, deadline: float) -> Flow[bool]:
-        """Return whether the key still has this value."""
+        """Return whether the key still holds the large value that is being read."""
         raw_key = check_key(self._key)
         now = yield from self._core.execute_one(Get(raw_key), raw_key, deadline)
         manifest = manifest_of(now.record) if type(now) is Found else None
@@ -222,14 +225,14 @@ def _era_of(record: bytes) -> int:
 
 
 class Reading:
-    """Reads a large value from any position, with read-ahead and a cache of the last parts.
+    """Reads a large value from any position, with read-ahead and a cache of the last fetched parts.
 
-    The read-ahead doubles with each sequential fetch. So reading a whole value is fast, and a small
-    random read costs one part.
+    A large value is stored in parts (chunks). The read-ahead doubles with each sequential fetch. So
+    reading a whole value is fast, and a small random read fetches only one part.
 
     Args:
-        content: The content.
-        timeout_s: Seconds that may pass without progress.
+        content: Fetches byte ranges of the value.
+        timeout_s: Timeout for each fetch, in seconds.
     """
 
     def __init__(self, content: Content, timeout_s: float) -> None:
@@ -240,7 +243,10 @@ class Reading:
         self._read_ahead_parts = 1
 
     def at(self, position: int) -> Flow[memoryview]:
-        """Return the bytes from `position` to the end of its part; empty at end of file."""
+        """Return the value's bytes from `position` to the end of the part (chunk) that holds it.
+
+        The result is empty at the end of the value.
+        """
         size = self.content.part_bytes
         number, begin = divmod(position, size)
         if not 0 <= number - self._first < len(self._parts):

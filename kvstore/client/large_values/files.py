@@ -101,12 +101,15 @@ def bytes_of(entry: Entry, key: Key) -> bytes:
 
 
 class ValueWriter(io.BufferedIOBase):
-    """A file for writing, which becomes the value of a key when it is closed.
+    """A writable file whose content becomes the value of a key when the file is closed.
 
-    Made by `Client.open`. The key stays as it was if the file is never closed, or if it is closed
-    because of an exception that was raised since it was opened. A wrapper such as
-    `io.TextIOWrapper` closes its file in both cases, and does not say why. So `close` looks for the
-    exception that is being handled, and raises it again.
+    Made by `Client.open`. The key is left unchanged in two cases:
+
+    - The program never closes the file.
+    - The file is closed while an exception is being handled, and that exception was raised after
+      the file was opened. `close` then raises the exception again.
+
+    This also holds if a wrapper such as `io.TextIOWrapper` closes the file.
 
     Attributes:
         version: The version of the new value; empty until it is stored.

@@ -83,12 +83,13 @@ class Upload:
     """The upload of one large value: `begin` or `resume`, then `store`, then `publish`.
 
     Args:
-        core: The client's core.
-        key: The key as the caller gave it.
-        raw_key: The key as it is stored.
-        expect: The caller's condition, as in `cluster.operations`.
-        ttl_ms: The time to live, as in `cluster.operations`; 0 for ever.
-        content_type: Stored with the value.
+        core: The client's sans-I/O core, which executes the requests.
+        key: The key as the caller gave it, for error messages.
+        raw_key: The key encoded as bytes.
+        expect: The version that the key must have, or another condition from `cluster.operations`,
+            such as ``ABSENT``. None for an unconditional write.
+        ttl_ms: The time to live, encoded as in `cluster.operations.Put`; 0 means no expiry.
+        content_type: The media type to store with the value.
     """
 
     def __init__(
@@ -149,12 +150,12 @@ class Upload:
         """Resume an interrupted upload from its resume token; return False if that is impossible.
 
         Args:
-            token: The value of `token` before the interruption.
+            token: The `token` property of the interrupted upload.
             deadline: When to stop trying.
-            size: As for `begin`.
+            size: The size of the whole value in bytes; 0 if it is unknown.
 
         Raises:
-            DiskFull: the disks of the nodes have no room for the rest.
+            DiskFull: the disks of the nodes have no room for the rest of the value.
         """
         upload, _, parts = token.rpartition(".")
         found = yield from self._execute(Get(upload_key(upload.encode())), deadline)
@@ -242,11 +243,13 @@ class Upload:
         )
 
     def publish(self, deadline: float, sha256: bytes = b"") -> Flow[str]:
-        """Make the stored parts the value of the key; return its version.
+        """Finish the upload: make the stored parts the key's value, and return the new version.
+
+        `sha256` is the value's digest, to be stored with it; empty if it was not computed.
 
         Raises:
-            VersionConflict: the caller's condition is not met; nothing was written.
-            OutcomeUnknown: it may have been published.
+            VersionConflict: the key does not meet the put's version condition; it is unchanged.
+            OutcomeUnknown: it is unknown whether the key has the new value.
         """
         deadline = max(deadline, self.now() + STEP_TIMEOUT_S_MIN)
         manifest = msgspec.Raw(encode(Manifest(self._id, self.size, PART_BYTES, sha256)))
@@ -301,7 +304,10 @@ class Upload:
         self._expected_size = size
 
     def _reserve(self, size: int, deadline: float) -> Flow[None]:
-        """Update the reservation of disk space, if there is one; a size of 0 releases it."""
+        """Set the disk space reserved for this upload to `size` bytes; 0 releases the reservation.
+
+        Does nothing if the upload has made no reservation.
+        """
         if self._expected_size:
             yield from reserve(self._core, self._id, max(0, size), deadline)
 

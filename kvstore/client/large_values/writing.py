@@ -36,15 +36,17 @@ class Writing:
     """A streaming writer for one value: buffers bytes, and uploads them in parts if needed.
 
     Args:
-        core: The client's core.
-        key: The key that gets the value.
+        core: The client's sans-I/O core, which executes the requests.
+        key: The key to store the value under.
         ttl: As for `Client.put`.
-        if_version: As for `Client.put`. A large value checks it at the beginning and at the end.
+        if_version: As for `Client.put`. For a large value, the condition is checked both before and
+            after the upload.
         if_absent: As for `Client.put`, and checked like `if_version`.
         content_type: As for `Client.put`.
-        sha256: Whether to store the SHA-256 of a value over 1 MiB with the value; or the expected
-            SHA-256 in hex, which is checked before the value appears.
-        size: The size of the value, if it is known. One that cannot fit is refused at once.
+        sha256: True stores the SHA-256 with the value, if the value is over 1 MiB. A string is the
+            expected SHA-256 in hex, which is verified before the value becomes visible.
+        size: The size of the value in bytes, if it is known. A value that is too large is then
+            refused before it is uploaded.
     """
 
     def __init__(
@@ -151,10 +153,10 @@ class Writing:
             count += len(parts)
 
     def finish(self, timeout_s: float) -> Flow[str]:
-        """Make what was written the value of the key; returns its version.
+        """Store the written bytes as the value of the key, and return the new version.
 
         Raises:
-            BadRequest: the bytes do not have the expected SHA-256.
+            BadRequest: the bytes do not have the SHA-256 that the constructor was given.
         """
         now = self._core.now
         digest = b"" if self._digest is None else self._digest.digest()

@@ -43,21 +43,21 @@ class Connecting:
     """A non-blocking connection attempt, which `advance` drives step by step.
 
     Args:
-        address: ``host:port``. If the host has several addresses, each gets an equal share of the
-            time.
-        greet: Makes the handshake of a new connection.
+        address: ``host:port``. If the host has several IP addresses, each gets an equal share of
+            the timeout.
+        greet: Creates the handshake (`Greeting`) for a new connection to an address.
         seconds: Timeout for connecting, including the handshake.
-        context: For TLS; None for a plain connection.
+        context: The TLS context; None for an unencrypted connection.
 
     Attributes:
-        greeting: The handshake with the node, begun at ``greeted_at``.
-        sock: The current socket. A step may replace it.
-        wants: The event to wait for before the next `advance`.
-        due: When to call `advance` without an event.
-        moved_at: When the last step was done.
+        greeting: The handshake with the node, which began at the time ``greeted_at``.
+        sock: The current socket. `advance` may replace it.
+        wants: The poll event (readable or writable) to wait for before the next `advance`.
+        due: The time at which to call `advance` even if no poll event has occurred.
+        moved_at: The time at which the last step was done.
 
     Raises:
-        OSError: the host has no address, or none that can be reached.
+        OSError: the host has no IP address, or none that can be reached.
     """
 
     def __init__(

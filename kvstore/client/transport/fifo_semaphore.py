@@ -19,7 +19,8 @@ from contextlib import suppress
 class FifoSemaphore:
     """A semaphore that grants permits to threads in the order of their requests.
 
-    A ticket is any object that is equal only to itself, and is used for one `acquire`.
+    A caller identifies itself to `acquire` and `release` with a ticket. A ticket is any object that
+    is equal only to itself, and is used for only one `acquire`.
 
     Args:
         count: How many threads may have a permit at a time.

@@ -21,23 +21,24 @@ GIVEN_UP: Final = (
 
 
 class Greeting:
-    """A handshake with a node.
+    """The client's side of the handshake with a node, without any I/O.
 
     Args:
-        cluster_id: The id of the cluster that this client found first, or empty. A node of another
-            cluster that took over an address is refused.
+        cluster_id: The id of the cluster that this client connected to first, or empty. If the
+            address now belongs to a node of another cluster, the handshake fails.
         token: The client's access token.
-        given_up: The nodes whose loss an operator has accepted (rule 19), as far as the client
-            knows. All handshakes of a client share and extend this set. A handshake with a node in
-            the set fails.
+        given_up: Ids of the nodes that an operator has declared permanently lost (rule 19 of
+            `protocol.md`), as far as the client knows. All handshakes of a client share and extend
+            this set. A handshake with a node in the set fails.
 
     Attributes:
         welcomed: Whether the node accepted the client.
-        has_failed: Whether the node's answer ended the handshake without a welcome.
+        has_failed: Whether the node's answer made the handshake fail.
         refused: The stable reason code if the node refused the client.
-        cluster_id: The id of the node's cluster, once welcomed.
-        knows_transactions: Whether the node can decode a `PausedRead`.
-        decoder: Decodes the rest of the connection, including bytes that it already holds.
+        cluster_id: The id of the node's cluster, once the node has accepted the client.
+        knows_transactions: Whether the node's release supports `PausedRead` requests.
+        decoder: The frame decoder to keep using after the handshake. It may already hold bytes that
+            arrived after the node's answer.
     """
 
     def __init__(self, cluster_id: str, token: str = "", given_up: set[int] | None = None) -> None:
@@ -53,7 +54,7 @@ class Greeting:
 
     @property
     def is_final(self) -> bool:
-        """Whether the node would refuse this client again."""
+        """Whether the handshake has failed permanently, so that retrying it is useless."""
         return self.has_failed and self.refused not in _TEMPORARY_REFUSALS
 
     @property

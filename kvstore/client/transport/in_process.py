@@ -58,7 +58,7 @@ class NodeInProcess(Protocol):
 
 
 class LocalLink:
-    """The link between a watch and the node in this process."""
+    """Stands in for a network connection between a watch and a node in the same process."""
 
     def __init__(self, node: NodeInProcess, receiver: Receiver) -> None:
         self._node = node
@@ -117,12 +117,13 @@ def _size_bytes(frame: Watched) -> int:
 
 
 class InProcessTransport:
-    """A `kvstore.client.exchange.AsyncTransport` to a node on the same event loop.
+    """A `kvstore.client.exchange.AsyncTransport` that calls a node on the same event loop.
 
-    The node enforces each request's timeout, so this transport ignores the deadline.
+    It ignores the deadline passed to `exchange`, because the node itself enforces the timeout in
+    each request.
 
     Args:
-        node: The node.
+        node: The node that receives all requests.
     """
 
     def __init__(self, node: NodeInProcess) -> None:
@@ -147,7 +148,7 @@ class InProcessTransport:
         return StreamLinks(self.open)
 
     async def open(self, address: str, receiver: Receiver) -> LocalLink | LinkLost:
-        """Make a link to this node, whatever the address."""
+        """Connect a watch's ``receiver`` to the node in this process. ``address`` is ignored."""
         return LocalLink(self._node, receiver)
 
     async def close(self) -> None:

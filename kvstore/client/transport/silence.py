@@ -41,9 +41,9 @@ def round_trip_allowance_s(handshake_s: float) -> float:
 
 
 def reply_timeout_s(question: Question, allowance_s: float) -> float:
-    """Return the idle timeout for a request's reply, in seconds.
+    """Return how many seconds to wait for the reply to `question` while no data is moving.
 
-    `allowance_s` is the time allowed for the network, from `round_trip_allowance_s`.
+    `allowance_s` is the time allowed for a network round trip, from `round_trip_allowance_s`.
     """
     if isinstance(question, Request):
         return question.timeout_ms / 1_000 + allowance_s

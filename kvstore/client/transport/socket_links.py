@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
 
 class _Link:
-    """One connection. Frames that are sent before the handshake is done are kept until then.
+    """One connection of a watch to a node. It buffers outgoing frames until the handshake is done.
 
     Args:
-        connecting: The connection attempt.
+        connecting: The connection attempt, which provides the socket.
     """
 
     def __init__(self, connecting: Connecting) -> None:
@@ -106,12 +106,12 @@ class _Link:
 
 
 class SocketLinks:
-    """A `kvstore.client.exchange.Links` over TCP.
+    """The TCP connections of one blocking watch. Implements `kvstore.client.exchange.Links`.
 
     Args:
-        greet: Makes the handshake of a new connection.
-        connect_timeout: Seconds for one connection with its handshake.
-        context: For TLS; None for plain connections.
+        greet: Creates the handshake (`Greeting`) for a new connection to an address.
+        connect_timeout: Timeout for connecting, including the handshake, in seconds.
+        context: The TLS context; None for unencrypted connections.
     """
 
     def __init__(

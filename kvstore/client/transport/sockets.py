@@ -262,7 +262,10 @@ class SocketTransport:
         return [NotSent("not sent") if reply is None else reply for reply in replies]
 
     def ask(self, address: str, request: Question, deadline: float) -> Reply | None:
-        """Send one request and return its reply. If no connection is free, just return None."""
+        """Send one request over an idle pooled connection to ``address``, and return the reply.
+
+        Return None without sending if no such connection is available at once.
+        """
         pool = self._pools.get(address)
         if pool is None or not pool.idle:
             return None
@@ -292,7 +295,7 @@ class SocketTransport:
         return links
 
     def close(self) -> None:
-        """Close idle connections now, those in use when their exchange ends."""
+        """Close the idle connections now, and each busy connection once its requests have ended."""
         self._closed = True
         for links in list(self._links):
             links.close()

@@ -24,7 +24,7 @@ INBOX_BYTES: Final = 1_048_576
 
 
 class Link(Protocol):
-    """A connection after its handshake."""
+    """A watch's connection to one node, after the handshake."""
 
     def send_frame(self, frame: Watch | RouteQuery) -> None:
         """Send a frame. If that fails, the receiver gets a `LinkLost`."""
@@ -40,7 +40,10 @@ class Link(Protocol):
 
 
 class Receiver:
-    """Receives the frames of a link, until the watch drops the link."""
+    """Passes the frames that arrive on one connection to the watch that owns the connection.
+
+    Once the watch has stopped using the connection, further frames are discarded.
+    """
 
     def __init__(self, links: StreamLinks, address: str) -> None:
         self._links = links

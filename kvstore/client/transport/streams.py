@@ -63,14 +63,18 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 
 
 class Dial(Protocol):
-    """Connects a protocol to ``host:port``."""
+    """A function that opens an asyncio connection to ``host:port``."""
 
     async def __call__(self, make: Callable[[], P], address: str) -> P:
-        """Connect to `address` and return the protocol from `make`; raise `OSError` on failure."""
+        """Connect to `address`, and return the connection's asyncio protocol, which `make` creates.
+
+        Raises:
+            OSError: connecting failed.
+        """
 
 
 class _Waiting(NamedTuple):
-    """A pending request: the future for its reply, and its timeouts on the connection's clock."""
+    """A request that waits for its reply: the future for the reply, and the request's timeouts."""
 
     answer: asyncio.Future[Reply]
     asked_at: float
@@ -333,12 +337,14 @@ class StreamTransport:
     """A `kvstore.client.exchange.AsyncTransport` over TCP, for one event loop.
 
     Args:
-        connect_timeout: Seconds for a connection and its handshake.
-        in_flight_max: Maximum number of concurrent exchanges; others wait for a permit.
-        now: The clock that deadlines are on, in seconds; monotonic.
+        connect_timeout: Timeout for connecting, including the handshake, in seconds.
+        in_flight_max: Maximum number of concurrent `exchange` calls; further calls wait.
+        now: A monotonic clock in seconds. Deadlines are on this clock.
         credentials: An access token and certificates.
-        dial: Connects a protocol to an address; None connects with these credentials.
-        given_up: Ids of nodes whose loss was accepted (see `Greeting`). Transports can share it.
+        dial: A custom function for opening connections. By default, they are opened with
+            ``credentials``.
+        given_up: Ids of the nodes that an operator has declared permanently lost (see `Greeting`).
+            Several transports can share this set.
     """
 
     def __init__(
@@ -439,7 +445,10 @@ class StreamTransport:
         return links
 
     async def open(self, address: str, receiver: Receiver) -> _Connection | LinkLost:
-        """Make a connection for a watch."""
+        """Open a watch's connection to ``address``; the frames that arrive go to ``receiver``.
+
+        Return the connection, or a `LinkLost` if connecting fails.
+        """
         greeting = self._greet(address)
         opened = await self._connect(address, greeting, receiver)
         if isinstance(opened, NotSent):
@@ -465,8 +474,9 @@ class StreamTransport:
     ) -> tuple[list[Send], float] | None:
         """Wait until the client's limit on concurrent calls allows these requests to be sent.
 
-        Returns None on timeout. Otherwise returns the requests with their timeouts reduced by the
-        wait, and a new deadline for this attempt.
+        Returns:
+            None if the wait timed out. Otherwise, a pair: the requests, with their timeouts reduced
+            by the time spent waiting, and the new deadline for sending them and receiving replies.
         """
         began = self._now()
         left_ms = [send.frame.timeout_ms for send in sends if isinstance(send.frame, Request)]
