@@ -72,7 +72,10 @@ def routed(batch: Atomic, slot_count: int, what: str) -> Atomic:
 
 
 def check_size_across_tags(batch: Atomic, what: str) -> None:
-    """Raise `ValueTooLarge` if a batch exceeds the size limit for cross-slot batches."""
+    """Raise `ValueTooLarge` if a batch exceeds the size limit for cross-slot batches.
+
+    `what` names the call in the error message.
+    """
     if (size := transaction_bytes(batch.writes)) > TRANSACTION_BYTES_MAX:
         raise ValueTooLarge(
             f"the {what} has {size:,} bytes, and the limit across tags is "
@@ -92,7 +95,8 @@ def too_many_keys(what: str) -> BadRequest:
 def version_text(batch: Atomic, done: Done) -> str:
     """Return the version string to report to the caller of a committed batch.
 
-    For a batch across slots, this is a placeholder version that no key ever has (R29).
+    For a batch across slots, this is a placeholder version that no key ever has (rule 29 of
+    `protocol.md`).
     """
     # Each slot numbers its versions independently, so the version from the slot that coordinated
     # the commit could wrongly match a later version of a key in another slot.

@@ -115,7 +115,10 @@ Outcome = Result | Unsettled
 
 
 class FirstAttempt(msgspec.Struct, frozen=True):
-    """The first request for a single operation, sent on the fast path without retry state."""
+    """The first request for a single operation, which is sent without setting up retry state.
+
+    Most operations succeed at once, so this saves time. See `ClientCore.first_attempt`.
+    """
 
     address: str
     request: Request
@@ -129,9 +132,11 @@ class ClientCore:
     """The I/O-free state and logic of one client: routing table, operation ids and retries.
 
     Args:
-        seeds: Addresses of nodes to learn the cluster from.
-        token_aware: False if one node serves all keys, as inside a node's own process.
-        retries_overload: False returns an overload to the caller at once. HTTP answers 429 with it.
+        seeds: Addresses of the nodes from which to fetch the first routing table.
+        token_aware: Whether to send each request to the primary of its key. False if one node takes
+            all requests, as for a client inside a node's own process.
+        retries_overload: Whether to retry when a node is overloaded. If False, the error reaches
+            the caller at once; the HTTP API uses this to answer with status 429.
         now: A monotonic clock in seconds. Deadlines are on this clock.
         chance: The source of random numbers for backoff.
     """
@@ -159,7 +164,8 @@ class ClientCore:
     def renew_identity(self) -> None:
         """Generate a new client id, and reset the state that belongs to this process.
 
-        A forked child calls this, because it must not reuse its parent's operation ids (R5).
+        A forked child calls this. If it reused its parent's operation ids, nodes would take its
+        writes for duplicates (rule 5 of `protocol.md`).
         """
         self.client_id: int = secrets.randbits(64)
         self._numbers = count(1)
@@ -243,14 +249,16 @@ class ClientCore:
         size_bytes: int = 0,
         own: OwnId | None = None,
     ) -> Flow[list[Outcome]]:
-        """Execute operations with retries, and return their outcomes in order. Call `ready` first.
+        """Execute operations with retries, and return their outcomes in order.
+
+        Call `ready` first, to fetch the routing table.
 
         Args:
             ops: The operations.
             slots: The slot of each operation.
             deadline: When to stop trying.
             size_bytes: The approximate size of all keys and values.
-            own: The operation id that the caller supplied for the writes, if any.
+            own: The operation id (idempotency key) that the caller supplied for the writes, if any.
 
         Returns:
             For each operation its result, `Unsettled` if the outcome of a write is unknown, or
@@ -692,10 +700,11 @@ class ClientCore:
         return parts
 
     def _learn_positions(self, slots: list[int], results: Sequence[Result]) -> None:
-        """Record, for each slot, the newest committed version that appears in `results` (R5).
+        """Record, for each slot, the newest committed version that appears in `results`.
 
         A version is a position in the slot's log of writes. The client sends the newest one with
-        each later write, so that the primary knows how far back to search the log for a duplicate.
+        each later write, so that the primary knows how far back to search the log for a duplicate
+        (rule 5 of `protocol.md`).
         """
         positions = self.table.positions
         for slot, result in zip(slots, results, strict=True):
@@ -773,9 +782,10 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether a failure leaves open that an earlier attempt of the same write was applied.
+    """Whether a failure rejects only the current attempt of a write.
 
-    Most failures reject only the current attempt. The exception is `Code.WRONG_TYPE`, which is the
-    final result of the operation (R3).
+    If so, an earlier attempt of the same write might still have been applied. This is true of every
+    failure except `Code.WRONG_TYPE`, which is the final result of the operation (rule 3 of
+    `protocol.md`).
     """
     return failed.code is not Code.WRONG_TYPE

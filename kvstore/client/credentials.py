@@ -31,10 +31,10 @@ class ClientCredentials:
     """The credentials of one client. Their `repr` does not show the token.
 
     Args:
-        token: An access token; empty for none.
-        certs: The folder with ``ca.crt``; None for none.
-        tls: Whether to use TLS without such a folder.
-        token_file: The file from which the token was read; None for none.
+        token: The access token, or an empty string if there is no token.
+        certs: The folder that holds the CA certificate ``ca.crt``, if any.
+        tls: Whether to use TLS even if ``certs`` is None.
+        token_file: The file from which the token was read, if any.
     """
 
     shows_admin_certificate: ClassVar[bool] = True
@@ -49,9 +49,10 @@ class ClientCredentials:
         return ClientCredentials, (self.token, self.certs, self.tls, self.token_file)
 
     def with_token(self, token: str) -> ClientCredentials:
-        """Return credentials for the same cluster with the token of another caller.
+        """Return a copy of these credentials with another access token.
 
-        The token is taken as it is: ``@FILE`` names no file here. The TLS context is shared.
+        `token` is used literally: ``@FILE`` is not read as a file name. The copy shares this
+        object's TLS context.
         """
         other = replace(self, token=token, token_file=None)
         vars(other)["context"] = self.context
@@ -105,10 +106,10 @@ class ClientCredentials:
 
     @cached_property
     def context(self) -> ssl.SSLContext | None:
-        """The TLS context; None for plain connections.
+        """The TLS context; None if connections are not encrypted.
 
         Raises:
-            BadRequest: a file of the certificates cannot be used.
+            BadRequest: one of the certificate files cannot be used.
         """
         if not self.uses_tls:
             return None

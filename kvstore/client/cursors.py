@@ -43,9 +43,10 @@ class ScanPlace(NamedTuple):
 
 
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
-    """Add the cluster's slot count to a scan position, if older releases can still resume from it.
+    """Return the scan position `place` with the cluster's slot count added, if that is safe.
 
-    Otherwise `place` is returned unchanged.
+    Older releases mistake the slot count in a cursor for a part of the last scanned key. If that
+    could make them skip a key or reject the cursor, `place` is returned unchanged.
 
     Args:
         place: A scan position without a slot count.

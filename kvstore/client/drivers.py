@@ -138,7 +138,11 @@ class Driver:
         skips: bool = False,
         convert: Converter | None = None,
     ) -> Watch:
-        """Start a watch, and block until every slot is being watched."""
+        """Start watching the keys with a prefix; block until the watch is subscribed to its slots.
+
+        `resume` is a token from an earlier watch, to continue where that watch stopped. With
+        `skips`, the watch starts without the slots that do not answer within `timeout`.
+        """
         session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         deadline = self.deadline(timeout)
         watch = Watch(session, self.transport, convert)

@@ -41,9 +41,12 @@ T = TypeVar("T")
 class NotSent(NamedTuple):
     """A transport failure in which the request frame was never sent.
 
-    ``permanent``: the node refused this client, so asking again is useless. ``silent``: the node
-    did not respond to the attempt to connect, not even with a refusal. ``of_credentials``: the node
-    is up, but one side does not accept the certificate or token of the other.
+    Attributes:
+        detail: The error message.
+        permanent: Whether the node refused this client, so that retrying is useless.
+        silent: Whether the node did not respond to the connection attempt, not even with a refusal.
+        of_credentials: Whether the node is up, but one side does not accept the other's certificate
+            or token.
     """
 
     detail: str
@@ -90,11 +93,16 @@ Question = Request | PausedRead | RouteQuery | ReportQuery | SnapshotQuery | Los
 
 
 class Send(msgspec.Struct, frozen=True):
-    """A frame for a node (``host:port``). Frames for the same node are sent in order.
+    """A frame to send to a node. Frames for the same node are sent in order.
 
-    ``waits_for_turn`` is set if the node may answer late because others come first
-    (`cluster.operations.Get`). ``is_attempt`` is set if the sender tries again when the node is
-    silent (`transport.silence`); otherwise it waits until the deadline.
+    Attributes:
+        address: The node's ``host:port``.
+        frame: The request.
+        waits_for_turn: Whether the request is a read that queues at the node behind other clients
+            which update the same key (`cluster.operations.Get`). Its reply can therefore be late.
+        is_attempt: Whether the sender will retry if the node is unresponsive. If so, the transport
+            gives up after an idle timeout (`transport.silence`); otherwise it waits until the
+            deadline.
     """
 
     address: str
@@ -150,10 +158,12 @@ class Listen(NamedTuple):
 
 
 class LinkLost(NamedTuple):
-    """A watch's connection to a node could not be opened, or has ended.
+    """A notice that a watch's connection to a node could not be opened, or has ended.
 
-    ``reason`` is the reason of the node's refusal, or empty. ``silent``: the node did not respond
-    at all.
+    Attributes:
+        reason: The node's reason code if it refused the watch; otherwise empty.
+        detail: The error message.
+        silent: Whether the node did not respond at all.
     """
 
     reason: str
@@ -164,7 +174,8 @@ class LinkLost(NamedTuple):
     def ended_by(cls, refused: Refused) -> LinkLost:
         """Build the `LinkLost` event for a watch connection that a node closed with `Refused`.
 
-        If the node's reason is "auth", the event has an empty reason, so that the watch reconnects.
+        The node's reason is copied to the event, except for "auth". That reason is left out so that
+        the watch reconnects: the client may have a new access token by now.
         """
         # "auth" can mean that the access token was revoked, and the client may already have a new
         # token. The handshake of the next connection decides whether the client is really refused.

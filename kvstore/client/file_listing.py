@@ -48,22 +48,28 @@ class Listed(NamedTuple):
 
 
 class NamePattern(NamedTuple):
-    """A pattern for one path component: its literal prefix, and a test for the whole name."""
+    """A glob pattern for one component of a path.
+
+    Attributes:
+        head: The literal text that every matching name begins with.
+        matches: Tests whether a name matches the whole pattern.
+    """
 
     head: str
     matches: Callable[[str], object]
 
 
 class Tree:
-    """Collects the files and folders below a folder, and tells the scan which keys to skip.
+    """Builds a file listing from scanned keys, and tells the scan which keys it can skip.
 
-    Keys with an empty part, as in ``a//b``, are left out: a path cannot name each of them.
+    Keys are treated as paths. Keys with an empty path component, such as ``a//b``, are left out,
+    because paths cannot identify them uniquely.
 
     Args:
-        folder: With a slash at its end; empty for the root.
+        folder: The folder to list, with a trailing slash; empty for the root.
         depth: Maximum number of path components below the folder; None for no limit.
-        patterns: Patterns for the leading path components below the folder. Names that do not match
-            may be left out.
+        patterns: Glob patterns for the first path components below the folder. The listing is
+            allowed to omit names that do not match.
     """
 
     def __init__(self, folder: str, depth: int | None, patterns: Sequence[NamePattern]) -> None:
@@ -74,7 +80,11 @@ class Tree:
         self._patterns = patterns[:depth]
 
     def add(self, name: str, record: bytes) -> bytes:
-        """Add a key to the tree. Return the key that the scan can skip to, or b"" for no skip."""
+        """Add the key `name`, whose stored record is `record`, to the file listing.
+
+        Return a later key that the scan can skip ahead to, because the listing needs no key before
+        it. Return b"" if nothing can be skipped.
+        """
         parts = name[len(self._folder) :].split("/")
         for at, pattern in enumerate(self._patterns[: len(parts)]):
             if not pattern.matches(parts[at]):
@@ -113,7 +123,11 @@ class Tree:
 
 
 def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
-    """Fill `tree` by scanning the keys with a prefix. The timeout applies to each step."""
+    """Fill the file listing `tree` by scanning the keys that begin with `prefix`.
+
+    Each round of requests gets the full timeout, which is the time from the start of this call
+    until `deadline`.
+    """
     timeout_s = deadline - core.now()
     raw_prefix = checked_prefix(prefix)
     walk = Walk(core, prefix, values=False)
@@ -148,7 +162,10 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
 
 
 def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
-    """Add a scan page to the tree; return the key to resume after, and the count of keys taken."""
+    """Add the keys of a scan page that sort above `after` to a file listing (`tree`).
+
+    Return the key after which the scan continues, and the number of keys that were not skipped.
+    """
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):
         if key > after:

@@ -172,7 +172,8 @@ def get(
 ) -> Flow[Any]:
     """Return a key's value, or `default` if the key does not exist.
 
-    If the caller has already read the key, it can pass the result as `outcome` to save a request.
+    `outcome` is the result of a read of the key, if the caller has already sent one. It is then
+    used instead of a first request.
     """
     timeout_s = deadline - core.now()
     while True:
@@ -219,10 +220,12 @@ def find(core: ClientCore, deadline: float, key: Key) -> Flow[bytes | None]:
 
 
 def settle(core: ClientCore, deadline: float, key: Key, operation_id: str) -> Flow[str | None]:
-    """Find out what happened to a put whose outcome was unknown.
+    """Find out whether a put whose outcome was unknown was applied.
+
+    `key` and `operation_id` are those of the put.
 
     Returns:
-        The version that the put wrote; None if it was not carried out and never will be.
+        The version that the put wrote; None if the put was not applied and never will be.
     """
     outcome = yield from settle_many(core, deadline, check_key(key), operation_id)
     return None if outcome is None else version_of_put(outcome, key)
@@ -254,7 +257,7 @@ def incr(
     ttl: Seconds | None = None,
     operation_id: str | None = None,
 ) -> Flow[int]:
-    """Add to an integer; returns the new number."""
+    """Atomically add `by` to the integer stored under `key`, and return the new value."""
     raw_key = check_key(key)
     by = number_of(by)
     if type(by) is not int or not -(2**63) <= by < 2**63:
@@ -301,7 +304,8 @@ def batch(
 ) -> Flow[str]:
     """Write to several keys atomically, and return their new version.
 
-    If the batch spans several slots, the result is a placeholder version that no key has (R29).
+    If the batch spans several slots, the result is a placeholder version that no key has (rule 29
+    of `protocol.md`).
     """
     ttl_ms = ttl_ms_of(ttl)
     writes: list[Put | Delete] = []
@@ -504,7 +508,7 @@ def _milliseconds(ttl: Seconds | None) -> int:
     """Convert a time to live from seconds to milliseconds. None becomes 0, meaning no expiry.
 
     Raises:
-        BadRequest: it is not above 0, or over a century.
+        BadRequest: `ttl` is not a positive duration, or is longer than a century.
     """
     if ttl is None:
         return 0
@@ -558,12 +562,20 @@ def _execute_one(
 def settle_many(
     core: ClientCore, deadline: float, key: bytes, operation_id: str, *, only_checks: bool = False
 ) -> Flow[Outcome | None]:
-    """Find out whether a multi-key write with an unknown outcome was applied (R5).
+    """Find out whether a multi-key write with an unknown outcome was applied.
 
-    Returns the write's outcome, or None if it was not applied and never will be.
+    This relies on the deduplication of writes (rule 5 of `protocol.md`).
 
-    `key` is the write's first key, and `operation_id` is its idempotency key. Pass `only_checks`
-    if the write only checked `key`: the caller's token may then be allowed only to read `key`.
+    Args:
+        core: The client's sans-I/O core, which executes the request.
+        deadline: When to stop trying.
+        key: The first key of the write.
+        operation_id: The id (idempotency key) of the write.
+        only_checks: True if the write only checked the version of `key`, without changing it. Then
+            this call needs only read permission for `key`.
+
+    Returns:
+        The outcome of the write, or None if it was not applied and never will be.
     """
     # Send an operation whose condition always fails, under the write's id. If the id is in the
     # slot's key log (its log of recent operations), the node returns the original result. Otherwise

@@ -16,7 +16,11 @@ if TYPE_CHECKING:
 
 
 def count(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
-    """Count the keys that begin with a prefix. The timeout applies to each page."""
+    """Count the keys that begin with a prefix.
+
+    The keys are scanned page by page. Each page gets the full timeout, which is the time from the
+    start of this call until `deadline`.
+    """
     timeout_s = deadline - core.now()
     walk = Walk(core, prefix, values=False)
     total = 0

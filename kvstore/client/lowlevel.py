@@ -117,7 +117,7 @@ def attempt_of(client: Client | AsyncClient, tx: Transaction | AsyncTransaction)
 
 
 def cluster_id_of(client: Client | AsyncClient) -> str:
-    """Return the id of the cluster that has answered this client; empty before its first call."""
+    """Return the id of the client's cluster, or "" if the client has not reached a node yet."""
     return client._core.table.cluster_id
 
 

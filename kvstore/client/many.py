@@ -336,7 +336,7 @@ def _pieces(of_slot: dict[int, list[Put]]) -> Iterator[tuple[list[list[Put]], li
 
 
 def _groups(puts: list[Put]) -> Iterator[list[Put]]:
-    """Split the puts of one slot into groups that fit into one operation."""
+    """Split the puts for one slot into groups that are small enough to be written as one batch."""
     ends = list(accumulate([len(put.key) + len(put.value) for put in puts]))
     begin = 0
     done = 0

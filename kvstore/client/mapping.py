@@ -76,12 +76,13 @@ class Store(Protocol):
 
 
 class KeyMapping(MutableMapping[str, V]):
-    """The keys below a prefix, as a dict. Made by `kvstore.Client.mapping`.
+    """A dict-like view of the keys that begin with a prefix. Made by `kvstore.Client.mapping`.
 
     Args:
-        store: Serves every access. Its errors pass through; an absent key is a `KeyError`.
-        prefix: Prepended to every key in the store.
-        convert: Converts each value that is read.
+        store: The client through which every read and write goes. Its errors are raised unchanged.
+            A key that does not exist raises `KeyError`.
+        prefix: Prepended to each key of the mapping to form the key in the store.
+        convert: Converts each value that is read to the requested type.
     """
 
     _convert: Converter | None = None  # a pickle of a release before 0.5 lacks it

@@ -36,10 +36,13 @@ _TEXT: Final = re.compile(
 
 
 class OperationId(NamedTuple):
-    """The id that makes a write idempotent.
+    """The id that makes a write idempotent: nodes use it to recognise a retry.
 
-    ``seen`` is the committed position that was known before the first attempt: 20 bytes, or empty
-    if none was known.
+    Attributes:
+        client: The id of the client.
+        number: The number of the operation within that client.
+        seen: The newest committed log position of the slot that the client knew before the first
+            attempt: 20 bytes, or empty if it knew none.
     """
 
     client: int
@@ -47,7 +50,7 @@ class OperationId(NamedTuple):
     seen: bytes
 
     def to_text(self) -> str:
-        """Return the text form, for users."""
+        """Return the id as the string that users see, such as in `OutcomeUnknown` errors."""
         return f"{self.client:x}-{self.number:x}-{self.seen.hex()}"
 
 
@@ -55,11 +58,11 @@ class OwnId(NamedTuple):
     """An operation id (idempotency key) that the caller supplies for its request.
 
     Attributes:
-        id: The id of the first write. Further writes are numbered consecutively
+        id: The id of the request's first write. Further writes are numbered consecutively
             (`kvstore.client.runs`).
-        settles: True if the id belongs to an earlier write that may have happened. If the new
-            request is refused, the outcome then remains unknown. False: the caller made up the id,
-            to repeat a request safely.
+        settles: True if the id comes from an earlier write whose outcome is unknown. If a node
+            refuses the new request, that outcome then remains unknown. False if the caller chose
+            the id itself, so that it can repeat the request safely.
     """
 
     id: OperationId

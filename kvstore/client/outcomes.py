@@ -65,9 +65,10 @@ class Entry(Generic[V]):
 
     Attributes:
         value: The value.
-        version: Names the write that stored the value. Pass it as ``if_version``.
-        expires_at: When the key expires, in UTC; None for never.
-        content_type: The media type of raw bytes that were stored with one, else empty.
+        version: Identifies the write that stored the value. Pass it as ``if_version`` to a later
+            write, which then succeeds only if the key has not changed.
+        expires_at: When the key expires, in UTC; None if it never expires.
+        content_type: The media type, if the value is bytes that were stored with one; else empty.
     """
 
     value: V
@@ -126,7 +127,7 @@ def values_of(records: list[bytes]) -> list[Any]:
 
 
 def entry_of(record: bytes, key: Key) -> Entry:
-    """Decode a record.
+    """Decode a key's stored record into an `Entry`. `key` is used only in error messages.
 
     Raises:
         CorruptValue: the record fails its checksum or does not hold a value.
@@ -253,8 +254,8 @@ def _conflict(what: str, current: bytes, key: Key | None = None) -> VersionConfl
 def _failure(failed: Failed, message: str, left: str) -> KVError:
     """Return the exception that corresponds to ``failed.code``, with the text ``message``.
 
-    If the error can be retried, the text ``left`` is appended to the message. Callers use it to
-    tell the user that nothing was written, or pass an empty string.
+    ``left`` is a remark that nothing was written, or an empty string. It is appended to the message
+    only if the caller can retry the operation.
     """
     match failed.code:
         case Code.BAD_REQUEST:

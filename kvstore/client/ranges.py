@@ -25,11 +25,11 @@ invalid (`operations.scan_within`)."""
 
 
 class RangeUnsupported(BadRequest):
-    """The error for a range scan that a node of an earlier release does not support."""
+    """The error for a scan of a key range on a node whose release is too old for such scans."""
 
 
 class KeyRange(NamedTuple):
-    """The bounds and the direction of a scan; an empty bound means unbounded."""
+    """The key range and the direction of a scan. An empty ``start`` or ``stop`` sets no limit."""
 
     start: bytes = b""
     stop: bytes = b""

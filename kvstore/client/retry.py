@@ -51,7 +51,10 @@ CREDITS_PER_SECOND: Final = 10.0
 
 
 def retry_delay_s(attempt: int, chance: Random) -> float:
-    """Return how long to wait before an attempt; the second attempt is number 1."""
+    """Return the seconds to wait before a retry: exponential backoff with random jitter.
+
+    `attempt` counts from 0, so 1 means the second attempt.
+    """
     ceiling = backoff_s(attempt, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
     return ceiling * chance.random()
 
@@ -88,7 +91,8 @@ def node_ms(left_s: float, attempt_s: float) -> int:
 class RetryBudget:
     """A token bucket that limits the retries that could worsen an overload.
 
-    A race between threads costs one credit at most.
+    Each retry costs one credit. There is no lock: a race between threads miscounts by at most one
+    credit.
     """
 
     def __init__(self, now: float) -> None:

@@ -121,7 +121,11 @@ class FailureSigns(NamedTuple):
 
 
 class RoutingTable:
-    """The primary and the committed position of each slot, and the nodes to avoid."""
+    """The client's view of the cluster, which decides the node that each request goes to.
+
+    For each slot, it holds the primary's address and the newest committed log position that the
+    client knows. It also tracks the nodes to avoid because they failed recently.
+    """
 
     def __init__(self, seeds: list[str]) -> None:
         self.seeds: list[str] = seeds
@@ -168,10 +172,10 @@ class RoutingTable:
         return Unavailable(f"{message}. {how_to_start(self.seeds)}")
 
     def warn_of_retry(self, attempt: int, failures: list[NotSent]) -> None:
-        """Log a warning if `attempt` shows that fetching the routing table keeps failing.
+        """Log a warning if fetching the routing table keeps failing.
 
-        The warning is logged once, at attempt `QUIET_ATTEMPTS_MAX`. It helps the user to notice a
-        wrong cluster address.
+        The warning is logged once, when the attempt number `attempt` is `QUIET_ATTEMPTS_MAX`. It
+        reports the `failures`, and so helps the user to notice a wrong cluster address.
         """
         if attempt == QUIET_ATTEMPTS_MAX and not isinstance(self.seeds[0], LocalAddress):
             log.warning("%s; will retry", self.unusable(failures))
@@ -263,7 +267,7 @@ class RoutingTable:
         self._latencies.clear()
 
     def learn_leads(self, leads: dict[int, int]) -> None:
-        """Update the primaries from the hints in a reply (slot to member id)."""
+        """Update the routing table from a reply's hints, which map a slot to its primary's id."""
         for slot, node in leads.items():
             address = self._address_of_node.get(node)
             if address is None:
@@ -359,9 +363,9 @@ class RoutingTable:
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
         """Return the address to send a slot's request to: its primary, unless that failed recently.
 
-        A first attempt goes to a failed primary again once its backoff has expired. A retry does
-        not, but goes to another node: a retry has less time left, and would wait longer for an
-        unresponsive primary.
+        A primary that has failed is avoided until its backoff expires. After that, only first
+        attempts go to it. Retries still go to another node, because they have less time left and
+        would wait longer for an unresponsive primary.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.

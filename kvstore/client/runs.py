@@ -36,22 +36,25 @@ class Run:
     """The operations of one request to one node, with their retry state.
 
     Attributes:
-        client: The client's id. With a number it is the id of an operation.
-        numbers: The number of each operation. Only a caller's own ids have gaps (`own_numbers`).
-        indices: Where each outcome belongs in the caller's list.
+        client: The client's id. An operation id consists of this id and the operation's number.
+        numbers: The number of each operation. They are consecutive, unless the caller supplied the
+            operation id (`own_numbers`).
+        indices: The index of each operation in the caller's list of outcomes.
         slots: The slot of each operation.
-        seen: For each operation, the committed position that was known before its first attempt.
-            Empty if all operations are reads.
-        primary: The node that should serve the slots, by the routing table.
-        retry: An earlier attempt may have reached a node.
-        ambiguous: An earlier attempt may have been executed; only a result resolves the doubt.
+        seen: For each operation, the newest committed log position of its slot that the client knew
+            before the first attempt. The primary needs it to detect duplicates. Empty if all
+            operations are reads.
+        primary: The address of the slots' primary, according to the routing table.
+        retry: Whether an earlier attempt might have reached a node.
+        ambiguous: Whether an earlier attempt might have been executed. Only the operation's result
+            can settle that.
         attempts: The number of attempts so far.
-        unknowns: How many attempts a node answered with "unknown".
-        due: When to send the next attempt, on the flow's clock.
-        node_until: Until when the last node that was asked may work on the request.
+        unknowns: How many attempts a node answered with "outcome unknown".
+        due: When to send the next attempt, on the client's clock.
+        node_until: The deadline that the last attempt gave to its node.
         asked: The address of the node at which the last attempt failed.
         why: The error message of the last failure.
-        refusals: The refusals in the last answer, by offset.
+        refusals: The errors in the last reply, by the operation's index in this request.
     """
 
     client: int
@@ -102,9 +105,9 @@ class Run:
         Args:
             client: The client id, which is the first part of each new operation id.
             numbers: The new operation numbers.
-            positions: One entry for each operation to resend. The key is the operation's index in
-                this request. The value is the newest committed log position that the client knows
-                for the operation's slot; the primary needs it to detect duplicates (rule 5).
+            positions: Maps the index (in this request) of each operation to resend to the newest
+                committed log position that the client knows for the operation's slot. The primary
+                needs that position to detect duplicates (rule 5 of `protocol.md`).
         """
         indices = [self.indices[offset] for offset in positions]
         ops = [self.ops[offset] for offset in positions]
@@ -148,7 +151,11 @@ def grouped(slots: list[int], primaries: list[str] | None) -> dict[str, list[int
 
 
 def chunks(group: list[int], ops: list[Operation], size_bytes: int) -> list[list[int]]:
-    """Split the operation indices for one node into chunks that each fit into a request."""
+    """Split the operations for one node into chunks that each fit into one request.
+
+    `group` and the returned chunks are lists of indices into `ops`. `size_bytes` is the approximate
+    size of all keys and values.
+    """
     room = REQUEST_BYTES_TARGET
     overhead = len(group) * _OPERATION_OVERHEAD_BYTES
     if len(group) <= REQUEST_OPERATIONS_MAX and size_bytes + overhead <= room:

@@ -100,12 +100,12 @@ class ScanPage(NamedTuple, Generic[V]):
     """One page of a scan.
 
     Attributes:
-        keys: Text if they are valid UTF-8, otherwise bytes.
-        entries: The entries of the keys; empty if values were not asked for.
-        cursor: Continues the scan after these keys; None at the end.
-        progress: The share of the slots that the scan has passed, 0.0 to 1.0.
-        errors: Keys whose value cannot be decoded. Only a partial page has them, and they are not
-            in `keys`.
+        keys: The keys. Each is a `str` if it is valid UTF-8, otherwise `bytes`.
+        entries: The `Entry` of each key, in the same order; empty if values were not requested.
+        cursor: Pass it to the next call to continue after these keys; None if the scan has ended.
+        progress: The fraction of the cluster's slots that have been scanned, from 0.0 to 1.0.
+        errors: The error for each key whose value cannot be decoded. These keys are not in `keys`.
+            Always empty unless the page was requested with ``partial=True``.
     """
 
     keys: list[Key]
@@ -119,11 +119,11 @@ class Walk:
     """The state of a scan over the keys with a prefix, slot by slot.
 
     Args:
-        core: The client's core.
-        prefix: What the keys begin with; empty for all keys.
-        values: Whether to fetch the entries too.
-        cursor: Where an earlier walk with the same prefix and range stopped.
-        within: The range of the keys, from `checked_range`.
+        core: The client's sans-I/O core, which executes the requests.
+        prefix: The prefix of the keys to scan; empty for all keys.
+        values: Whether to fetch the values as well as the keys.
+        cursor: The position at which an earlier scan with the same prefix and range stopped.
+        within: The key range and direction of the scan, from `checked_range`.
         skips: Whether to skip slots that do not answer, and record them in `missing`.
     """
 
@@ -166,7 +166,7 @@ class Walk:
         return len(self.missing)
 
     def check_whole(self) -> None:
-        """Raise `SlotsMissing` if any slots were skipped."""
+        """Raise `SlotsMissing` if the scan has skipped any slots because they did not answer."""
         if self.missing:
             raise SlotsMissing(
                 f"{self._what}: the keys of {slots_named(self.missing)} are missing, for lack of "
@@ -206,12 +206,10 @@ class Walk:
         del keys[count:], records[count:]
 
     def search(self, deadline: float) -> Flow[list[int]]:
-        """Ask the nodes which slots have no keys with the prefix, before fetching any page.
+        """Return the slots that may hold keys with the scan's prefix, without fetching any keys.
 
-        This is cheaper than paging through all slots if few keys are expected.
-
-        Returns:
-            The slots that may have keys.
+        The nodes are asked which slots have no such keys. If few keys are expected, this is cheaper
+        than scanning every slot.
         """
         yield from self._begin(deadline)
         assert self._end is not None
@@ -221,8 +219,9 @@ class Walk:
     def next_page(self, deadline: float, limit: int, *, partial: bool = False) -> Flow[ScanPage]:
         """Return a page with up to `limit` more keys of the scan.
 
-        An empty page means that the scan has ended. The exception is a scan that skips unavailable
-        slots, in which any page may be empty.
+        An empty page normally means that the scan has ended. But if the scan skips unavailable
+        slots, any page can be empty. With `partial`, a value that cannot be decoded is reported in
+        the page's ``errors``.
 
         Raises:
             CorruptValue: a value cannot be decoded, and `partial` is False.
@@ -237,9 +236,10 @@ class Walk:
     def next_page_records(
         self, deadline: float, limit: int, *, slots_max: int = SLOT_COUNT_MAX
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
-        """Return up to `limit` more keys and their undecoded records.
+        """Return up to `limit` more keys of the scan, and their records without decoding them.
 
-        Use this instead of `next_records` if the page is returned together with a `cursor`.
+        Use this instead of `next_records` if the user also gets the `cursor`. This method may read
+        one key ahead, which is needed to build a cursor that older releases can resume from.
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
@@ -420,7 +420,7 @@ class Walk:
         raise self.error(slot, outcome)
 
     def error(self, slot: int, outcome: Outcome) -> KVError:
-        """Return the error for a slot that gave no page."""
+        """Return the exception to raise when the scan request for `slot` failed with `outcome`."""
         error = error_of(outcome, f"{self._what} in slot {slot}", reads=True)
         is_missing = type(outcome) is Failed and outcome.code is Code.UNAVAILABLE
         return SlotsMissing(str(error), [slot]) if is_missing else error
@@ -434,7 +434,10 @@ def page_of(
     *,
     partial: bool,
 ) -> ScanPage:
-    """Decode stored keys and records into a page. Without records the page has only keys.
+    """Decode the keys and records of a scan into a `ScanPage`.
+
+    If `records` is empty, the page has only keys. `cursor` and `progress` are copied to the page.
+    With `partial`, a value that cannot be decoded is reported in the page's ``errors``.
 
     Raises:
         CorruptValue: a value cannot be decoded, and `partial` is False.
@@ -458,15 +461,15 @@ def page_of(
 class Pairs:
     """The source of the (key, value) or (key, entry) pairs that ``scan`` yields, page by page.
 
-    Values that cannot be decoded are left out, and named by an error at the end.
+    Values that cannot be decoded are left out. One error at the end of the scan lists their keys.
 
     Args:
-        core: The client's core.
-        prefix: What the keys begin with; empty for all keys.
-        limit: The most keys; None for all.
-        within: The range of the keys, from `checked_range`.
-        entries: Whether to return entries instead of values.
-        skips: Whether to skip slots that do not answer. An error names them at the end.
+        core: The client's sans-I/O core, which executes the requests.
+        prefix: The prefix of the keys to scan; empty for all keys.
+        limit: The maximum number of keys; None for no limit.
+        within: The key range and direction of the scan, from `checked_range`.
+        entries: Whether to return `Entry` objects instead of values.
+        skips: Whether to skip slots that do not answer. An error at the end of the scan lists them.
     """
 
     def __init__(

@@ -31,9 +31,9 @@ class SystemSlot:
     """A client of the system slot, the replicated slot that holds the cluster's own metadata.
 
     Args:
-        submit: Carries out a request, at any node.
-        now_ms: Monotonic time in milliseconds.
-        rng: The source of the client id and of the jitter.
+        submit: Sends a request to any node, and returns the response.
+        now_ms: A monotonic clock in milliseconds.
+        rng: Random numbers for the client id, and for the jitter of retry delays.
     """
 
     def __init__(
@@ -49,7 +49,12 @@ class SystemSlot:
         self._numbers = count(1)
 
     async def call(self, op: Operation, seen: bytes, timeout_ms: int) -> Result:
-        """Retry one operation until it succeeds, fails permanently or times out."""
+        """Execute one operation in the system slot, and return its result.
+
+        The operation is retried until it succeeds, fails permanently or times out. For a write,
+        `seen` is a committed log position that the caller knows, which the primary needs to detect
+        duplicates. For a read, it is empty.
+        """
         number = next(self._numbers)
         until_ms = self._now_ms() + timeout_ms
         retry = False

@@ -64,12 +64,15 @@ class TokenRecord:
         return StoredTokens(TokenList(), ABSENT)
 
     async def change(self, edit: Callable[[TokenList], tuple[TokenList, T]], timeout_ms: int) -> T:
-        """Replace the token list by ``edit(list)``, retrying after a concurrent change.
+        """Update the cluster's list of access tokens, retrying after a concurrent change.
+
+        `edit` receives the current list, and returns the new list and a result. This method stores
+        the new list and returns that result.
 
         Raises:
             Unavailable: nothing was written.
-            OutcomeUnknown: the time ran out, and the list may have been written or not.
-            AuthError: the caller is no administrator.
+            OutcomeUnknown: the time ran out, and it is unknown whether the list was written.
+            AuthError: the caller is not an administrator.
         """
         while True:
             stored = await self.read(timeout_ms)

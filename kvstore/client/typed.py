@@ -133,8 +133,10 @@ class _Converter:
     def _is_migration(self, value: Any, packed: bytes) -> bool:
         """Whether `value` is an instance of a subclass, and can be read back as that subclass.
 
-        The caller has established that `value` is an instance of this converter's type. `packed` is
-        the serialized value. A subclass that the type itself names, as in a union, does not count.
+        This means a subclass of the converter's type. `packed` is the serialized value. The result
+        is False for a subclass that the converter's type lists explicitly, for example in a union.
+
+        The caller must have checked that `value` is an instance of the converter's type.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False
@@ -202,7 +204,10 @@ def typed_pairs(pairs: Pairs, kind: Any) -> Pairs | TypedPairs:
 
 
 class TypedPairs:
-    """A scan's pairs with converted values. Values of a wrong type raise one error at the end."""
+    """Wraps the (key, value) pairs of a scan, and converts each value to a requested type.
+
+    Values that do not fit the type are left out. One error at the end of the scan lists them.
+    """
 
     def __init__(self, pairs: Pairs, convert: Converter) -> None:
         self._pairs = pairs
