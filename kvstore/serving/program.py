@@ -13,7 +13,11 @@ from kvstore.system import stop_signals_caught
 
 
 def http_client(connect_s: float, **connections: Any) -> aiohttp.ClientSession:
-    """Return an HTTP client without a connection limit, and with only a connect timeout."""
+    """Return an HTTP client that has no limit on the number of connections.
+
+    Its only timeout is ``connect_s`` seconds for connecting. ``connections`` are options for
+    `aiohttp.TCPConnector`.
+    """
     return aiohttp.ClientSession(
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s),
         connector=aiohttp.TCPConnector(limit=0, **connections),

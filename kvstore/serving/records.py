@@ -47,25 +47,26 @@ T = TypeVar("T")
 
 
 class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state that a running replica announces.
+    """The state that a running model replica publishes in the store.
 
     Attributes:
         model: The name of the model.
         url: Where gateways reach the replica.
         secret: The bearer token that gateways send, so that nobody else can use the replica.
-        revision: The revision that it serves; 0 while it takes no requests.
-        alias: "canary", if the replica follows another revision than the current one.
+        revision: The model revision that it serves; 0 while it takes no requests.
+        alias: "canary" if it serves the canary revision; empty if it serves the current one.
         wanted: The revision that it should serve; 0 for none. None if the replica does not know
-            yet, or is of a release without this field.
-        index_version: The version of the model's index that the replica has acted on, if any.
+            yet, or runs a release without this field.
+        index_version: The version of the model's registry entry that it has acted on, if any.
         reason: Why it does not serve the wanted revision.
         failures: A count of its failures to serve the wanted revision, since the process started.
-        names: Further names that its engine answers to, such as those of LoRA adapters.
+        names: Additional model names that its inference engine accepts, such as LoRA adapters.
         continues: Whether its engine can continue a chat answer that another engine began.
-        engine_model: What an external engine calls the model. It stands in for the revision.
+        engine_model: The model's name in an external engine (one that the replica did not start).
+            Such an engine has no revisions, so gateways compare this name instead.
         fallback: While it has no engine, the revision that it would return to; otherwise 0.
         halts_rollout: Whether the wanted revision has failed to start here, so that the other
-            replicas should keep their engines.
+            replicas should not switch to it.
     """
 
     model: str
@@ -98,7 +99,7 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class GatewayRecord(msgspec.Struct, frozen=True):
-    """The address that a running gateway announces."""
+    """The record with its URL that a running model gateway publishes in the store."""
 
     url: str
 
@@ -143,7 +144,10 @@ def usage_key(day: str, caller: str, model: str, what: str) -> str:
 
 
 def read(kind: type[T], stored: Any) -> T | None:
-    """Decode a record; None if it is missing, or has a format that this release cannot read."""
+    """Convert a value from the store to the record type ``kind``.
+
+    Return None if the value is missing, or has a format that this release cannot read.
+    """
     try:
         return msgspec.convert(stored, kind)
     except msgspec.ValidationError:

@@ -35,14 +35,14 @@ def replicas_of(db: Client, model: str) -> dict[str, ReplicaRecord]:
 
 
 def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s: float) -> int:
-    """Wait until all replicas that follow an alias serve a revision; return the replica count.
+    """Wait until all replicas of a model and alias serve a revision; return how many there are.
 
     Args:
         db: A client of the cluster.
         model: The name of the model.
         number: The revision that was just promoted.
-        alias: Its alias; empty if it is the current one.
-        timeout_s: How long the replicas may take.
+        alias: The alias that it was promoted to, such as "canary"; empty for the current revision.
+        timeout_s: The longest time to wait, in seconds.
 
     Raises:
         RolloutFailed: the revision failed on a replica, there are no replicas, or time is up.
@@ -98,7 +98,10 @@ def _keeps_serving(record: ReplicaRecord, number: int, index_version: str) -> bo
 
 
 def _obstacle(registry: Registry, model: str, number: int, alias: str) -> str:
-    """Return why no replica will switch to a revision; empty if nothing prevents it."""
+    """Return the reason why waiting for replicas to serve revision ``number`` is pointless.
+
+    For example, another revision has been promoted since. Return "" if there is no such reason.
+    """
     marked = registry.current(model, alias or None)
     if marked is None or marked.number != number:
         return f"it is not {alias or 'current'} any more"

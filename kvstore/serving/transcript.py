@@ -93,7 +93,7 @@ class _Choice(msgspec.Struct):
 
 
 class _Part(msgspec.Struct):
-    """The fields that a gateway reads from an event or from a non-streamed answer."""
+    """The fields that the gateway needs from an inference engine's event or non-streamed answer."""
 
     type: Any = None
     id: Any = None
@@ -132,19 +132,21 @@ _ABORT: Final = ErrorEvent(HTTPStatus.BAD_GATEWAY, b"the engine aborted the requ
 
 
 class Transcript:
-    """An incremental parser of one replica's answer, which tracks its text, usage and errors.
+    """An incremental parser of one model replica's answer, which tracks text, usage and errors.
 
     Args:
         call: The request.
         replica: The name of the replica.
-        edit: Rewrites or drops the data of each event, when this answer continues another one.
+        edit: A function that rewrites or drops the data of each event. It is given when this answer
+            continues one that was interrupted.
 
     Attributes:
         phase: How much of the answer has arrived.
-        error: The error or abort that ended the answer, if any. It is not forwarded.
+        error: The error or abort that ended the answer, if any. The parser does not pass it on to
+            the client.
         progress: A counter that grows with each event that has text.
-        texts: The pieces of a chat answer; None if the answer has more than plain text.
-        identity: The fields that all events of a chat answer share.
+        texts: The text chunks of a chat answer; None if the answer has more than plain text.
+        identity: The fields that are the same in all events of a chat answer, such as its id.
         next_sequence_number: The number of the next event in a stream of ``/v1/responses``.
     """
 

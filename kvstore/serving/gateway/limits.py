@@ -66,12 +66,13 @@ class StoreState(StrEnum):
 
 
 class Limiter:
-    """Applies the rate limits at one gateway.
+    """Enforces the per-minute request and token limits of API keys at one model gateway.
 
     Args:
         db: A client of the cluster.
-        records: A live copy of the records below `records.PREFIX`.
-        default: The limits of keys that have none of their own.
+        records: An automatically updated copy of the store's records under `records.PREFIX`, which
+            include the limits of each API key.
+        default: The limits for API keys that have none of their own.
     """
 
     def __init__(self, db: AsyncClient, records: Mapping[Any, Any], default: Limits) -> None:

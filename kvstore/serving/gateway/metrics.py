@@ -18,7 +18,7 @@ REVISIONS_MAX: Final = 8
 
 
 class Outcome(StrEnum):
-    """How an attempt ended: the values of the label ``outcome``."""
+    """How a request to one model replica ended: the values of the metric label ``outcome``."""
 
     ANSWERED = auto()
     REFUSED = auto()

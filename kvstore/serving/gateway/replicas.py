@@ -196,16 +196,17 @@ class Replicas:
         where: Callable[[ReplicaRecord], bool] | None = None,
         avoid_canary: bool = False,
     ) -> KnownReplica | None:
-        """Return the replica for a request; None if there is none.
+        """Choose the model replica that should handle a request; None if there is none.
 
         Args:
             model: The name of the model.
             conversation: The conversation that the request belongs to.
-            but: Replicas that were asked already.
-            name: The model name in the request. It may differ from ``model``, for example if it
+            but: Replicas to exclude, because they were tried already.
+            name: The model name in the request. It can differ from ``model``, for example if it
                 names a LoRA adapter.
-            where: A filter for the replicas.
-            avoid_canary: Choose a canary only if no replica serves the current revision.
+            where: If given, only replicas for which this returns True are considered.
+            avoid_canary: Choose a replica with the canary revision only if no replica serves the
+                current revision.
         """
         eligible = [
             replica

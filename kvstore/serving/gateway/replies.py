@@ -118,19 +118,19 @@ class ClientLeft(Exception):
 
 
 class Attempt:
-    """Sends a request to one replica.
+    """One attempt by the gateway to get the answer to a request from one model replica.
 
     Args:
-        http: The connections to replicas.
+        http: The HTTP client for requests to replicas.
         replica: The replica to ask.
         call: The request.
         limits: Timeouts for the replica and for the client.
-        continuation: Given if the call asks for the rest of an interrupted answer.
+        continuation: Given if the request asks for the rest of an interrupted answer.
 
     Attributes:
         transcript: The answer so far.
-        revision: The revision in the response header; empty until that has arrived.
-        record: The replica's record at the start of the attempt.
+        revision: The model revision named in the response header; empty until that has arrived.
+        record: The state that the replica had announced when the attempt began.
         begun_at: When the attempt began, on the monotonic clock.
         first_sent_at: When the first token was sent to the client; None before that.
     """

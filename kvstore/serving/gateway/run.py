@@ -46,7 +46,20 @@ async def run_gateway(
     require_tls: bool,
     private_metrics: bool,
 ) -> None:
-    """Run a gateway until SIGTERM or Ctrl-C."""
+    """Run the model-serving gateway until SIGTERM or Ctrl-C.
+
+    Args:
+        cluster: The URL of the cluster.
+        timeout: The timeout for requests to the cluster, in seconds.
+        port: Where to listen for HTTP.
+        limits: The rate limits for API keys that have none of their own.
+        times: The timeouts for model replicas and clients.
+        grpc_port: The port for gRPC; None to serve only HTTP.
+        origins: The allowed CORS origins.
+        wait_s: How long a request waits while no replica can take it.
+        require_tls: Send no requests to replicas that listen without TLS.
+        private_metrics: Show ``/metrics`` only to API keys with read access to the usage counters.
+    """
     callers = Callers(cluster)
     if private_metrics and callers.is_open:
         raise SetupError(

@@ -46,15 +46,16 @@ class Use(NamedTuple):
 
 
 class Usage:
-    """The usage counters of one gateway.
+    """Counts the requests and tokens of each API key at one gateway, and saves the counts.
 
     Args:
         db: A client of the cluster.
-        records: A live copy of the records below `records.PREFIX`.
-        default: The limits of keys that have none of their own.
+        records: An automatically updated copy of the store's records under `records.PREFIX`, which
+            include the rate limits of each API key.
+        default: The rate limits for API keys that have none of their own.
 
     Attributes:
-        limiter: Applies the rate limits.
+        limiter: Enforces the rate limits.
     """
 
     def __init__(self, db: AsyncClient, records: Mapping[Any, Any], default: Limits) -> None:

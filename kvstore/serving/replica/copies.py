@@ -91,7 +91,11 @@ class Copies:
             self._last_served = None
 
     async def recall(self, index: Index) -> int:
-        """Return the revision that this machine served before the replica started; 0 if none."""
+        """Return the model revision that this machine served before the replica process started.
+
+        Return 0 if there is none. ``index`` is the model's registry entry. If the revision is no
+        longer listed there, its cached files are locked against eviction.
+        """
         with suppress(KVError, OSError, ValueError):
             folder = self._read_last_served()
             number = int(folder.name.partition("-")[0])

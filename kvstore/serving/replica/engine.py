@@ -84,18 +84,18 @@ class EngineSettings:
 
 
 class Engine:
-    """An inference server that runs one revision of a model: its start, health checks and stop.
+    """Starts, health-checks and stops an inference server that runs one revision of a model.
 
     Args:
         settings: How to start or reach the engine.
         http: The HTTP client for the engine.
         model: The name of the model in the store.
         revision: The number of the revision.
-        folder: The files of the revision; None for an external engine.
+        folder: The files of the revision; None for an engine that somebody else starts.
 
     Attributes:
         name: The engine's name for the model.
-        names: The further names that callers may ask for.
+        names: Additional model names that the engine accepts, such as LoRA adapters.
         continues: Whether the engine can continue a partial chat answer (`EngineApi.continues`).
         failure: Why the engine counts as failed; empty while it works.
         seen_at: When the engine last produced output, on the monotonic clock.
@@ -156,7 +156,7 @@ class Engine:
                 self._is_idle.set()
 
     def suspect(self) -> None:
-        """Probe the engine soon, because a request has failed."""
+        """Schedule an early health check of the inference engine, because a request has failed."""
         self._is_suspect.set()
 
     async def start(self, *, must_generate: bool = False) -> None:

@@ -87,7 +87,7 @@ class EngineApi:
     def post(
         self, path: str, body: bytes, headers: Mapping[str, str] | None = None, **options: Any
     ) -> aiohttp.client._RequestContextManager:
-        """Send a request to a path below ``/v1``."""
+        """Send a POST request to the inference engine's ``/v1/{path}``."""
         return self._http.post(
             f"{self.url}/v1/{path}",
             data=body,
@@ -97,7 +97,10 @@ class EngineApi:
         )
 
     async def ask(self, path: str, body: Mapping[str, Any], model: str) -> Answer:
-        """Send a request, and return the whole answer."""
+        """POST ``body`` as JSON to the inference engine's ``/v1/{path}``, and read the response.
+
+        ``model`` is added to the body. A connection error gives the status `UNREACHABLE`.
+        """
         try:
             async with self.post(path, msgspec.json.encode({**body, "model": model})) as response:
                 data = await response.read()

@@ -56,7 +56,10 @@ class EngineProcess:
         self._stderr_thread: threading.Thread
 
     async def start(self) -> None:
-        """Start the engine as a child of `kvstore.serving.engine_guard`."""
+        """Start the inference engine under a guard process, which kills it if this process dies.
+
+        The guard is `kvstore.serving.engine_guard`.
+        """
         guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
         errors, engine_stderr = os.pipe()
         self._stderr_thread = threading.Thread(

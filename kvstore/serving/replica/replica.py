@@ -62,13 +62,14 @@ class Replica:
 
     Args:
         db: A client of the cluster.
-        http: The connections to the engine.
+        http: The HTTP client for the engine.
         model: The name of the model.
         settings: How to start or reach an engine.
-        alias: Follow the revision with this alias; empty for the current one.
+        alias: Serve the revision that has this alias, such as "canary"; empty for the model's
+            current revision.
         room: Number of models that fit into this host's memory at the same time: 1 or 2.
         grace_s: Seconds that a replaced engine gets to finish its open requests.
-        cache_limit: See `AsyncRegistry`.
+        cache_limit: The size limit in bytes for the cache of model files; see `AsyncRegistry`.
 
     Attributes:
         engine: The engine that gets the requests; None while there is none.

@@ -25,7 +25,7 @@ async def run_replica(
     settings: EngineSettings,
     **options: Any,
 ) -> None:
-    """Run a replica until SIGTERM or Ctrl-C; ``options`` are those of `Replica`."""
+    """Run a model replica until SIGTERM or Ctrl-C. ``options`` are passed to `Replica`."""
     # uvicorn and llama.cpp close idle connections after 5 s, which can race with a new request.
     async with (
         http_client(5, keepalive_timeout=3) as http,

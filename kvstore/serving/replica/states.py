@@ -152,14 +152,15 @@ TRANSITIONS: Final[Mapping[State, Mapping[Event, State]]] = {
 
 @dataclass(kw_only=True)
 class StartFailure:
-    """Details of the wanted revision's failure to start on this replica.
+    """Details of this replica's failures to start the model revision that it should serve.
 
     Attributes:
         error: What went wrong the last time.
-        count: How often it has failed in a row.
-        retry_at: The earliest time for a retry that would replace a running engine.
-        is_noted: Whether the failure was recorded in the store. A promotion deletes that record.
-        has_cost_an_engine: Whether a working engine was stopped for the revision.
+        count: How often the start has failed in a row.
+        retry_at: The earliest time for a retry that would replace a running inference engine.
+        is_noted: Whether the failure was recorded in the store. Promoting the revision again
+            deletes that record.
+        has_cost_an_engine: Whether a working engine was stopped to make room for the revision.
     """
 
     error: str
@@ -170,21 +171,23 @@ class StartFailure:
 
 
 class StateMachine:
-    """Decides which revision a replica starts, and when. Revision number 0 stands for none.
+    """Decides which model revision a replica starts, and when. Revision number 0 means none.
 
     Args:
-        alias: The alias that the replica follows; empty for the current revision.
+        alias: The replica serves the revision with this alias; empty for the current revision.
         room: Number of models that fit into this host's memory at the same time: 1 or 2.
-        is_external: Whether somebody else starts the engine, so that there are no revisions.
+        is_external: Whether somebody else starts the inference engine. Then there are no revisions.
 
     Attributes:
         wanted: The revision that the replica should serve.
         served: The revision of the running engine.
-        last_served: The revision to return to. It outlives the engine, and also the process.
+        last_served: The revision to fall back to. It is remembered after the engine stops, and
+            across restarts of the replica.
         downloading: The revision whose download, running or complete, is still needed.
         reason: Why the replica does not serve the wanted revision.
-        failures: A count of failures. `promote --wait` gives up when it rises.
-        pause_s: How long PAUSED lasts.
+        failures: A count of the failures to serve the wanted revision. The command
+            `promote --wait` reports an error when it rises.
+        pause_s: Seconds to stay in the state PAUSED before the next attempt.
     """
 
     def __init__(self, *, alias: str, room: int, is_external: bool) -> None:
@@ -206,7 +209,10 @@ class StateMachine:
 
     @property
     def may_fall_back(self) -> bool:
-        """Whether the replica may serve a fallback revision if the wanted one does not start."""
+        """Whether this replica is allowed to serve an earlier revision if the new one cannot start.
+
+        It is not allowed for a replica that serves an alias, or that has an external engine.
+        """
         return not self.alias and not self.is_external
 
     @property
@@ -453,7 +459,7 @@ class StateMachine:
         return now >= failure.retry_at and (others_serve or not self.needs_lock)
 
     def _halting_peer(self, peers: Mapping[str, ReplicaRecord]) -> str | None:
-        """Return the name of a replica whose failure has stopped the rollout."""
+        """Return the name of another replica whose failure has halted the rollout; None if none."""
         for name, peer in sorted(peers.items()):
             if peer.halts_rollout and peer.wanted == self.wanted:
                 return name
