@@ -162,13 +162,13 @@ class DataDir:
 
     @property
     def uses_transactions(self) -> bool:
-        """Whether the directory's format version allows cross-slot transactions (R31)."""
+        """Whether the directory's format version allows cross-slot transactions."""
         return self.identity.format > FORMAT_WITHOUT_TRANSACTIONS
 
     def mark_transactions(self) -> None:
-        """Durably raise the directory's format version to allow cross-slot transactions (R31).
+        """Durably raise the directory's format version to allow cross-slot transactions.
 
-        Releases without transactions then refuse to open the directory.
+        Releases without transactions then refuse to open the directory (rule 31 of `protocol.md`).
 
         Raises:
             DataDirError: the directory cannot be written.
@@ -219,7 +219,8 @@ class DataDir:
     def forget_member(self) -> None:
         """Switch to a new, temporary member id, for a node that keeps its data only in memory.
 
-        Such a node loses its data when it stops, so it must not return as the same member (R12).
+        Such a node loses its data when it stops, so it must not return as the same member (rule 12
+        of `protocol.md`).
 
         Raises:
             DataDirError: the directory already holds data, which such a node would ignore.

@@ -28,11 +28,12 @@ STOP_WRITES_ABOVE: Final = 1.0
 
 
 class DiskBacklog:
-    """Tracks how far the disk lags behind an engine's writes, and whether to throttle them.
+    """Tracks how far the disk lags behind the storage engine's writes, and whether to throttle.
 
     Args:
-        engine: The store.
-        commit: Counts the batches written to it.
+        engine: The storage engine.
+        commit: The object that commits batches to the engine. Its batch count shows whether
+            anything was written since the last measurement.
     """
 
     def __init__(self, engine: Engine, commit: Commit) -> None:

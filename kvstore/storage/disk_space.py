@@ -39,15 +39,16 @@ _RESERVE_DIVISOR: Final = 10
 
 
 class DiskSpace:
-    """Tracks the free space of a disk, and whether it was below the reserve at the last check.
+    """Tracks the free space of a disk, and whether the disk counted as full at the last check.
 
     Args:
         path: The data directory.
-        reserve_bytes: Space to keep free; with 0 the disk never counts as full. None: a tenth of
-            the disk, at most `DISK_RESERVE_BYTES_MAX`.
-        free_bytes: Replaces the file system's answer, for tests.
-        setting: The name under which users change the reserve, for messages.
-        merge_bytes: Returns the space that the engine needs now; see `Engine.merge_bytes`.
+        reserve_bytes: The disk counts as full when less than this is free; with 0 it never does.
+            None means a tenth of the disk, at most `DISK_RESERVE_BYTES_MAX`.
+        free_bytes: For tests: a function that returns the free space instead of the file system.
+        setting: The name of the setting for ``reserve_bytes``, to show in messages.
+        merge_bytes: Returns the temporary space that the storage engine's next compaction needs;
+            see `Engine.merge_bytes`.
     """
 
     def __init__(

@@ -27,8 +27,10 @@ class EmptyRanges:
     """A cache of the key ranges of one table that are known to be empty.
 
     Args:
-        first: Asks the table for the lowest key with ``begin <= key < end``, or None.
-        last: Asks it for the highest key below a bound; only called if there is one.
+        first: A function ``first(begin, end)`` that returns the table's lowest key with
+            ``begin <= key < end``, or None.
+        last: A function ``last(end)`` that returns the table's highest key below ``end``. It is
+            called only if such a key exists.
     """
 
     def __init__(

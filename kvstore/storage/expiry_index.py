@@ -43,11 +43,14 @@ _EXPIRY: Final = Table.EXPIRY
 
 
 class ExpiryIndex:
-    """The expiry index of one store. Changes are added to the batch that is written next.
+    """An index of a store's keys by expiry time, used to find the keys whose TTL has run out.
+
+    Changes to the index are added to the write batch that is written next.
 
     Args:
-        engine: The store.
-        batch: The first batch that will be written.
+        engine: The storage engine.
+        batch: The first batch that will be written. If the store has no records, a marker is added
+            to this batch to say that the index is complete.
     """
 
     def __init__(self, engine: Engine, batch: Batch) -> None:

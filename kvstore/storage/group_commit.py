@@ -77,14 +77,14 @@ class Commit(Protocol):
 class GroupCommit:
     """A `Commit` whose background thread makes many batches durable with one fsync.
 
-    The loop and the thread share counters, not queues: the loop changes `batches`, the thread
-    changes ``_durable``, and each reads the other's. They wake each other through a `Bell`, the
-    cheapest way that was measured: beyond a write and a sync without a thread (200 us, two cores)
-    it costs 25 to 75 us; a `queue.SimpleQueue` or a semaphore with
-    ``call_soon_threadsafe`` costs 65 to 130, and an executor 100 to 240.
+    The event loop and the thread share counters, not queues: the loop changes `batches`, the thread
+    changes ``_durable``, and each reads the other's. They wake each other through a `Bell`, which
+    was the cheapest way measured. On two cores, a write and an fsync take 200 us without a thread.
+    A `Bell` adds 25 to 75 us. A `queue.SimpleQueue` or a semaphore, with ``call_soon_threadsafe``,
+    adds 65 to 130 us, and an executor adds 100 to 240 us.
 
     Args:
-        engine: The store.
+        engine: The storage engine.
         loop: The event loop that writes, and that runs the callbacks.
         on_error: Called once, on the event loop, with the first error; the node has to exit.
     """
@@ -226,10 +226,11 @@ class GroupCommit:
 
 
 class ImmediateCommit:
-    """A `Commit` without a sync thread: callbacks run in the next event loop iteration.
+    """A `Commit` without an fsync thread: callbacks run in the next event loop iteration.
 
-    For ``durability="os"``, where a batch counts once the operating system has it
-    (``synced=False``), and for the memory engine, whose sync costs nothing (``synced=True``).
+    With ``synced=False``, a batch is acknowledged once the operating system has it, without an
+    fsync. That implements ``durability="os"``. With ``synced=True``, each batch is synced at once.
+    That is for the memory engine, whose sync costs nothing.
     """
 
     def __init__(

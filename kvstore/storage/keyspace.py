@@ -77,7 +77,7 @@ These rows exist because a scan of the parts themselves would read their content
 
 
 class FormatError(EngineError):
-    """The store is unusable: of another member or release, or lost. It was not changed."""
+    """The store belongs to another node or release, or has lost its data. It was not changed."""
 
 
 def record_prefix(slot: int, generation: int) -> bytes:
@@ -206,7 +206,8 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
         engine: The store, just opened.
         member: The node id that is saved in the data directory (`kvstore.storage.datadir`).
         fresh: Whether the store may be empty. A store that was initialized earlier and is empty now
-            has lost its data, so the node must not rejoin under the same id (rules 12 and 16).
+            has lost its data, so the node must not rejoin under the same id (rules 12 and 16 of
+            `protocol.md`).
 
     Raises:
         FormatError: the store belongs to another release or node, or has lost its data. The store
@@ -234,7 +235,7 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
 
 
 def uses_transactions(engine: Engine) -> bool:
-    """Return whether the store's format version allows cross-slot transactions (R31)."""
+    """Return whether the store's format version allows cross-slot transactions."""
     return _format_of(engine) > FORMAT_WITHOUT_TRANSACTIONS
 
 

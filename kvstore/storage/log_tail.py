@@ -59,7 +59,11 @@ def torn_logs(path: Path) -> dict[str, int]:
 
 
 def _readable_bytes(log: Path) -> int | None:
-    """Return the offset after the last complete batch if the log ends in zeros, else None."""
+    """Return the length to which a write-ahead log that ends in zeros should be truncated.
+
+    That is the offset after its last complete batch. Return None if the log does not end in zeros,
+    or has a malformed record header before the zeros.
+    """
     size = log.stat().st_size
     with log.open("rb") as file:
         zeros_at = _zeros_begin(file, size)

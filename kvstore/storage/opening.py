@@ -60,7 +60,7 @@ def open_store(
             engine, the node gets a new, temporary id, because it keeps no data across restarts.
         loop: The event loop that writes batches and runs callbacks.
         on_disk_lost: Called once on the event loop when a write or sync has failed; nothing is
-            acknowledged after that (rule 12).
+            acknowledged after that (rule 12 of `protocol.md`).
         engine: "rocksdb" or "memory".
         durability: "disk" acknowledges after an fsync, "os" after the write.
         cache_bytes: Memory for the engine's cache and write buffers.

@@ -30,7 +30,10 @@ class ProcessRecord(msgspec.Struct, frozen=True):
 
 
 def process_dir(data_dir: Path, number: int) -> Path:
-    """Return the data directory of a process."""
+    """Return the data directory of node process ``number`` on a machine that runs several.
+
+    Process 0 uses ``data_dir`` itself, and the others use numbered subdirectories.
+    """
     return data_dir / str(number) if number else data_dir
 
 

@@ -61,13 +61,16 @@ class RebuildError(SetupError):
 
 
 def rebuild_store(directory: DataDir) -> list[int]:
-    """Replace the store of a locked directory by a copy of what is readable in it.
+    """Repair a damaged store, by replacing it with a copy of the data that is still readable.
+
+    The caller must have locked ``directory``.
 
     Returns:
         The slots that could not be read completely, and are now marked as damaged.
 
     Raises:
-        RebuildError: the disk is lost or too full, or no other node has copies of a slot.
+        RebuildError: the damage is beyond repair, the disk is too full, or this node has the only
+            replica of some slot.
     """
     try:
         _check_room(directory.database_path)
@@ -99,11 +102,11 @@ def _check_room(database: Path) -> None:
 
 
 def _check_logs(database: Path, scratch: Path) -> None:
-    """Verify the write-ahead logs, by replaying them on an empty store (R12).
+    """Verify the write-ahead logs, by replaying them on an empty store in ``scratch``.
 
     Opening the damaged store does not verify them. If a table file has a damaged index or footer,
     RocksDB opens the store only with ``paranoid_checks`` off, and in that mode it silently skips
-    damaged log records.
+    damaged log records. See rule 12 of `protocol.md`.
     """
     if missing := shortfall(database):
         raise EngineCorruption(f"synced writes are lost ({missing}): replace the node")
@@ -195,7 +198,10 @@ def _copy_readable(old: RocksEngine, new: RocksEngine, table: Table, prefix: byt
 def _copy_range(
     old: RocksEngine, new: RocksEngine, table: Table, begin: bytes, end: bytes
 ) -> tuple[bytes, bool]:
-    """Copy rows up to the first damage; return the last key, and whether all were readable."""
+    """Copy the rows of a key range from ``old`` to ``new``, stopping at the first corruption.
+
+    Return the last key that was copied (empty if none), and whether the whole range was readable.
+    """
     rows: list[tuple[bytes, bytes]] = []
     key = b""
     size = 0

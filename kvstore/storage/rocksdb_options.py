@@ -197,7 +197,10 @@ def unchecked_reads() -> rocksdict.ReadOptions:
 
 
 def set_for_reading(options: rocksdict.Options, *, damaged: bool) -> None:
-    """Change the options for a store that is only read, possibly a damaged one."""
+    """Adjust RocksDB ``options`` in place for opening a store read-only.
+
+    With ``damaged``, RocksDB also tolerates missing table files and corrupt log records.
+    """
     options.set_max_open_files(_OPEN_FILES_READING_MAX)
     if damaged:
         options.set_paranoid_checks(False)  # otherwise one missing table file ends everything

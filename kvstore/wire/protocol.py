@@ -40,14 +40,22 @@ _ONE_PER_SLOT = msgspec.Meta(max_length=SLOT_COUNT_MAX)
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
-    """The first frame of the side that connects.
+    """The handshake request: the first frame sent by the side that opens a connection.
 
-    ``role`` is "client", "node" or "gossip". ``node`` is the member id, and 0 for a client.
-    ``cluster_id`` may be empty for a client, and for a node that is not founded yet;
-    ``cluster_name`` is the name that the user typed. ``token`` is a client's access token.
-    ``takes_answers`` (`ports.peers.Peers.answer`), ``knows_primary_zone`` (a field of the
-    topology), ``knows_long_logs`` (rule 20) and ``knows_transactions`` (rule 31) are False for
-    nodes of older releases.
+    Each boolean field is False if the sender runs a release from before that feature.
+
+    Attributes:
+        role: "client", "node" or "gossip".
+        cluster_id: Can be empty for a client, and for a node whose cluster is not founded yet.
+        cluster_name: The cluster name that the user typed.
+        node: The sender's member id; 0 for a client.
+        token: A client's access token.
+        takes_answers: Whether the sender accepts replication replies on this same connection
+            (`ports.peers.Peers.answer`).
+        knows_primary_zone: Whether the sender supports the topology's primary zone field.
+        knows_long_logs: Whether the sender supports slot logs that keep more than the usual
+            number of recent writes (rule 20 of `protocol.md`).
+        knows_transactions: Whether the sender supports cross-slot transactions (rule 31).
     """
 
     version: int
@@ -66,10 +74,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     """The handshake reply that accepts a `Hello`.
 
-    ``epoch`` is 0 if this node's topology lists the other side, and otherwise the epoch of that
-    topology. ``remembered`` identifies the newest run of the other side that this node knows
-    (`topology.starts`). ``given_up`` are the nodes whose loss an operator has accepted (rule 19);
-    earlier releases neither send nor read it, nor ``knows_transactions`` (rule 31).
+    Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
+
+    Attributes:
+        epoch: The version number of the sender's topology if that topology does not list the
+            connecting node; otherwise 0.
+        remembered: The latest start of the connecting node that the sender knows of. It lets that
+            node detect that it runs on an old copy of its data directory (`topology.starts`).
+        given_up: The nodes that an operator has declared lost (rule 19 of `protocol.md`).
+        knows_transactions: Whether the sender supports cross-slot transactions (rule 31).
     """
 
     version: int
@@ -95,19 +108,25 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=62):
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
-    """Operations for the node; one `Response` has all results, in the same order.
+    """A batch of operations for a node. One `Response` has all results, in the same order.
 
-    Operation ``i`` has the id ``(client, number + i)``, or ``number + offsets[i]`` if there are
-    offsets, which are needed when only a part of a batch is sent or resent (rule 5). ``seen[i]`` is
-    the newest committed position (20 bytes, `cluster.records.pack_version`) that the client knew of
-    the slot before the first attempt of operation ``i``, or empty; an empty list means that it knew
-    none. ``timeout_ms`` is the time that the caller still has, and ``hops`` counts how often the
-    request was forwarded. With ``system`` the operations are for the system slot (rule 17),
-    whatever their keys hash to; only nodes may set it, and administrators for the token list.
+    Each operation has an id, so that a retried write is applied only once (rule 5 of
+    `protocol.md`). The id of operation ``i`` is ``(client, number + i)``.
 
-    ``confirmed`` is for gets that a node forwards: its own confirmation that it knows no newer
-    primary (rule 6, `replication.reads`), with four bytes for each get. It is empty if
-    the node cannot confirm that, and nodes of earlier releases neither send nor read it.
+    Attributes:
+        timeout_ms: The time that remains until the caller's deadline.
+        hops: How often the request has been forwarded.
+        seen: For each operation, the newest committed log position of its slot that the client
+            knew before the first attempt (20 bytes, `cluster.records.pack_version`). An item is
+            empty if the client knew no position. An empty list means that all items are empty.
+        offsets: If not empty, the id of operation ``i`` is ``(client, number + offsets[i])``. This
+            is needed when only a part of a batch is sent or resent.
+        system: Whether the operations are for the system slot, which holds the topology (rule 17),
+            whatever their keys hash to. Only nodes are allowed to set it, except that
+            administrators can set it to access the list of tokens.
+        confirmed: Set by a node that forwards gets, to confirm that it knows no newer primary
+            (rule 6, `replication.reads`): four bytes for each get. Empty if the node cannot
+            confirm that. Nodes of earlier releases neither send nor read this field.
     """
 
     id: Annotated[int, msgspec.Meta(ge=0)]
@@ -126,7 +145,8 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
 class Response(msgspec.Struct, frozen=True, array_like=True, tag=71):
     """The results of the `Request` with this id.
 
-    ``leads`` names the primary (member id) of each slot for which the wrong node was asked.
+    If the request went to the wrong node for some slots, ``leads`` maps each of those slots to the
+    member id of its primary.
     """
 
     id: int
@@ -135,10 +155,11 @@ class Response(msgspec.Struct, frozen=True, array_like=True, tag=71):
 
 
 class PausedRead(msgspec.Struct, frozen=True, array_like=True, tag=78):
-    """Read these keys at one moment, while their writers are paused (rule 29).
+    """A request to read keys at one point in time, while writes to those keys are paused.
 
-    The `Response` has `Found` or `Absent` for each key. Otherwise it has a single result:
-    `Conflict` if a key has changed during the read, or `Failed`.
+    The `Response` has `Found` or `Absent` for each key. If the read fails, it has a single result
+    instead: `Conflict` if a key has changed during the read, or else `Failed`. See rule 29 of
+    `protocol.md`.
     """
 
     id: Annotated[int, msgspec.Meta(ge=0)]
@@ -147,7 +168,11 @@ class PausedRead(msgspec.Struct, frozen=True, array_like=True, tag=78):
 
 
 class RouteQuery(msgspec.Struct, frozen=True, array_like=True, tag=72):
-    """Request the routing table, or its changes since version ``since`` of process ``source``."""
+    """A request for the routing table, which the node answers with `Routes`.
+
+    To get only the changes, set ``source`` and ``since`` to the ``source`` and ``version`` of an
+    earlier answer.
+    """
 
     id: int
     source: int = 0
@@ -169,7 +194,10 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=75):
 
 
 class HoldWrites(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Tell a node to hold back client writes until `KeepSnapshot`, or for 50 ms at most."""
+    """Tell a node to delay client writes while a snapshot is taken.
+
+    The delay ends when `KeepSnapshot` arrives, or after 50 ms at most.
+    """
 
     snapshot: int
     knows_transactions: bool = False
@@ -177,7 +205,10 @@ class HoldWrites(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class KeepSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Tell a node to keep the current state of its slots under this id, and to resume writes."""
+    """Tell a node to save a snapshot of its slots, and to resume the writes that it has delayed.
+
+    ``snapshot`` is the id by which later requests refer to the snapshot.
+    """
 
     snapshot: int
 
@@ -192,7 +223,7 @@ class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Request a page of a slot's records from a snapshot, starting after the key ``after``."""
+    """Request the next batch of a slot's records from a snapshot, after the key ``after``."""
 
     snapshot: int
     slot: int
@@ -200,22 +231,30 @@ class ReadSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class RenewSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Extend the lifetime of a snapshot, and of the replaced large values that it refers to."""
+    """Extend the lifetime of a snapshot.
+
+    This also delays the deletion of large values that were overwritten since the snapshot.
+    """
 
     snapshot: int
 
 
 class EndSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Release a snapshot. If the backup is complete, ``taken_ms`` is the time of its snapshot."""
+    """Tell a node to release a snapshot.
+
+    If the backup was completed, ``taken_ms`` is the Unix time of the snapshot, which the node
+    records as the time of the last backup. Otherwise it is 0.
+    """
 
     snapshot: int
     taken_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class DrainTransactions(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Tell a node to pause transactions across slots until it has kept this snapshot (R30).
+    """Tell a node to pause cross-slot transactions until it has saved its part of a snapshot.
 
-    Meanwhile the node opens and decides no such transaction.
+    Meanwhile the node neither starts such a transaction nor decides its outcome (rule 30 of
+    `protocol.md`).
     """
 
     snapshot: int
@@ -237,12 +276,15 @@ class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A node's reply to `KeepSnapshot`: the slots of which it has kept a copy.
+    """A node's reply to `KeepSnapshot`: the slots that are in its part of the snapshot.
 
-    For each slot, ``slots`` has two bytes, ``positions`` 20 bytes, and ``leads`` one byte. That
-    byte is 0 unless the node leads the slot; then it is the number of copies needed to confirm the
-    primary (always 1 up to release 0.5). ``held_ms`` is the longest time for which writes have
-    waited.
+    Attributes:
+        slots: The slot numbers, two bytes each.
+        positions: The log position of each slot, 20 bytes each.
+        leads: One byte for each slot; 0 unless the node is the slot's primary. Otherwise it is
+            the number of replicas, including this one, that must answer to confirm that the node
+            is still the primary (always 1 up to release 0.5).
+        held_ms: The longest time for which the snapshot has delayed a write.
     """
 
     slots: bytes
@@ -255,11 +297,14 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A consistent point-in-time snapshot of all slots.
+    """The description of a consistent point-in-time snapshot of all slots.
 
-    ``positions`` has 20 bytes for each slot. ``holders[i]`` are the nodes, by their place in
-    ``nodes`` (addresses), that keep slot ``i`` in this position. ``held_ms`` is the longest time
-    for which writes have waited on any node.
+    Attributes:
+        nodes: The addresses of the nodes.
+        positions: The log position of each slot in the snapshot, 20 bytes each.
+        holders: For each slot, the nodes that have its data at that position, as indexes into
+            ``nodes``.
+        held_ms: The longest time for which the snapshot has delayed a write on any node.
     """
 
     snapshot: int
@@ -282,7 +327,10 @@ class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class NoSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A snapshot reply without data: ``why`` is the error, or empty for a plain acknowledgement."""
+    """A reply to a `SnapshotQuery` that carries no data.
+
+    ``why`` is an error message, or empty if the request has succeeded.
+    """
 
     why: str = ""
 
@@ -306,18 +354,22 @@ class RouteNode(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
-    """The routing table: hints, which may be out of date.
+    """The routing table, which tells a client the primary of each slot. It can be out of date.
 
-    ``primaries`` has two bytes for each slot: a big-endian index into ``nodes``, or 65,535 if
-    unknown. ``positions`` has 20 bytes for each slot: a committed position, or zeros.
-
-    ``source`` identifies the node's process, and ``version`` counts its changes. If ``since`` is
-    above 0, this is only the difference from that version: ``primaries`` and ``positions`` describe
-    the slots listed in ``slots`` (two bytes each), and ``nodes`` has the nodes that are referred to
-    or have changed.
-
-    ``room_bytes`` is the size of the largest value for which the disks have room, if that is known.
-    ``uses_transactions`` (rule 31) lets commands warn where they can leave a part of a transaction.
+    Attributes:
+        primaries: Two bytes for each slot: a big-endian index into ``nodes``, or 65,535 if the
+            primary is unknown.
+        positions: 20 bytes for each slot: a committed log position, or zeros.
+        source: Identifies the node process that sent the table.
+        version: Counts the changes of the table in that process.
+        since: If above 0, this message has only the changes since that version. Then ``primaries``
+            and ``positions`` describe only the slots in ``slots``, and ``nodes`` has only the
+            nodes that these slots refer to or that have changed.
+        slots: The numbers of the changed slots, two bytes each.
+        room_bytes: The size of the largest value that fits on the disks; None if unknown.
+        uses_transactions: Whether the cluster uses cross-slot transactions (rule 31 of
+            `protocol.md`). If so, commands that might keep only a part of a transaction, such as
+            `kvstore dump`, warn about that.
     """
 
     id: int
@@ -337,11 +389,15 @@ class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
 
 
 class Leads(msgspec.Struct, frozen=True, array_like=True, tag=80):
-    """The slots that the sender leads; sent when a link opens and after each change.
+    """Tells a peer for which slots the sender is the primary.
 
-    ``slots`` has two bytes for each slot, and ``positions`` 20 bytes for each (ballot and committed
-    sequence). ``complete`` means that it leads no others; otherwise these are only new ones.
-    ``lost`` lists the slots that it has stopped leading.
+    It is sent when a connection to the peer opens, and after each change.
+
+    Attributes:
+        complete: Whether ``slots`` lists all such slots, rather than only the new ones.
+        slots: The slot numbers, two bytes each.
+        positions: Each slot's log position (ballot and committed sequence number), 20 bytes each.
+        lost: The slots for which the sender is no longer the primary.
     """
 
     complete: bool
@@ -351,27 +407,32 @@ class Leads(msgspec.Struct, frozen=True, array_like=True, tag=80):
 
 
 class SlotMessages(msgspec.Struct, frozen=True, array_like=True, tag=81):
-    """The replication messages that one node sends to another in one tick."""
+    """The replication messages that one node sends to another in one event loop iteration."""
 
     messages: Annotated[list[SlotMessage], msgspec.Meta(max_length=MESSAGES_MAX)]
 
 
 class LargeSlotMessages(SlotMessages, frozen=True, array_like=True, tag=81):
-    """`SlotMessages` that arrived in a large frame: large values may be among them."""
+    """`SlotMessages` that arrived in a large frame, and so might contain large values."""
 
 
 class Packed(msgspec.Struct, frozen=True, array_like=True, tag=86):
-    """Bulk `SlotMessages`: their MessagePack, compressed with zlib (`kvstore.wire.packing`)."""
+    """A `SlotMessages` frame, compressed with zlib (`kvstore.wire.packing`).
+
+    This is used for the messages that bring a replica up to date.
+    """
 
     data: bytes
 
 
 class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=82):
-    """A message of the failure detector, with the epoch of its sender's topology (rule 17).
+    """A message of the gossip failure detector, with some facts about the sending node.
 
-    ``start`` identifies the sender's current run (`topology.starts`), ``room_bytes`` is its free
-    disk space above the reserve, and ``disk`` is a number that nodes on the same disk share (0: not
-    known).
+    Attributes:
+        epoch: The version number of the sender's topology (rule 17 of `protocol.md`).
+        start: Identifies the current run of the sender's process (`topology.starts`).
+        room_bytes: The sender's free disk space, not counting the space that it keeps in reserve.
+        disk: An id that is equal for nodes on the same disk; 0 if unknown.
     """
 
     message: GossipMessage
@@ -382,12 +443,13 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=82):
 
 
 class Founding(msgspec.Struct, frozen=True, array_like=True, tag=83):
-    """A message between founders with a new cluster's initial topology (rule 16).
+    """A message by which the nodes that create a new cluster exchange its initial topology.
 
-    An empty ``topology`` is a request for it.
+    The request and its answer both have this type. See rule 16 of `protocol.md`.
 
-    ``node`` is the sender as the topology would list it (`topology.document.Node`, encoded). The
-    answer is the same message from the other side.
+    Attributes:
+        topology: The encoded topology; empty to ask for it.
+        node: The sender's own entry for the topology (an encoded `topology.document.Node`).
     """
 
     topology: bytes
@@ -399,12 +461,16 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
 
 
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
-    """The newest topology that the sender knows (`topology.document`), committed (rule 17).
+    """The newest committed topology that the sender knows (`topology.document`).
 
-    It is also sent without a question in two cases. First, to a node of this cluster that the
-    sender's topology does not list: that node is either new or removed, and the epochs tell which.
-    Second, to a node whose `Welcome` names an older epoch: all nodes that it knows may be gone.
-    ``arrived`` means that all slots led by the sender are where this topology wants them.
+    It answers a `TopologyQuery`. It is also sent unasked to two kinds of nodes:
+
+    - A node of this cluster that the sender's topology does not list. That node is either new or
+      removed, and finds out which by comparing the topologies' epochs (version numbers).
+    - A node whose `Welcome` has an older epoch, because all the nodes that it knows might be gone.
+
+    ``arrived`` means that every slot whose primary is the sender has finished moving to the nodes
+    that this topology assigns to it. See rule 17 of `protocol.md`.
     """
 
     topology: bytes
@@ -416,12 +482,16 @@ FROM_NOW = -1
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True, tag=90):
-    """Subscribe to the changes under ``prefix`` in these slots, after the given sequences.
+    """A request to subscribe to changes of the keys that start with ``prefix``, in some slots.
 
-    ``after[i]`` is a sequence that a watch has reported for ``slots[i]``, or `FROM_NOW`. The first
-    of these messages turns the connection into a watch, until it is closed; later ones with the
-    same prefix add slots. ``relay``: the client cannot reach the other nodes, so this node is to
-    pass on what they send.
+    After the first such message, the connection is used only for this watch. Later messages with
+    the same prefix add more slots.
+
+    Attributes:
+        after: For each slot in ``slots``, the sequence number after which to start: one that an
+            earlier watch has reported, or `FROM_NOW`.
+        relay: Asks this node to forward the events of the other nodes, because the client cannot
+            reach them.
     """
 
     prefix: bytes
@@ -444,11 +514,15 @@ class SlotChanged(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False)
 
 
 class SlotTold(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The state of a watched slot; ``state`` is a `replication.outputs.WatchState`.
+    """A watch event that reports the status of the watch on one slot.
 
-    Everything up to ``sequence`` has been reported, or is too old to be reported. If the slot has
-    moved, ``leader`` is the member to ask, or 0 if it is unknown. A slot that was not started can
-    be asked for again.
+    If the watch on a slot has not started, the client can request that slot again.
+
+    Attributes:
+        state: The status; see `replication.outputs.WatchState`.
+        sequence: All changes up to this sequence number have been reported, or are too old to be
+            reported.
+        leader: If the slot has moved, the member id of the node to ask instead; 0 if unknown.
     """
 
     slot: int
@@ -479,21 +553,34 @@ class TopologyChanged(msgspec.Struct, frozen=True, array_like=True, tag=89):
 
 
 class AcceptLoss(msgspec.Struct, frozen=True, array_like=True):
-    """Tell a node that the ``lost`` nodes are gone forever, and which slots to recover (R19)."""
+    """Tell a node that the ``lost`` nodes are gone forever, and which slots to recover.
+
+    See rule 19 of `protocol.md`.
+    """
 
     lost: list[int]
     rescues: list[Rescue]
 
 
 class LossQuery(msgspec.Struct, frozen=True, array_like=True, tag=94):
-    """A request of `kvstore accept-loss`: apply ``accept``, or else just report the replicas."""
+    """A request that the command `kvstore accept-loss` sends to a surviving node.
+
+    If ``accept`` is None, the node only reports its state (`Survivor`). Otherwise it accepts the
+    loss of the nodes that ``accept`` lists, and recovers slots as instructed.
+    """
 
     id: int
     accept: AcceptLoss | None = None
 
 
 class Survivor(msgspec.Struct, frozen=True, array_like=True):
-    """A node's report for `kvstore accept-loss`: reachable nodes, slot copies, slots served."""
+    """A surviving node's report to the command `kvstore accept-loss`.
+
+    Attributes:
+        reachable: The member ids of the nodes that this node can reach.
+        copies: A description of each slot replica that this node stores.
+        served: The slots for which this node is the primary and can reach a quorum.
+    """
 
     node: int
     epoch: int
@@ -503,7 +590,10 @@ class Survivor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LossReply(msgspec.Struct, frozen=True, array_like=True, tag=95):
-    """The answer to the `LossQuery` with this id. After a ``refusal`` nothing has changed."""
+    """The answer to the `LossQuery` with this id.
+
+    If the node rejected the request, ``refusal`` says why, and the node has changed nothing.
+    """
 
     id: int
     survivor: Survivor | None = None
