@@ -274,10 +274,11 @@ def one_of(*choices: str) -> Callable[[object], str]:
 
 
 def parse_size(value: object, low: int, high: int, allowed: str) -> int:
-    """Parse a number of bytes, with a unit or without.
+    """Parse a size such as ``4096`` or ``20GiB``, and return it in bytes.
 
     Raises:
-        ValueError: it is not a size, or not within the limits that ``allowed`` describes.
+        ValueError: ``value`` is not a size from ``low`` to ``high`` bytes. The message ends with
+            ``allowed``, a text that tells the user which sizes are valid.
     """
     matched = _SIZE.fullmatch(str(value)) if isinstance(value, int | str) else None
     if matched is not None:

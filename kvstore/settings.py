@@ -114,10 +114,10 @@ class NotGiven(int):
 
 
 class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of one node; `load_settings` makes and validates them.
+    """The settings of one node; `load_settings` creates and validates them.
 
-    `kvstore serve --help` shows what the annotations say. Where a setting is a `Literal`, these
-    words are allowed.
+    The field annotations hold the help texts for `kvstore serve --help`. A setting of a `Literal`
+    type accepts only the listed words.
     """
 
     name: Annotated[str, parse_name, "NAME", "the node's name, unique in the cluster [node-PORT]"]
@@ -303,11 +303,13 @@ def load_settings(
 ) -> NodeSettings:
     """Read and validate the settings of a node.
 
+    If a setting is given in several places, the order of precedence is that of the arguments below.
+
     Args:
-        flags: By name of the setting; None if the flag was not given.
-        environ: The environment, of which only ``KVSTORE_...`` is used.
+        flags: The command-line values by setting name; None for a flag that was not given.
+        environ: The environment variables, of which only ``KVSTORE_...`` are used.
         file: A TOML file with settings.
-        configured: The ``[serve]`` table of the configuration file.
+        configured: The ``[serve]`` table of the general configuration file.
 
     Raises:
         SetupError: a value is not allowed, a name is unknown, or the file cannot be read; the
@@ -411,7 +413,11 @@ def _parse(name: str, given: _GivenValue) -> Any:
 
 
 def _complete(values: dict[str, Any], sources: Mapping[str, str]) -> NodeSettings:
-    """Fill in settings that follow from others, and check those that depend on each other."""
+    """Build the node's settings from ``values``, filling in defaults derived from other settings.
+
+    Raise `SetupError` if settings contradict each other. ``sources`` says where each value came
+    from, such as a flag or a file, for the error messages.
+    """
     host = values.get("host", HOST_DEFAULT)
     port = values.get("port", PORT_DEFAULT)
     http_host = values.setdefault("http_host", host)

@@ -90,13 +90,16 @@ class LocalAddress(str, ABC):
 
 
 class SharedAddress(LocalAddress):
-    """The address of a shared store, with the settings for starting its owner process.
+    """The address of an embedded store that several processes share.
+
+    A helper process, the owner, serves the store. The address includes the settings for starting
+    that process.
 
     Args:
-        path: The directory, as an absolute path.
-        durability: The minimum durability that the client accepts. None accepts any, and starts
-            with "disk".
-        disk_reserve_bytes: As for `kvstore.open`.
+        path: The store's directory, as an absolute path.
+        durability: The minimum durability that the client accepts. With None, any is accepted, and
+            a new owner is started with "disk".
+        disk_reserve_bytes: The disk space to keep free; see `kvstore.open`.
     """
 
     path: str
@@ -159,7 +162,10 @@ class SharedAddress(LocalAddress):
             raise CannotShare(_other_user_message(self.path, user))
 
     def _start_owner(self) -> None:
-        """Spawn an owner process, and wait until it has locked the directory or found it locked."""
+        """Spawn the helper process that serves the store.
+
+        Wait until it has locked the store's directory, or has found that another process did.
+        """
         owner = spawn_owner("shared", self.path, self.durability or "disk", self.disk_reserve_bytes)
         assert owner.stdout is not None
         with owner:
@@ -210,7 +216,11 @@ def spawn_owner(
     disk_reserve_bytes: int | None,
     stdin: int = subprocess.DEVNULL,
 ) -> subprocess.Popen[bytes]:
-    """Start `kvstore.embedded_owner` with this program's packages; its output goes to a pipe."""
+    """Start the helper process that serves an embedded store (`kvstore.embedded_owner`).
+
+    The process gets this program's import path, and its output goes to a pipe. ``mode`` is "shared"
+    to serve all processes of this user, or "private" to serve only the caller.
+    """
     python = sys.executable
     if not os.path.basename(python or "").lower().startswith("python"):  # as in uWSGI
         python = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
@@ -233,12 +243,18 @@ def spawn_owner(
 
 
 def lock_directory(path: str) -> bool:
-    """Lock the directory until this process exits. Return False if another process has the lock."""
+    """Lock a shared store's directory until this process exits.
+
+    Return False if another process has the lock.
+    """
     return _try_lock(os.open(path, os.O_RDONLY | os.O_DIRECTORY), exclusive=True)
 
 
 def has_owner(path: str) -> bool:
-    """Return whether an owner process holds the directory's lock: starting, running or exiting."""
+    """Return whether a helper process that serves the store in ``path`` holds the directory lock.
+
+    That process could be starting, running or exiting.
+    """
     import fcntl
 
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -268,7 +284,10 @@ def _try_lock(folder: int, *, exclusive: bool) -> bool:
 
 
 def socket_path(path: str, durability: str) -> str:
-    """Return the path of the socket on which an owner process with this durability listens."""
+    """Return the path of the Unix socket for the shared store in the directory ``path``.
+
+    The socket's name includes the durability with which the store is served.
+    """
     return os.path.join(path, f"SOCKET-{durability}")
 
 

@@ -100,16 +100,17 @@ _ESTABLISHED: Final = 1
 class Bell:
     """A wake-up signal for a thread or an event loop. Several pending signals count as one.
 
-    On Linux this is an eventfd, the cheapest way that was measured. Elsewhere it is a pair of
-    sockets, since an event loop of Windows watches nothing else. A program with green threads
-    (gevent, eventlet) gets sockets too: to wait for them stops one green thread, and to wait for a
-    descriptor stops all. Both libraries take ``select.epoll`` away.
+    On Linux this is an eventfd, the cheapest way that was measured. Elsewhere it is a socket pair,
+    since an event loop on Windows can watch only sockets. A program with green threads (gevent,
+    eventlet) also gets a socket pair: waiting on a socket blocks one green thread, but waiting on
+    an eventfd would block all. Such programs are detected by the missing ``select.epoll``, which
+    both libraries remove.
 
     Args:
-        blocks: Whether `wait` waits for the next ring.
+        blocks: Whether `wait` blocks until a signal arrives.
 
     Attributes:
-        ring: Wakes the other side; any thread may call it.
+        ring: Sends a signal; any thread can call it.
         wait: Consumes the pending signals.
         descriptor: The file descriptor for an event loop to watch.
     """
@@ -571,14 +572,15 @@ def ignores_case(folder: Path) -> bool:
 def reuse_address(sock: socket.socket) -> None:
     """Set ``SO_REUSEADDR``, so that a port with recently closed connections can be bound again.
 
-    Windows allows that anyway, and there the option would also allow binding ports in use.
+    Do nothing on Windows: it allows this by default, and there the option would also allow binding
+    a port that is in use.
     """
     if sys.platform != "win32":
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
 def user_name(number: int | None = None) -> str:
-    """Return the name of a user, or of the one who runs this process."""
+    """Return the name of the OS user with the id ``number``; by default, of this process's user."""
     if sys.platform != "win32":
         import pwd
 

@@ -18,7 +18,7 @@ LATENCY_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 
 
 
 class Tally:
-    """Counts the requests of one operation at one port, with their outcomes and latencies."""
+    """Counts the requests for one operation at one entry point, with outcomes and latencies."""
 
     __slots__ = ("_seconds", "buckets", "outcomes")
 

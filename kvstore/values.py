@@ -358,7 +358,11 @@ def version_from_text(text: str) -> bytes:
 
 
 def _check_shape(value: list[Any] | dict[Any, Any], size: int) -> None:
-    """Refuse a value that is too deep or has too many items; one pass per level, not per item."""
+    """Raise `BadRequest` if a value is nested too deeply or has too many items.
+
+    ``size`` is the value's serialized size in bytes. For speed, the value is traversed one nesting
+    level at a time, without recursion.
+    """
     level: list[Any] = [value]
     items = 0
     for _ in range(VALUE_DEPTH_MAX):

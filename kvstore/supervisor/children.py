@@ -149,7 +149,10 @@ class Supervisor:
             restarts += 1
 
     def _note_failure(self, number: int, status: int) -> None:
-        """Record that a process cannot run, and stop the supervisor if no other process can."""
+        """Record that node process ``number`` has exited with ``status`` and cannot run.
+
+        Stop the supervisor if no other process can run either.
+        """
         self._failed[number] = status
         # Processes that already have a store can start without process 0.
         self._start_waiting(further_stores(self._settings.data_dir))

@@ -163,7 +163,7 @@ def _read_member(path: Path) -> tuple[NodeId, Topology | None]:
 
 
 def process_name(name: str, number: int) -> str:
-    """Return the name of a process's node.
+    """Return the node name for process ``number`` of the machine called ``name``.
 
     >>> process_name("n1", 0), process_name("n1", 2)
     ('n1', 'n1.2')

@@ -58,10 +58,13 @@ class Record(NamedTuple):
 
 
 class Checkpoints:
-    """The checkpoints below a path. All processes of a job make the same calls.
+    """Saves and loads the checkpoints of a PyTorch training job.
+
+    In a distributed job, all processes must call the same methods in the same order.
 
     Args:
-        path: Such as ``kv://runs/7``. ``KVSTORE_URL`` names the cluster.
+        path: Where the checkpoints are stored, such as ``kv://runs/7``. The environment variable
+            ``KVSTORE_URL`` names the cluster.
         keep: The number of most recently saved checkpoints to keep.
     """
 
@@ -89,13 +92,14 @@ class Checkpoints:
         self._save(state, step, None)
 
     def save_async(self, state: dict[str, Any], step: int) -> Future[None]:
-        """Copy a state to the memory of this machine, and save the copy in the background.
+        """Copy a state dict to this machine's memory, and save that copy in the background.
 
-        If the last state is still being saved, this waits for it, so there is one copy at most.
-        Only the returned future reports an error: the next save neither raises nor logs it.
+        If the previous background save is still running, this call first waits for it, so at most
+        one copy is in memory. Only the returned future reports an error: the next save neither
+        raises nor logs it.
 
         Returns:
-            A future: its ``result()`` waits for the end, and raises what `save` would raise.
+            A future. Its ``result()`` waits until the save ends, and raises what `save` would.
         """
         self._wait_for_background_save()
         if self._group is None and dist.is_initialized():
@@ -119,7 +123,10 @@ class Checkpoints:
         _on_rank_0(lambda: self._publish(step, folder), group)
 
     def load_newest(self, state: dict[str, Any]) -> int | None:
-        """Fill a state from the checkpoint that was saved last; returns its step, or None."""
+        """Load the most recently saved checkpoint into the state dict ``state``, in place.
+
+        Return the checkpoint's training step, or None if there is no checkpoint.
+        """
         while True:
             newest = _on_rank_0(lambda: next(reversed(self._record().saved.items()), None))
             if newest is None:

@@ -102,9 +102,9 @@ class Backend(RendezvousBackend):  # type: ignore[misc] # torch is not there whe
 
 
 class JobStore(Store):  # type: ignore[misc] # torch is not there when types are checked
-    """The `torch.distributed.Store` by which agents exchange ranks and addresses.
+    """The `torch.distributed.Store` through which torchrun's agents exchange ranks and addresses.
 
-    Its methods are those of the base class; keys are text, values bytes.
+    It implements the methods of the base class on ringkv. Keys are strings, and values are bytes.
     """
 
     def __init__(self, client: Client, run_id: str) -> None:

@@ -174,7 +174,7 @@ def _check_records(
     User code, such as validators, is not run.
 
     Args:
-        declared: The classes that the field's annotation allows.
+        declared: The classes allowed by the annotation of the field that holds ``value``.
         rivals: The members of the field's union type that the data could be mistaken for.
         value: The value of the field.
         stored: The serialized form of ``value``.

@@ -109,7 +109,10 @@ def resolved(kind: Any) -> Any:
 
 
 def _substituted(kind: Any, arguments: dict[Any, Any]) -> Any:
-    """Replace the type variables in an annotation."""
+    """Replace the type variables in the annotation ``kind``, such as ``T`` in ``list[T]``.
+
+    ``arguments`` maps each type variable to its replacement.
+    """
     if isinstance(kind, TypeVar):
         return arguments.get(kind, kind)
     if arguments and get_origin(kind) and getattr(kind, "__parameters__", ()):
@@ -237,7 +240,10 @@ def _depth(kind: Any) -> int:
 
 
 def names_pydantic(kind: Any, aliases: tuple[Any, ...] = ()) -> bool:
-    """Whether an annotation has a class or a constraint that only Pydantic understands."""
+    """Whether a type annotation contains a class or a constraint that only Pydantic understands.
+
+    ``aliases`` are the type aliases already visited, so that a recursive alias cannot loop forever.
+    """
     if not isinstance(kind, type) and hasattr(kind, "__value__") and not get_args(kind):
         return kind not in aliases and names_pydantic(kind.__value__, (*aliases, kind))
     package = str(getattr(kind, "__module__", "")).partition(".")[0]
@@ -369,7 +375,7 @@ def get_field(record: Any, name: str) -> Any:
 
 
 def set_field(record: Any, name: str, value: Any) -> None:
-    """Set a field without validation, also in a frozen record."""
+    """Set a field of a dataclass or model instance without validation, even if it is frozen."""
     if isinstance(record, msgspec.Struct):
         msgspec.structs.force_setattr(record, name, value)
     elif _is_deprecated(record, name):

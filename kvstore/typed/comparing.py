@@ -103,7 +103,7 @@ def _is_nan(value: Any) -> bool:
 
 
 def is_same_class(one: Any, other: Any) -> bool:
-    """Whether two classes are the same, apart from the arguments of a generic model."""
+    """Whether two classes are the same, ignoring the type arguments of generic Pydantic models."""
     return one is other or _generic_origin(one) is _generic_origin(other)
 
 

@@ -129,7 +129,10 @@ class _Placeholder(type):
 
 
 def placeholder(read: Reader) -> Any:
-    """Return a stand-in class that msgspec and Pydantic both convert by calling ``read``."""
+    """Return a stand-in class to use in a type annotation, for custom deserialization.
+
+    Where msgspec or Pydantic finds this class, it converts the stored data by calling ``read``.
+    """
     return _Placeholder("Placeholder", (), {"read": staticmethod(read)})
 
 

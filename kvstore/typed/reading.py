@@ -72,7 +72,8 @@ def reader(kind: Any, *, in_model: bool = False) -> Reader:
 
     Args:
         kind: The annotation.
-        in_model: Whether ``kind`` is nested in a type that Pydantic reads, so that its rules apply.
+        in_model: Whether ``kind`` is nested in a Pydantic type. If so, Pydantic's conversion rules
+            apply instead of msgspec's.
     """
     try:
         hash(kind)
@@ -116,11 +117,11 @@ _cached_reader = lru_cache(CLASSES_CACHED)(_new_reader)
 
 
 def _needs_check(kind: Any, *, in_model: bool) -> bool:
-    """Return whether values that msgspec or Pydantic deserialize as ``kind`` must be verified.
+    """Return whether the result of deserializing to the type ``kind`` must be verified.
 
-    They can differ from what was stored if the type runs user code, such as validators, or if it
-    contains a type that Pydantic may misread. ``in_model`` says that ``kind`` is nested in a
-    Pydantic type.
+    The result of msgspec or Pydantic can differ from the stored value in two cases: the type runs
+    user code, such as validators, or it contains a type that Pydantic might misread. ``in_model``
+    says that ``kind`` is nested in a Pydantic type.
     """
     try:
         parts = list(walk(kind))
@@ -131,7 +132,11 @@ def _needs_check(kind: Any, *, in_model: bool) -> bool:
 
 
 def _misleads_pydantic(kind: Any) -> bool:
-    """Return whether Pydantic may misread this type: a union, or a class with ``init=False``."""
+    """Return whether Pydantic might deserialize this type to a value other than the stored one.
+
+    This applies to unions with several members besides None, and to classes that have a field with
+    ``init=False``.
+    """
     return is_choice(kind) or (is_record(kind) and not all(f.is_argument for f in fields_of(kind)))
 
 
@@ -191,15 +196,16 @@ class _Checked:
         return value if is_annotated and self._is_converted(value, exact, packed) else exact
 
     def _is_converted(self, value: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether the result of an ``Annotated`` type's validators should be kept.
+        """Return whether to keep the value that the validators of an ``Annotated`` type produced.
 
-        It is kept if the validators only parsed or normalized the stored data. Otherwise they have
-        altered the value, and the caller uses ``exact`` instead.
+        Return True if the validators only parsed the stored data, or normalized it (validating
+        again changes nothing). Otherwise they have altered the value, and the caller uses ``exact``
+        instead.
 
         Args:
             value: The result of deserializing with the validators.
             exact: The result of deserializing without them.
-            packed: The stored data.
+            packed: The stored data, as MessagePack.
         """
         inner = get_args(self._kind)[0]
         if self._has_table or not self._library_agrees(inner, exact, packed):
@@ -258,7 +264,16 @@ class _Checked:
         return record
 
     def _library_agrees(self, kind: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether msgspec or Pydantic alone would deserialize ``packed`` to ``exact``."""
+        """Return whether plain msgspec or Pydantic gives the same value as this module's reader.
+
+        False means that `_Checked` had to correct the library's result, for example because a
+        validator overwrote a nested field. Types that need no `_Checked` reader always give True.
+
+        Args:
+            kind: The type annotation to deserialize to.
+            exact: The value that this module's `reader` has returned for the stored data.
+            packed: The stored data, as MessagePack.
+        """
         read = reader(kind, in_model=self._in_model)
         return not isinstance(read, _Checked) or is_same(exact, read._library(unpack(packed)))
 
@@ -330,9 +345,10 @@ class _Checked:
             return UNSET
 
     def _correct_member(self, value: Any, stored: Any) -> Any:
-        """Read ``stored`` as the union member that matches it exactly, or else return ``value``.
+        """Correct the result if msgspec or Pydantic has chosen the wrong member of a union type.
 
-        ``value`` is the result of msgspec or Pydantic, which may have chosen the wrong member.
+        Prefer the member whose value would serialize back to exactly ``stored``. ``value`` is the
+        library's result, which is returned if no member fits better.
         """
         members = [member for member in get_args(self._kind) if member is not type(None)]
         if len(members) == 1:
@@ -368,7 +384,10 @@ def _lazy_parts(kind: Any, *, in_model: bool) -> Reader:
 
 
 class _Parts:
-    """Deserializes a type one level at a time, with a separate converter for each nested type."""
+    """A deserializer that handles only the outer level of a type, such as the list in ``list[X]``.
+
+    Each nested type, here ``X``, is passed to its own deserializer.
+    """
 
     def __init__(self, kind: Any, *, in_model: bool) -> None:
         self._in_model = in_model
