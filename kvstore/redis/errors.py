@@ -28,7 +28,10 @@ class TooManyConflicts(RedisError):
 
 
 class UnknownOutcome(RedisError):
-    """The batch may have been committed, so the gateway must not run its commands again."""
+    """The error reply when it is unknown whether a command's writes were committed.
+
+    The gateway must not retry the command, because it could then take effect twice.
+    """
 
     def __init__(self) -> None:
         super().__init__("ERR no quorum answered in time; the command may have been carried out")

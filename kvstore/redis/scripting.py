@@ -58,11 +58,11 @@ needs inputs that change despite the partition's lock, such as a channel's subsc
 
 
 class Script:
-    """One call of a script. It keeps its state across all attempts of its transaction.
+    """One EVAL call of a Lua script. The object is reused when its transaction is retried.
 
     Args:
-        processes: The pool in which the script runs.
-        protocol: The RESP version of the client.
+        processes: The pool of Lua processes in which the script runs.
+        protocol: The version of the Redis protocol (RESP) that the client uses.
     """
 
     def __init__(self, processes: Processes, protocol: int) -> None:
@@ -174,7 +174,8 @@ class Script:
     def _use_outcome(self, tx: Transaction, depends: Sequence[bytes]) -> Any:
         """Apply the finished script's read set and write set to `tx`, and return its reply.
 
-        If the script has read no key, the keys in `depends` are used as its read set.
+        If the script has read no key, the keys in `depends` are used as its read set. That makes
+        the nodes check the client's access token even then.
         """
         outcome = self.state.outcome
         with suppress(Missing):  # `Transaction.carry_out` raises it at the end

@@ -172,7 +172,11 @@ class Session(asyncio.Protocol):
             self._worker = asyncio.get_running_loop().create_task(self._serve())
 
     def eof_received(self) -> bool:
-        """Finish the commands that have arrived; return whether the connection stays open."""
+        """Handle EOF from the client; return whether to keep the connection open for replies.
+
+        Without TLS, the connection stays open so that the commands already received are answered.
+        With TLS, it closes.
+        """
         if self._transport.get_extra_info("sslcontext") is not None:
             return False  # asyncio cannot write to a half-closed TLS connection
         self._end_input()
@@ -276,7 +280,7 @@ class Session(asyncio.Protocol):
         return self.realm is None and self._reader.unread_bytes > UNAUTHENTICATED_BYTES_MAX
 
     async def _admit(self) -> None:
-        """Give a client that has not logged in anonymous access.
+        """If the client has not logged in, let it use the cluster anonymously.
 
         Raises:
             RedisError: the cluster requires an access token.
@@ -376,7 +380,14 @@ class Session(asyncio.Protocol):
         *,
         reads: bool,
     ) -> Any:
-        """Run commands in one transaction. Return their reply, or the transaction's error."""
+        """Call `run` in a transaction; return its reply, or the `RedisError` if it fails.
+
+        Args:
+            partition: The partition (shard) of the database that holds the keys.
+            run: A function that runs one or more Redis commands.
+            names: The keys in the commands' arguments.
+            reads: Whether the commands only read.
+        """
         try:
             return await (partition.read if reads else partition.write)(run, names)
         except RedisError as error:

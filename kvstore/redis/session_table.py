@@ -11,15 +11,16 @@ if TYPE_CHECKING:
 
 
 class SessionCommand(NamedTuple):
-    """A command that a session carries out itself.
+    """A Redis command, such as SUBSCRIBE, that the client's session runs outside of a transaction.
 
     Attributes:
         name: The command's name in lower case.
         run: The implementation. Returns a sequence of replies, usually of length one.
-        arity: As in `Command`.
-        in_multi: What happens inside a MULTI. "now": runs at once. "later": runs after the
-            transaction. "never": is refused, because it would not see the queued writes.
-            "twin": the `Command` with the same name is queued, unless the database is spread.
+        arity: The number of arguments, including the name. A negative number is a minimum.
+        in_multi: What happens to the command inside a MULTI. With "now", it runs at once. With
+            "later", it runs after the transaction. With "never", it is refused, because it would
+            not see the queued writes. With "twin", the transactional `Command` of the same name is
+            queued instead, unless the database is spread over all nodes.
         is_open: Whether the command is allowed before authentication.
     """
 

@@ -28,16 +28,20 @@ class LastRun(NamedTuple):
 
 
 class Calls:
-    """Commands that run one after the other in a transaction. A failed command changes nothing.
+    """Runs a sequence of Redis commands, such as the body of a MULTI, in one transaction.
 
-    After a cache miss the remaining commands still run, so that one request can read all that they
-    need. `Transaction.carry_out` raises the collected misses at the end.
+    A command that fails changes nothing. After a cache miss the remaining commands still run, so
+    that one request can read all the records that they need. `Transaction.carry_out` raises the
+    collected misses at the end.
 
-    On the same state, each run makes the same random choices and writes the same page revisions, so
-    a script that follows other commands need not run again. Times to live and ids of stream entries
-    also depend on the clock. Therefore a command reuses its previous timestamp while its keys are
-    unchanged. This starts the second time that a script leaves the commit group (the first time,
-    the script may only be waiting for a process to start).
+    The whole sequence can run several times. A Lua script in it can reuse its earlier result only
+    if the commands before it write the same data again. So, given the same data, each run makes the
+    same random choices and writes the same B+ tree pages.
+
+    Expiry times and ids of stream entries also depend on the clock. Therefore a command reuses its
+    previous timestamp while its keys are unchanged. Timestamps are saved from the second time that
+    an unfinished script suspends the sequence. (The first time, the script might only be waiting
+    for a Lua process to start.)
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:

@@ -221,7 +221,11 @@ def xreadgroup(tx: Transaction, *arguments: bytes) -> Any:
 
 
 def _read_again(names: Sequence[bytes], arguments: Sequence[bytes], tx: Transaction) -> Any:
-    """Retry a blocked XREADGROUP. It fails if one of its streams no longer exists."""
+    """Retry a blocked XREADGROUP with its original `arguments`, and return the result.
+
+    Raises:
+        RedisError: one of the streams in `names` no longer exists.
+    """
     if any(kind_of(tx.find(name)) != Stream.kind for name in names):
         raise RedisError("UNBLOCKED the stream key no longer exists")
     return xreadgroup(tx, *arguments)
@@ -362,7 +366,16 @@ def _claimed(
     *,
     only_ids: bool,
 ) -> list[Any]:
-    """Store the changes to a group's pending entries, and return the reply of a claim command."""
+    """Store the changes of an XCLAIM or XAUTOCLAIM, and return the claimed entries for the reply.
+
+    Args:
+        group: The consumer group.
+        consumer: The consumer that claims the entries.
+        changes: The new delivery record of each claimed entry, by id. None removes the id from the
+            group's pending entries.
+        entries: The stored fields and values of the stream entries, by id.
+        only_ids: Whether to return only the ids (JUSTID).
+    """
     claimed = [id_ for id_, one in changes.items() if one is not None]
     if changes:
         group.change(changes)

@@ -36,7 +36,14 @@ class Scan(NamedTuple):
 
     @classmethod
     def read(cls, cursors: Cursors, cursor: bytes, rest: Sequence[bytes], *, typed: bool) -> Scan:
-        """Parse ``cursor [MATCH pattern] [COUNT count]``, and if `typed` also ``[TYPE type]``."""
+        """Parse the arguments of a scan command: ``cursor [MATCH pattern] [COUNT count]``.
+
+        Args:
+            cursors: Maps the client's cursor number to a scan position.
+            cursor: The cursor number that the client sent.
+            rest: The options after the cursor.
+            typed: Whether the option ``TYPE type`` is accepted too.
+        """
         try:
             place = cursors.place_of(int(cursor)) if int(cursor) else b""
         except ValueError:

@@ -154,7 +154,10 @@ def _open(tx: Transaction, name: bytes, by: str, *bounds: bytes) -> SortedSet:
 
 
 def _score_position(found: SortedSet, text: bytes, *, is_upper: bool) -> int:
-    """Return the number of members before a score bound."""
+    """Convert a score bound, such as ``5`` or ``(5``, to a slice index into the sorted set `found`.
+
+    The index is the end of the slice if `is_upper` is true, and otherwise its start.
+    """
     is_exclusive = text.startswith(b"(")
     score = real(text.removeprefix(b"("))
     if is_exclusive != is_upper:  # after all members with this score
@@ -195,7 +198,16 @@ def _positions(found: SortedSet, by: str, low: bytes, high: bytes) -> tuple[int,
 def _range(
     found: SortedSet, by: str, low: bytes, high: bytes, *, reverse: bool, limit: Sequence[bytes]
 ) -> Ranked:
-    """Return the members between two bounds, in descending order if `reverse` is set."""
+    """Return the members of a sorted set from the bound `low` to `high`, with their scores.
+
+    Args:
+        found: The sorted set.
+        by: The kind of the bounds: "index", "score", or "text" (lexicographic).
+        low: The lower bound, as the client sent it.
+        high: The upper bound, as the client sent it.
+        reverse: Whether the order is descending.
+        limit: The offset and the count of the LIMIT option; empty without that option.
+    """
     start, stop = _positions(found, by, low, high)
     if reverse and by == "index":
         start, stop = len(found) - stop, len(found) - start

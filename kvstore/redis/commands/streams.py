@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 
 
 class _Trim(NamedTuple):
-    """The trimming options of XADD and XTRIM.
+    """The options of XADD and XTRIM that say which old entries to remove from a stream.
 
-    `most` is ``MAXLEN``, or None if `oldest` (``MINID``) applies. `limit` is the maximum number of
-    entries to remove.
+    Attributes:
+        most: The number of entries to keep (``MAXLEN``); None if `oldest` applies instead.
+        oldest: The lowest id to keep (``MINID``).
+        limit: The maximum number of entries to remove.
     """
 
     most: int | None

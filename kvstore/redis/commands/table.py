@@ -43,10 +43,13 @@ class Command(NamedTuple):
         most: The maximum number of arguments that `run` accepts, including the name.
         keys: The positions of the keys among the arguments, as (first, last, step).
         reads: Whether the command only reads.
-        joined: Combines the replies in a spread database, where the command runs once per key. If
-            None, all keys must be in one partition.
-        finds: Returns the keys if their positions depend on the arguments, as with ``numkeys``.
-        waits: Returns a blocking command's timeout in seconds: 0 is forever, None does not block.
+        joined: A function that combines per-key replies into one. In a database that is spread
+            over all nodes, the command then runs once per key. If None, all keys of the command
+            must be in one partition (shard).
+        finds: A function that extracts the keys from the arguments. It replaces `keys` if the
+            positions vary, as with ``numkeys``.
+        waits: A function that extracts a blocking command's timeout in seconds from the arguments.
+            A result of 0 means no timeout, and None means that the command does not block.
     """
 
     name: str
@@ -271,7 +274,8 @@ def count_up_to_limit(
 def keys_to_pop(keys: bytes, rest: Sequence[bytes]) -> tuple[Sequence[bytes], bytes, int]:
     """Parse the arguments of LMPOP or ZMPOP; return the keys, the end to pop from, and the count.
 
-    The arguments have the form ``numkeys key [key ...] side [COUNT count]``.
+    The arguments have the form ``numkeys key [key ...] side [COUNT count]``. The parameter `keys`
+    is ``numkeys``, and `rest` is everything after it.
     """
     number = integer(keys)
     if len(rest) <= number:

@@ -33,11 +33,14 @@ EXACT_REQUESTS_MAX: Final = 5
 
 
 class Attempts:
-    """Loads records for one commit group or read-only command, and counts its conflicts.
+    """Loads the records that Redis commands need, and counts conflicts with other writers.
+
+    One instance serves all attempts of one read-only command, or of one group of commands that
+    commit together.
 
     Args:
-        page_cache: Reads the records.
-        cache: Receives the records.
+        page_cache: The gateway's shared cache, which reads the records from the cluster.
+        cache: The commands' own view of that cache, which receives the records.
     """
 
     def __init__(self, page_cache: PageCache, cache: CacheView) -> None:

@@ -61,9 +61,10 @@ class State(IntEnum):
 
 
 class Event(IntEnum):
-    """The result of a step of the commit protocol.
+    """The result of one step in committing a group of Redis commands.
 
-    A read set is called *fresh* if a single request of the committing group has read all its keys.
+    The members' descriptions call a read set *fresh* if all its keys were fetched from the cluster
+    during this commit, by a single request.
     """
 
     OK = auto()
@@ -152,12 +153,13 @@ MODE_AFTER: Final[dict[State, Mode]] = {
 
 
 class CommitProtocol:
-    """The commit state machine of one group of commands.
+    """The state machine that chooses the next step in committing a batch of Redis commands.
 
     Args:
         now: Monotonic time in seconds.
-        is_contended: Whether the partition had a conflict recently.
-        needs_lock: Whether the group begins by taking the lock.
+        is_contended: Whether this gateway recently had a write conflict in the partition (shard)
+            that the commands use.
+        needs_lock: Whether the first step is to lock that partition against other gateways' writes.
     """
 
     def __init__(self, now: float, *, is_contended: bool, needs_lock: bool) -> None:
@@ -171,10 +173,12 @@ class CommitProtocol:
         self._locked_conflicts = 0
 
     def handle(self, event: Event, now: float) -> None:
-        """Move to the next state.
+        """Move to the next state, given the result (`event`) of the commit step that just ended.
+
+        `now` is the monotonic time in seconds.
 
         Raises:
-            KeyError: the event is impossible in the present state and mode.
+            KeyError: the event is impossible in the current `state` and `mode`.
         """
         state = self.state
         if event in TRANSITIONS[state]:

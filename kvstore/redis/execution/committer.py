@@ -30,13 +30,13 @@ request for each level of a B+ tree. Of a larger read set, most pages are usuall
 
 
 class Committer:
-    """Performs group commit for one partition: commits one group of commands at a time.
+    """Commits the Redis commands of one partition (shard) in batches, one batch at a time.
 
     Args:
-        store: The cluster.
+        store: The client of the cluster.
         tag: The key prefix of the partition's records.
-        gateway: The id of this gateway, for its notifications.
-        page_cache: The cache of the partition.
+        gateway: The id of this gateway. It goes into the change notifications for other gateways.
+        page_cache: The gateway's cache of the partition's records.
     """
 
     def __init__(self, store: Store, tag: bytes, gateway: bytes, page_cache: PageCache) -> None:
@@ -58,7 +58,7 @@ class Committer:
         """Run a group of commands and commit its writes, retrying on cache misses and conflicts.
 
         Raises:
-            OutcomeUnknown: the batch may have been committed.
+            OutcomeUnknown: it is unknown whether the writes were committed.
             KVError, TooManyConflicts: nothing was written.
         """
         await self._store.clock.refresh(self._tag)

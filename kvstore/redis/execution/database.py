@@ -26,14 +26,14 @@ PAGE_KEYS: Final = 1_000
 
 
 class Database:
-    """One numbered database.
+    """One of the numbered Redis databases that a client chooses with ``SELECT``.
 
     Args:
-        store: The cluster.
-        number: The number, as in ``SELECT``.
+        store: The client of the cluster.
+        number: The database's number.
         gateway: The id of this gateway.
-        cursors: The positions of open scans.
-        spread: Whether its keys are spread over all nodes, instead of stored in one slot.
+        cursors: Maps the clients' SCAN cursors to scan positions.
+        spread: Whether the keys are spread over all nodes, instead of stored in one slot.
     """
 
     def __init__(
@@ -107,7 +107,11 @@ class Database:
     async def page(
         self, cursor: bytes, number: int, prefix: bytes = b""
     ) -> tuple[list[bytes], bytes]:
-        """Return one page of key names, and the next cursor, which is empty at the end."""
+        """Scan for the Redis keys that begin with `prefix`; return some keys and the next cursor.
+
+        The cursor is empty at the start and at the end of a scan. One call examines at most
+        `number` stored records.
+        """
         within = self._prefix if self.spread else self._prefix + prefix
         page = await self.store.client.scan_page(
             within, limit=number, cursor=cursor.decode() or None, values=False

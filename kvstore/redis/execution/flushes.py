@@ -25,12 +25,13 @@ PART_KEYS: Final = 200
 
 
 class Flushes:
-    """Runs the FLUSHDB operations of one database at this gateway, in order.
+    """Runs the FLUSHDB operations of one Redis database at this gateway, in order.
 
     Args:
-        all_names: Yields the keys of the database, page by page.
-        partition: Returns the partition of keys.
-        has_garbage: Set after a flush, so that the pages of the deleted keys are removed soon.
+        all_names: A function that yields all keys of the database, in batches.
+        partition: A function that returns the partition (shard) that holds the given keys.
+        has_garbage: An event that is set after each flush. It wakes the garbage collector, which
+            removes the contents of the deleted collections.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Flushes:
         await asyncio.shield(task)
 
     async def close(self) -> None:
-        """Wait for all flushes."""
+        """Wait until all running and queued FLUSHDB operations have ended."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _forget(self, task: asyncio.Task[None]) -> None:

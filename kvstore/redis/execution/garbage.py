@@ -47,12 +47,13 @@ SWEEP_S: Final = 3_600.0
 
 
 class Sweeper:
-    """The garbage collector of a database: removes stored pages that no Redis key refers to.
+    """The garbage collector of a Redis database: removes B+ tree pages that no Redis key uses.
 
     Args:
-        store: The cluster.
-        prefixes: The key prefixes of its owner records and drafts.
-        partition: Returns the partition of a Redis key.
+        store: The client of the cluster.
+        prefixes: The key prefixes to scan for two kinds of records: those that name a collection's
+            Redis key (owner records), and those that mark an uncommitted large write (drafts).
+        partition: A function that returns the partition (shard) that holds a Redis key.
     """
 
     def __init__(

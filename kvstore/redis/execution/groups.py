@@ -44,16 +44,16 @@ batch (`kvstore.redis.storage.drafts`)."""
 
 
 class Group:
-    """Commands that are committed together in one atomic batch (group commit).
+    """Redis commands that are committed together in one atomic batch (group commit).
 
     They are queued as `Unit` objects: a single command, or several that must commit together.
 
     Args:
-        cache: The cached records of the partition.
-        queue: Units that wait for a group. The first run takes some of them.
-        blocked: Blocked units, the longest waiting first.
-        filled: Keys with new items for blocked commands, written by another gateway or by an
-            earlier group that was full.
+        cache: The cached records of the partition (shard) that the commands use.
+        queue: The units that wait to be committed. The first call of `run` takes some of them.
+        blocked: The units that wait for an item, such as a BRPOP; the longest waiting first.
+        filled: Keys with new items that the blocked units have not been offered yet. The items come
+            from another gateway, or from an earlier group that reached its size limit.
     """
 
     def __init__(

@@ -16,8 +16,9 @@ class Wait:
 
     Args:
         names: The keys to wait for.
-        then: The function to run when one of the keys has an item; None for the same command.
-        notices_deletion: Whether the command must also run when one of the keys is deleted.
+        then: The function to run when one of the keys has an item. If None, the original command
+            runs again.
+        notices_deletion: Whether the command is also retried when one of the keys is deleted.
     """
 
     def __init__(
@@ -37,12 +38,13 @@ TIMED_OUT: Final = object()
 
 
 class Unit:
-    """One command, or several that commit together, with the future for the reply.
+    """One Redis command, or several that must commit together, with the future for the reply.
 
     Args:
-        run: Runs its commands in a transaction.
-        names: The keys that the commands name.
-        needs_lock: Whether it gets a group of its own, which holds the partition's lock.
+        run: A function that runs the commands in a transaction.
+        names: The keys in the commands' arguments.
+        needs_lock: Whether the commands must run while their partition (shard) is locked against
+            other gateways' writes. They are then not batched with other commands.
     """
 
     __slots__ = (

@@ -20,10 +20,10 @@ _DECODERS: Final = [msgspec.msgpack.Decoder(one).decode for one in _TYPES]
 
 
 class Channel:
-    """One end of the connection.
+    """One end of the message connection between the Redis gateway and a Lua process.
 
     Args:
-        descriptor: A blocking socket, which is closed with the channel.
+        descriptor: The file descriptor of a blocking socket. Closing the channel closes it.
     """
 
     def __init__(self, descriptor: int) -> None:

@@ -145,10 +145,10 @@ end
 
 
 class Interpreter:
-    """A Lua state that is reused for one script at a time.
+    """A sandboxed Lua interpreter that runs Redis scripts, one at a time.
 
     Args:
-        call: Carries out a command of the script.
+        call: A function that runs a Redis command for the script, as for ``redis.call``.
     """
 
     def __init__(self, call: Callable[[Sequence[Any]], Any]) -> None:

@@ -14,7 +14,10 @@ SPECULATIVE_RUN_S_MAX: Final = 0.5
 
 
 class State(NamedTuple):
-    """The inputs of one script run. With the same inputs, a script produces the same outcome."""
+    """The Redis data that one run of a Lua script gets as its input.
+
+    With the same input, a script produces the same outcome.
+    """
 
     heads: dict[bytes, Head | None]
     pages: dict[tuple[PageId, int], Node]
@@ -53,7 +56,10 @@ class Job(NamedTuple):
 
 
 class Needs(NamedTuple):
-    """A script's request for records. The reply is a `State`, which may lack some of them."""
+    """A Lua script's request to the Redis gateway for data, such as keys that it wants to read.
+
+    The gateway replies with a `State`, which lacks any data that the gateway has not loaded.
+    """
 
     names: set[bytes]
     pages: set[tuple[PageId, int]]

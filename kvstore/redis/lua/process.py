@@ -36,10 +36,11 @@ IDLE_S_MAX: Final = 60.0
 
 
 class Process:
-    """A child process that runs one script at a time (`kvstore.redis.lua.worker`).
+    """A child process that runs one Lua script at a time (`kvstore.redis.lua.worker`).
 
-    The child writes one byte, a *receipt*, when it begins a job. Receipts have a socket of their
-    own, so that they do not wake the gateway, which looks only if the process has died.
+    The child sends one byte (a *receipt*) whenever it begins a script. If the child dies, this
+    tells the gateway whether the script had begun. Receipts use a separate socket, so that they do
+    not wake the gateway.
 
     Raises:
         OSError: the process cannot be started.
@@ -128,7 +129,10 @@ class Process:
 
 
 class Processes:
-    """The pool of Lua processes of one access token. Processes are started on demand."""
+    """A pool of child processes that run Lua scripts, and that are started on demand.
+
+    The Redis gateway has a separate pool for each access token.
+    """
 
     def __init__(self) -> None:
         self.state: Final = PoolState[Process]()
@@ -219,7 +223,10 @@ class Processes:
         return process.end()
 
     def _serve_waiters(self) -> None:
-        """Wake the waiting scripts if a process is idle, else start a process if there is room."""
+        """Wake the scripts that wait for a Lua process, if a process is idle.
+
+        If none is idle, start another process, provided that the pool has room for it.
+        """
         self._waiters = [waiter for waiter in self._waiters if not waiter.done()]
         if not self._waiters:
             return

@@ -80,7 +80,10 @@ TRANSITIONS: Final[dict[Phase, dict[Event, Phase]]] = {
 
 
 class ScriptState:
-    """The phase of one call of a script, and what its runs have read."""
+    """The state machine of one EVAL call, which can run its Lua script several times.
+
+    It tracks the call's phase, and the data that the runs have read.
+    """
 
     outcome: Outcome
     """Valid in the phase FINISHED."""
@@ -170,9 +173,12 @@ class ScriptState:
     def lose_process(self, error: RedisError | None) -> None:
         """Handle the death of the Lua process: either run the script again, or fail with `error`.
 
-        The script runs again if the process had not begun to run it (`error` is None), or if its
-        inputs may have been wrong. If its inputs only came from different snapshots, it gets at
-        most `MIXED_RUNS_MAX` such runs.
+        The script runs again in these cases:
+
+        - The process had not begun to run it (`error` is None).
+        - The run was speculative: data that was not loaded was presented to the script as absent.
+        - The run read keys from different snapshots. But the script fails once `MIXED_RUNS_MAX`
+          such runs have lost their process.
         """
         if error is None or self.is_speculative:
             self.discard()

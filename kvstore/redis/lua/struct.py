@@ -51,7 +51,11 @@ def _options(form: bytes) -> Iterator[tuple[str, int, Literal["little", "big"], 
 
 
 def _padding(at: int, option: str, size: int, align: int) -> int:
-    """Return the number of padding bytes that align a value."""
+    """Return the number of padding bytes that align a struct field at the offset `at`.
+
+    `option` is the field's format character, `size` its size in bytes, and `align` the maximum
+    alignment.
+    """
     step = min(size, align)
     return 0 if option == "c" or step < 2 else -at % step
 
@@ -111,7 +115,7 @@ def unpack(form: Any = None, data: Any = None, start: Any = 1) -> tuple[Any, ...
 
 
 def size_of(form: Any = None) -> int:
-    """Return the packed size of a format."""
+    """Return the size in bytes of data packed with the format `form` (Lua's ``struct.size``)."""
     at = 0
     for option, size, _, align in _options(text(form)):
         if option == "s" or (option == "c" and not size):

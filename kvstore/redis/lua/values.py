@@ -25,7 +25,7 @@ NULL: Final = object()
 
 
 class LuaFault(Exception):
-    """An error that a library raises in the script."""
+    """An error in a library function, such as ``cjson.decode``. The script gets a Lua error."""
 
 
 def number(value: object) -> float:

@@ -75,7 +75,7 @@ class GatewayCursors(Cursors):
 
 
 class Worker:
-    """Runs scripts, and carries out their commands."""
+    """The code in a Lua process that runs scripts, and the Redis commands that they call."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel

@@ -79,7 +79,7 @@ class Push(list[Any]):
 
 
 class Encoded:
-    """A reply that is already encoded."""
+    """A reply that is already encoded in the Redis protocol (RESP), and is sent unchanged."""
 
     __slots__ = ("data",)
 

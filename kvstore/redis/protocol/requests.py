@@ -122,7 +122,10 @@ class RequestReader:
         return arguments
 
     def _refuse_length(self) -> None:
-        """Raise an error if the header of a string is invalid, and not just incomplete."""
+        """Raise `ProtocolError` if the next bulk string has an invalid ``$<length>`` header.
+
+        Return normally if the header has merely not arrived in full yet.
+        """
         line = self._line()
         if line is not None and line.startswith(b"$"):
             raise ProtocolError("invalid bulk length")

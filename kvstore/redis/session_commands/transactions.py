@@ -79,7 +79,13 @@ async def exec_(session: Session) -> Any:
 
 
 def _number_of(session: Session, queued: list[Call | tuple[SessionCommand, list[bytes]]]) -> int:
-    """Return the database that the queued commands use, given any queued ``SELECT``."""
+    """Return the number of the database that the commands queued in a MULTI use.
+
+    A queued ``SELECT`` changes the database for the commands after it.
+
+    Raises:
+        RedisError: the commands use more than one database.
+    """
     assert session.realm is not None
     number = session.number
     numbers = set()

@@ -52,10 +52,10 @@ class Fetch(NamedTuple):
 
 
 class PageCache:
-    """The cached records of one partition.
+    """The gateway's cache of the keys and B+ tree pages of one partition (Redis database shard).
 
     Args:
-        store: The cluster.
+        store: The client of the cluster.
         tag: The key prefix of the partition's records.
     """
 
@@ -185,7 +185,11 @@ class PageCache:
 def keep_page(
     pages: dict[PageId, tuple[int, Node]], page: PageId, stored: tuple[int, Node] | None
 ) -> None:
-    """Cache a page as the most recent entry. Evict it instead if it is deleted or too large."""
+    """Put a B+ tree page into the cache `pages`, as its newest entry.
+
+    `page` is the page's id, and `stored` is its revision and content, or None if the page was
+    deleted. A deleted or oversized page is removed from the cache instead.
+    """
     pages.pop(page, None)
     if stored is not None and stored[1].long_bytes <= CACHED_VALUE_BYTES_MAX:
         pages[page] = stored

@@ -29,7 +29,9 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Clock:
-    """An estimate of the nodes' clock, measured periodically.
+    """The Redis gateway's estimate of the time on the storage nodes, which decide key expiry.
+
+    The offset from the local clock is measured periodically.
 
     Args:
         client: A client of the cluster.

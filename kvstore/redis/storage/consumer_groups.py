@@ -26,7 +26,12 @@ _FIRST_READ_ENTRIES: Final = 500
 
 
 class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A group's read position: the last delivered id, and the entries read (-1 if unknown)."""
+    """How far a consumer group has read its stream.
+
+    Attributes:
+        last: The id of the last entry that was delivered to the group.
+        entries: The number of entries that the group has read; -1 if unknown.
+    """
 
     last: bytes
     entries: int

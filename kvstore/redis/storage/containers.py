@@ -319,7 +319,7 @@ class SortedSet(Container):
         return None if packed is None else self.position(packed + member)
 
     def ranked(self, start: int = 0, stop: int | None = None) -> list[tuple[bytes, float]]:
-        """Return members with their scores, by rank."""
+        """Return the (member, score) pairs at the positions `start:stop`, lowest score first."""
         found = self.entries(start, stop, which=1)
         return [(ranked[8:], unpack_score(ranked[:8])) for ranked, _ in found]
 

@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class BoundedCache(Generic[T]):
-    """A cache of the newest `most` values, limited to `CACHED_BYTES_MAX` in total."""
+    """A cache of byte strings that evicts the oldest ones first.
+
+    It holds at most `most` values, and at most `CACHED_BYTES_MAX` bytes in total.
+    """
 
     def __init__(self, most: int) -> None:
         self._most = most

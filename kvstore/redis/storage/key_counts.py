@@ -35,12 +35,14 @@ PAGE_KEYS: Final = 1_000
 
 
 class KeyCounts:
-    """The key counts of the databases that one access token may read.
+    """Estimates the number of keys in each Redis database, for ``INFO keyspace``.
+
+    Only the databases that the access token of `store` is allowed to read are counted.
 
     Args:
-        store: The cluster.
+        store: The client of the cluster.
         numbers: The numbers of all databases.
-        spread: The databases whose keys are spread over all nodes.
+        spread: The numbers of the databases whose keys are spread over all nodes.
     """
 
     def __init__(self, store: Store, numbers: Iterable[int], spread: frozenset[int]) -> None:

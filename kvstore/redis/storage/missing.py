@@ -16,13 +16,14 @@ R = TypeVar("R")
 
 
 class Missing(Exception):
-    """The command needs records that are not cached.
+    """A cache miss: a Redis command needs records that the gateway must first load.
 
     Args:
-        names: Keys whose heads are needed, including those that own the missing pages.
-        pages: Pages of collections, with the revisions that their parents refer to.
-        prefixes: Prefixes under which the command lists key names.
-        absences: Keys that were absent when a client began to watch them.
+        names: The Redis keys to load, including the keys to which the missing pages belong.
+        pages: The B+ tree pages of collections to load, each with the revision that is needed.
+        prefixes: The key prefixes for which the command needs a list of all keys.
+        absences: Keys that did not exist when a client ran WATCH on them. The marker records that
+            WATCH stored for them must be loaded.
     """
 
     def __init__(

@@ -125,7 +125,10 @@ def _keys_by_request(tag: bytes, overflow: Overflow) -> list[list[bytes]]:
 
 
 def _shortest(messages: Messages, room_bytes: int) -> Messages:
-    """Return as many of the messages as fit into `room_bytes`, in their original order."""
+    """Choose the shortest Pub/Sub messages, as many as fit into `room_bytes` together.
+
+    They are returned in their original order.
+    """
     sizes = [len(channel) + len(text) + _MESSAGE_OVERHEAD_BYTES for channel, text in messages]
     chosen = []
     for index in sorted(range(len(messages)), key=sizes.__getitem__):

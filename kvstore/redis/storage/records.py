@@ -92,9 +92,13 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Collection(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value stored at the key of a list, hash, set or sorted set: its B+ tree roots.
+    """The stored value of a Redis collection, such as a list or hash: the roots of its B+ trees.
 
-    ``id`` is empty until the collection has pages. ``clock`` is the last page number given out.
+    Attributes:
+        kind: The Redis type.
+        id: The id under which the other tree nodes (pages) are stored; empty until there are any.
+        clock: The last page number that was allocated.
+        roots: The root node of each tree.
     """
 
     kind: str
@@ -123,9 +127,11 @@ class Overflow(NamedTuple):
 
 
 class Notification(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A record that tells other gateways about a commit's published messages and new items.
+    """A record that tells other Redis gateways about a commit.
 
-    It is written in the commit's batch, and the other gateways receive it through a watch.
+    It lists the Pub/Sub messages that the commit published, and the keys that now have items for
+    blocked commands such as BRPOP. It is written atomically with the commit, and the other gateways
+    watch its key.
     """
 
     origin: bytes | Overflow

@@ -39,7 +39,10 @@ REPAIRS_MAX: Final = 3
 
 
 class Repair(Enum):
-    """Which records `repair` reads again to obtain a consistent snapshot."""
+    """Which records `repair` rereads atomically to turn an earlier read into a snapshot.
+
+    Recently written records are always reread. The members differ in how they treat absent keys.
+    """
 
     NEW_AND_ABSENT = auto()
     NEW = auto()
@@ -69,12 +72,20 @@ def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, dir
 async def repair(
     store: Store, records: Records, newest_before: bytes, kind: Repair
 ) -> Records | None:
-    """Turn `records` into a consistent snapshot by rereading those that may have changed.
+    """Turn `records` into a consistent snapshot by rereading those that might have changed.
 
-    A record may have changed if it is absent, or newer than `newest_before`, a version that the
-    slot had reached before the first read. `kind` says whether absent keys must always be reread.
+    The records that might have changed are read again atomically. Then the others are checked to be
+    unchanged.
 
-    Return None on failure, for example if these records are too many for a node to read atomically.
+    Args:
+        store: The client of the cluster.
+        records: The result of a first read, by key; None for an absent key.
+        newest_before: A version that the slot had reached before that read. A record might have
+            changed if it is newer than this version, or absent.
+        kind: Whether absent keys can be left out of the atomic read if there are too many records.
+
+    Returns:
+        The snapshot. None on failure, for example if a node cannot read so many records atomically.
     """
     changing = {key for key, record in records.items() if _may_be_changing(record, newest_before)}
     if kind is Repair.NEW and len(changing) > SLICE_RECORDS:

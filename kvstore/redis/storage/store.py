@@ -34,10 +34,10 @@ SETTLING_ATTEMPTS_MAX: Final = 10
 
 
 class Store:
-    """A client of the cluster.
+    """The Redis gateway's client of the ringkv cluster, in which it stores all Redis data.
 
     Args:
-        target: Addresses, credentials and the time limit of each call.
+        target: The cluster's addresses, the credentials, and the timeout of each call.
     """
 
     def __init__(self, target: Target) -> None:

@@ -122,7 +122,10 @@ class Stream(Hash):
         return [shown_entry(id_, packed) for id_, packed in self.entries(start, stop)]
 
     def added_until(self, id_: bytes) -> int | None:
-        """Return how many entries were ever added up to an id, or None if that is unknown."""
+        """Return how many entries with an id up to and including `id_` were ever added.
+
+        Entries that were removed since are counted too. Return None if the number is unknown.
+        """
         state = self.state
         if not state.added or (not len(self) and id_ <= state.last) or id_ == state.last:
             return state.added

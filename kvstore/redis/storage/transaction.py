@@ -42,15 +42,23 @@ UNKNOWN: Final = Head(b"")
 
 
 class CacheView:
-    """The view of the record cache that one commit group, or one read-only command, works on.
+    """The cached data that Redis commands run against, so that they never wait for I/O.
+
+    Each read-only command, and each group of commands that commit together, has its own view of the
+    gateway's cache. A page that is read through the view stays available in it, even if the shared
+    cache evicts that page.
 
     Args:
-        heads: The cached heads; None for a key that is known to be absent.
-        pages: The cached pages with their revisions. All views share them.
-        listeners: Returns how many subscribers of this gateway a message on a channel reaches.
-        read: Reads records from the store into a `CacheView`; None in the process of a script.
-        cursors: The positions of open scans.
-        salt: The salt for the ids of new collections, or None for a random salt.
+        heads: The main record (`Head`) of each cached Redis key, with its string value or the root
+            of its collection. None means that the key is known not to exist.
+        pages: The cached pages (B+ tree nodes of large collections), as (revision, node) by page
+            id. This dict is shared with the other views.
+        listeners: A function that returns the number of subscriptions at this gateway that match a
+            given Pub/Sub channel.
+        read: A function that loads missing records from the cluster into a view. It is None in a
+            Lua process, which must ask the gateway for records.
+        cursors: Maps the clients' SCAN cursors to scan positions.
+        salt: Random bytes from which the ids of new collections are derived; generated if None.
     """
 
     def __init__(
@@ -102,14 +110,14 @@ class Changes(NamedTuple):
 
 
 class Transaction:
-    """The read set and the write set of a command, or of several commands.
+    """An in-memory transaction: the read set and write set of one or more Redis commands.
 
     Args:
-        cache: The cached records.
-        now_ms: The Unix time that all its commands see.
-        outer: The enclosing transaction.
-        seed: For random choices. It is the same in each run of a command, so that each run needs
-            the same pages. Two writing commands never share a seed.
+        cache: The cached records that the commands read.
+        now_ms: The Unix time that all the commands see.
+        outer: The enclosing transaction, if this one is nested, as for a command inside a MULTI.
+        seed: The seed for random choices, as in SPOP. It stays the same when a command is rerun, so
+            that the rerun needs the same records. Two writing commands never share a seed.
     """
 
     def __init__(

@@ -60,7 +60,7 @@ _entries_below: Final = itemgetter(2)
 
 
 class Pages(Protocol):
-    """Reads and writes the pages of one collection."""
+    """The storage of one collection's B+ tree nodes. Each node is stored as a numbered page."""
 
     def read(self, refs: Sequence[Ref]) -> list[Node]:
         """Return the nodes stored in the referenced pages."""
