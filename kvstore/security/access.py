@@ -77,7 +77,10 @@ class Access(msgspec.Struct, frozen=True):
         return b"" in self.read and b"" in self.write
 
     def may_read(self, keys: Sequence[bytes]) -> bool:
-        """Return whether the caller may get all these keys, which must not be internal keys."""
+        """Return whether the caller has permission to read all these keys.
+
+        Do not pass the cluster's internal keys: this method does not apply their rules.
+        """
         return b"" in self.read or all(
             key.startswith(self.read) or model_access.covers(self.read, key) for key in keys
         )
@@ -178,17 +181,20 @@ def _refusal_of_internal_key(access: Access, op: Operation | Check) -> Failed | 
 
 
 class Gate:
-    """Filters the refused operations out of a request, and merges their errors into the response.
+    """Removes the forbidden and malformed operations from a request before a node runs it.
 
-    `admitted` is the request without the malformed and the forbidden operations, and `answer` adds
-    their refusals to the response. If the caller may read only some keys, a scan becomes one scan
-    for each prefix that it may read, and their pages are joined into one. Keys under other prefixes
-    are never read, so neither a page nor its end shows whether there are any.
+    The node runs the remaining request, `admitted`. Then `answer` adds an error for each removed
+    operation to the response.
+
+    If the caller may read only some key prefixes, a scan is split into one scan for each of them,
+    and the results are merged. Keys under other prefixes are never read, so neither the results nor
+    the point where they end reveal whether such keys exist.
 
     Args:
-        access: What the caller may do.
+        access: The caller's permissions.
         request: The request as the caller sent it.
-        faults: The malformed operations, by index (`node.ports.checks.faults_of`).
+        faults: The error for each malformed operation, by its index in the request
+            (`node.ports.checks.faults_of`).
     """
 
     def __init__(

@@ -181,7 +181,17 @@ def create_certificate(
     *,
     days: int = CERTIFICATE_DAYS,
 ) -> None:
-    """Sign a certificate and write it with its key; an older pair of this name is replaced.
+    """Create a private key and a signed certificate, as ``<stem>.key`` and ``<stem>.crt``.
+
+    Existing files with these names are replaced.
+
+    Args:
+        authority: The folder of the certificate authority that signs.
+        folder: The folder to write to. It also gets a copy of ``ca.crt``.
+        stem: The name of the two files, without the extension.
+        common_name: The certificate's common name, which determines its owner's rights.
+        hosts: The host names and addresses of a server; empty for a client certificate.
+        days: For how many days the certificate is valid.
 
     Raises:
         SetupError: there is no authority, or a file cannot be read or written.
@@ -285,10 +295,12 @@ def _fingerprint(authority: x509.Certificate) -> str:
 
 
 def why_refused(file: Path) -> str:
-    """Return why a node may have refused a certificate; empty if the files show no reason.
+    """Return a likely reason why a node refused the certificate in `file`, such as its expiry.
+
+    The result is empty if neither the certificate nor the ``ca.crt`` beside it shows a reason.
 
     Raises:
-        SetupError: the file cannot be read, or is no certificate.
+        SetupError: the file cannot be read, or is not a certificate.
     """
     trusted = _trusted_beside(file)
     now = datetime.now(UTC)

@@ -54,14 +54,14 @@ class Cors(NamedTuple):
 def refusal(
     method: str, headers: Mapping[str, str], origins: Collection[str], names: Iterable[str] = ()
 ) -> str | None:
-    """Return why a browser's request is refused, or None.
+    """Check an HTTP request for cross-site attacks; return why it is refused, or None if allowed.
 
     Args:
         method: The request's HTTP method.
         headers: The request's headers.
         origins: The allowed origins, such as ``https://app.example.com``. Their host names count as
             names of this server.
-        names: More host names of this server.
+        names: Additional host names under which browsers are allowed to reach this server.
     """
     site = headers.get("Sec-Fetch-Site")
     origin = headers.get("Origin")

@@ -57,7 +57,11 @@ class Expiry(NamedTuple):
         return []
 
     def problems(self, whose: str) -> list[str]:
-        """Return warnings if the authority has expired, or the certificate has or soon will."""
+        """Return the urgent expiry warnings. ``whose`` names the owner, as in "this node's".
+
+        There is one warning if the certificate authority has expired. There is another if the
+        certificate has expired, or has less than `WARNING_DAYS` days left.
+        """
         found = []
         if self.authority and days_until(self.authority) <= 0:
             found.append(_authority_warning(whose, self.authority))

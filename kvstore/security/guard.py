@@ -61,7 +61,10 @@ class Refusal(NamedTuple):
 
 
 class _Failures(NamedTuple):
-    """The failed attempts of one address. A valid token does not reset them."""
+    """How many wrong tokens one IP address has sent, and until when the address is throttled.
+
+    A valid token from that address does not reset the count.
+    """
 
     wrong_tokens: int
     throttled_until_s: float
@@ -72,8 +75,8 @@ class Guard:
 
     Args:
         is_open: Whether callers without credentials may do everything.
-        audit: Where refusals are written.
-        unix_s: The wall clock, for the expiry of tokens.
+        audit: The audit log, in which refused callers are recorded.
+        unix_s: A function that returns the Unix time in seconds, to check the expiry of tokens.
     """
 
     def __init__(self, *, is_open: bool, audit: AuditLog, unix_s: Callable[[], float]) -> None:
@@ -98,7 +101,10 @@ class Guard:
         return expiring_tokens(self._table or (), self._unix_s())
 
     def note_change(self, packed: bytes | msgspec.Raw, *, by: str) -> None:
-        """Write to the audit log which tokens a new token list creates and revokes."""
+        """Write to the audit log which access tokens an update of the token list adds and revokes.
+
+        ``packed`` is the new list as MessagePack, and ``by`` names the administrator who sent it.
+        """
         with suppress(ValueError):  # nodes refuse it (`ports.checks`)
             made, revoked = (self._table or TokenTable()).changes(decode_tokens(packed))
             self.audit.write("tokens", by=by, made=", ".join(made), revoked=", ".join(revoked))

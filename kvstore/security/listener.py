@@ -47,11 +47,11 @@ class TlsListener:
     """Accepts TLS and, optionally, plain connections, and hands each to an asyncio protocol.
 
     Args:
-        sockets: Bound and not blocking; closed with the listener.
-        make: Makes the protocol of a connection.
+        sockets: The bound, non-blocking sockets to accept on. Closing the listener closes them.
+        make: A factory that creates the asyncio protocol for a new connection.
         context: The TLS context for accepted connections.
-        allows_plain: Whether connections without TLS are let in as well.
-        refusal: The answer to a plain connection that is not let in.
+        allows_plain: Whether connections without TLS are accepted too.
+        refusal: The bytes to send on a connection that is refused because it does not use TLS.
     """
 
     def __init__(

@@ -24,11 +24,13 @@ KEY_PREFIXES: Final = (model_keys.FILES.encode(), _LEASES)
 
 
 class _Models(NamedTuple):
-    """The models that a caller's key prefixes grant access to.
+    """The models in the registry to which an access token's key prefixes grant access.
 
     Attributes:
-        owners: The hashed names of the models whose own prefix is among the caller's prefixes.
-        has_broader_prefix: Whether the caller also has a prefix that can match other models.
+        owners: The hash of each model name for which the token has the exact prefix,
+            ``model-files:parts/NAME:``.
+        has_broader_prefix: Whether the token also has a prefix that ends before a complete model
+            name, and so can match other models.
     """
 
     owners: frozenset[str]

@@ -25,16 +25,16 @@ if TYPE_CHECKING:
 
 
 class NodeSecurity:
-    """Certificates, callers and the audit log of one node.
+    """The security state of one node: its TLS certificate, caller authentication and audit log.
 
     Args:
-        certs: The folder with this node's certificate; None for none.
-        insecure: Whether plain connections and callers without credentials are let in as well.
-        audit_log: The file of the audit log; None for none.
+        certs: The folder with this node's certificate; None to run without TLS.
+        insecure: Whether to also accept connections without TLS, and callers without credentials.
+        audit_log: The file of the audit log; None to keep no audit log.
         node: The node's name, for the audit log.
 
     Raises:
-        SetupError: a file cannot be used.
+        SetupError: a certificate file or the audit log file cannot be used.
     """
 
     def __init__(

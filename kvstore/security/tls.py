@@ -32,31 +32,36 @@ REFUSED_S: Final = 30.0
 
 
 class Trust(NamedTuple):
-    """Fingerprints of the authorities that a node trusts, and of those in its certificate chain."""
+    """The certificate authorities of one node, as fingerprints.
+
+    Attributes:
+        trusted: The authorities that the node trusts.
+        signers: The authorities in the signing chain of the node's own certificate.
+    """
 
     trusted: list[str]
     signers: list[str]
 
 
 class Credentials:
-    """A node's certificate, key and authority.
+    """A node's TLS contexts, built from its certificate, private key and certificate authority.
 
     Args:
-        folder: The folder with ``ca.crt``, ``node.crt`` and ``node.key``
-            (`security.certificates`).
+        folder: The folder with ``ca.crt``, ``node.crt`` and ``node.key`` (`security.certificates`).
 
     Attributes:
-        server: The context for connections that others make to this node. It accepts a client
+        server: The context for incoming connections of the native protocol. It accepts a client
             certificate but does not demand one, because most callers have a token.
-        http: The same without asking for a certificate, because browsers would ask their users.
-        peer: The context for connections that this node makes to others.
+        http: The context for incoming HTTP connections. It does not ask for a client certificate,
+            because browsers would then prompt their users.
+        peer: The context for connections that this node makes to other nodes.
         expiry: When the certificate and its authority expire.
-        trust: The authorities of the files that are in use.
-        unusable: What is wrong with the files as they are now; empty if they are in use.
-        refused: What is wrong with certificates of other nodes (`RefusedCertificates`).
+        trust: The authorities that this node trusts, and those that signed its certificate.
+        unusable: Why the files on disk could not be reloaded after a change; empty if they were.
+        refused: The nodes that this node cannot connect to because of a certificate error.
 
     Raises:
-        SetupError: a file is missing, cannot be read, or does not fit the others.
+        SetupError: a file is missing, cannot be read, or does not match the other files.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -134,7 +139,8 @@ class Credentials:
 class RefusedCertificates:
     """The nodes that this node cannot connect to because of a certificate, with the reasons.
 
-    A node retries every few seconds, so an older entry is for an address that is no longer used.
+    An entry expires after `REFUSED_S` seconds. Failed connections are retried every few seconds, so
+    an entry of that age belongs to an address that is no longer used.
     """
 
     def __init__(self) -> None:

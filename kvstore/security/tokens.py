@@ -35,9 +35,13 @@ _FORMAT: Final = 1
 class Token(msgspec.Struct, frozen=True, array_like=True):
     """The stored entry of an access token: its permissions, and the hash of its secret.
 
-    ``read`` and ``write`` are prefixes of keys; the empty prefix is every key. Without any, a token
-    shows only the cluster's status and metrics. ``expires`` is in seconds since 1970 by the nodes'
-    clocks; 0 is never. Nodes of earlier releases skip ``backup``.
+    Attributes:
+        read: The key prefixes that the token can read. The empty prefix matches every key.
+        write: The key prefixes that the token can write. An ordinary token with no prefixes in
+            either list can still read the cluster's status and metrics.
+        expires: The expiry as Unix time in seconds, by the nodes' clocks; 0 for no expiry.
+        backup: Whether the token can read snapshots, for backups. Nodes of earlier releases ignore
+            this field.
     """
 
     id: str
