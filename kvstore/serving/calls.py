@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 
 
 class Endpoint(NamedTuple):
-    """An API endpoint below ``/v1/``, and how the gateway handles its requests.
+    """An endpoint of the model API below ``/v1/``, and how the gateway handles its requests.
 
     Attributes:
-        needs: The name of a field that each request must have.
-        generates: Whether the engine writes an answer, token by token.
-        has_chunks: Whether streams consist of ``choices`` and end with ``[DONE]``. Other streams
-            have named events.
-        is_free: Whether requests count as zero tokens.
+        needs: The name of a field that each request body must have.
+        generates: Whether the inference engine generates an answer, token by token.
+        has_chunks: Whether a streamed answer is a series of events with a ``choices`` field, ended
+            by ``[DONE]``. If False, a streamed answer consists of named events.
+        is_free: Whether requests count as zero tokens of the caller's usage.
     """
 
     path: str
@@ -66,13 +66,14 @@ decode_fields: Final = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class Call(NamedTuple):
-    """A validated request.
+    """A client's request to a model, after the serving gateway has validated it.
 
     Attributes:
         name: The model name in the request.
-        fields: The body for the replica.
-        wants_usage: Whether a stream is to end with the number of its tokens.
-        replica: The name of the only replica that can answer; empty if any can.
+        fields: The JSON body to send to a replica, by top-level field. The values stay encoded.
+        wants_usage: Whether the client wants a streamed answer to end with the token counts.
+        replica: The name of the replica that must answer, because it holds the previous response
+            that the request refers to; empty if any replica can answer.
     """
 
     endpoint: Endpoint

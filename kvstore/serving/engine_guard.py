@@ -49,7 +49,10 @@ def track_descendants(descendants: set[psutil.Process]) -> None:
 
 
 def end_with_the_replica(descendants: set[psutil.Process]) -> None:
-    """Wait until stdin closes, then kill the engine, its descendants and this process."""
+    """Wait until the model replica exits, then kill its inference engine and this process.
+
+    The replica's exit closes this process's stdin. The engine's descendants are killed too.
+    """
     while os.read(0, 1):
         pass
     descendants.update(psutil.Process().children(recursive=True))

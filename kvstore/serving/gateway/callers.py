@@ -80,9 +80,10 @@ class _ValidKey:
         db: A client that authenticates with this API key.
 
     Attributes:
-        may_read: Whether the key may read a record, by the record's key in the store.
-        model_check_lock: Held while access to a new model is checked. Other keys need not wait.
-        recheck_task: The task that rechecks the key until it is revoked.
+        may_read: For each store key checked so far, whether this API key is allowed to read it.
+        model_check_lock: Held while access to a new model is checked. Each API key has its own
+            lock, so that the check does not delay other API keys.
+        recheck_task: The task that rechecks the API key until it is revoked.
     """
 
     def __init__(self, db: AsyncClient) -> None:
@@ -144,13 +145,15 @@ class _ValidKey:
 
 
 class Callers:
-    """Authenticates and authorizes API keys for a gateway. Its tasks end with the event loop.
+    """Checks the API keys of the model gateway's callers, and which models each key can use.
+
+    There is no method to close it: its background tasks end with the event loop.
 
     Args:
-        cluster: The address of the cluster.
+        cluster: The address of the cluster, whose access tokens are the API keys.
 
     Attributes:
-        is_open: Whether no keys are needed.
+        is_open: Whether callers need no API key.
 
     Raises:
         SetupError: the gateway has an administrator's certificate, so any key would be accepted.
@@ -225,7 +228,8 @@ class Callers:
     async def _check(self, key: str, record: str | None) -> None:
         """Check whether the API key may read the store key ``record``, and cache the result.
 
-        The store is asked only if no fresh result is cached.
+        If ``record`` is None, check only that the API key is valid. The store is asked only if no
+        fresh result is cached.
         """
         valid = self._valid.get(key)
         if valid is not None and valid.is_overdue:

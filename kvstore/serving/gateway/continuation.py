@@ -58,14 +58,14 @@ Its status is a 4xx, so that the replica does not count as failed.
 
 
 class TemplateCheck(NamedTuple):
-    """A pair of test requests that shows whether an engine can resume a partial chat answer.
+    """Two test requests that show whether an inference engine can resume a partial chat answer.
 
-    Each request generates one token.
+    Each request asks for only one token of output. `passes` compares the two responses.
 
     Attributes:
-        plain: The client's request.
-        prefilled: The same request, with the beginning of the answer as its last message.
-        pieces: The tokens of that beginning.
+        plain: The client's original request.
+        prefilled: The same request, with the partial answer appended as its last message.
+        pieces: The text of each token of the partial answer.
     """
 
     plain: Call
@@ -93,14 +93,23 @@ class TemplateCheck(NamedTuple):
 
 @dataclass
 class Continuation:
-    """The request that asks another replica for the rest of an interrupted answer.
+    """The request that asks a second model replica to finish an interrupted chat answer.
+
+    The request contains the answer so far, and tells the inference engine to continue that text.
 
     Attributes:
-        prefilled_tokens: Number of answer tokens in this request, assuming one token per event.
-        overlap: Text that the client received after those tokens. The engine must regenerate it.
-        identity: The fields that all events of the answer share.
-        revision: The revision that began the answer.
-        check: For a reasoning model, the check that the engine must pass first.
+        call: The request to send.
+        prefilled_tokens: The number of tokens of the answer that `call` contains. Each event that
+            the first replica streamed is counted as one token.
+        overlap: The end of the answer so far, such as trailing whitespace, that the client has
+            received but `call` leaves out. The engine must generate exactly this text first, and it
+            is not sent to the client again.
+        identity: The ``id`` and ``created`` fields of the first replica's events. They are copied
+            into the second replica's events, so that the client sees one answer.
+        revision: The revision of the model that began the answer.
+        check: For a reasoning model, two test requests to send to the second replica before `call`.
+            They show whether its chat template keeps a partial answer unchanged. None if no test is
+            needed.
     """
 
     call: Call
@@ -144,7 +153,17 @@ class Continuation:
 
 
 def continuation_of(call: Call, transcript: Transcript, revision: str) -> Continuation | None:
-    """Return the request for the rest of an answer; None if it cannot be continued exactly."""
+    """Build the request that asks another model replica to finish an interrupted chat answer.
+
+    Args:
+        call: The client's original request.
+        transcript: The part of the answer that has arrived.
+        revision: The revision of the model that began the answer.
+
+    Returns:
+        None if the answer cannot be resumed as if it had never been interrupted, for example
+        because the request uses tools or a seed.
+    """
     pieces = transcript.texts
     if call.endpoint is not CHAT or not pieces or transcript.is_finished:
         return None

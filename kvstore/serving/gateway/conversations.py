@@ -49,12 +49,15 @@ _CACHE_ENTRIES_MAX: Final = 50_000
 
 
 class Conversation(NamedTuple):
-    """The features of a request that identify its conversation, for session affinity.
+    """The features of a model request that identify its conversation, for session affinity.
 
     Attributes:
-        opening: The text that all requests of the conversation have in common.
-        steps: Cumulative digests: of the opening, then of the request up to each later message.
-        document: A digest of the long text at the start of the request; empty if there is none.
+        opening: The text that all requests of the conversation share: a session id if the client
+            sent one, and otherwise the start of the prompt.
+        steps: Hashes of ever longer prefixes of the prompt. The first covers the opening, and each
+            further one covers one more message.
+        document: A hash of a long text at the start of the prompt, such as a document that the
+            client asks about; empty if there is none.
     """
 
     opening: str
@@ -171,8 +174,8 @@ class Conversations:
 
         Args:
             conversation: The request's identifying features, from `conversation_of`.
-            calls: Takes such a value, and returns the number of open requests at the replica that
-                the value selects.
+            calls: A function that takes a routing value, and returns the number of requests in
+                progress at the replica to which that value routes.
         """
         opening, steps, document = conversation
         own = 0  # the step that identifies the conversation: the first after all shared prefixes

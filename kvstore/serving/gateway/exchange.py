@@ -44,10 +44,10 @@ _BACKOFF_S_MAX: Final = 2.0
 
 
 class Upstream(NamedTuple):
-    """The replicas of a gateway, with the connections and timeouts for them.
+    """The model replicas that a gateway forwards requests to, with its HTTP session and timeouts.
 
     Attributes:
-        wait_s: How long a request waits while no replica can take it.
+        wait_s: For how many seconds after its start a request can wait for an available replica.
     """
 
     http: aiohttp.ClientSession
@@ -57,15 +57,15 @@ class Upstream(NamedTuple):
 
 
 class Exchange:
-    """Proxies one client request to the replicas, with retries and failover.
+    """Proxies one client request to the replicas of a model, with retries and failover.
 
     Args:
-        upstream: The replicas.
-        metrics: Counts the attempts.
-        call: The request.
+        upstream: The replicas, with the HTTP session and the timeouts for calling them.
+        metrics: The gateway's metrics, in which each attempt is counted.
+        call: The client's request.
         model: The model that the name in the request resolves to.
         headers: The client's request headers.
-        admit: Raises `Problem` if the client's key has been revoked.
+        admit: A function that raises `Problem` if the client's API key has been revoked.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Exchange:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last token has arrived."""
+        """Whether the last token of the model's answer has arrived from a replica."""
         last = self._continuing or self._attempt
         return last is not None and last.transcript.is_finished
 
@@ -221,7 +221,11 @@ class Exchange:
         return replica
 
     def _choose(self, where: Callable[[ReplicaRecord], bool] | None = None) -> KnownReplica | None:
-        """Choose a replica that has not been tried for this request; None if there is none."""
+        """Choose a replica that has not been tried for this request; None if there is none.
+
+        `where` is an optional filter for the replicas. It is ignored if the request is bound to one
+        particular replica.
+        """
         replicas = self._upstream.replicas
         call = self._call
         if call.replica:

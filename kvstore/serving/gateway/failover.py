@@ -39,7 +39,7 @@ ENGINE_FAILURES_MAX: Final = 2
 
 
 class State(Enum):
-    """The states of a request."""
+    """The states of a client's request while the gateway tries to get a model replica's answer."""
 
     ROUTING = auto()
     """No replica has the request, and the client has received nothing."""
@@ -69,7 +69,8 @@ class Failover:
 
     Attributes:
         state: The state of the request.
-        engine_failures: Number of attempts whose failure the request may have caused.
+        engine_failures: The number of failed attempts in which the request itself might have made
+            the inference engine fail. Attempts at an unavailable replica do not count.
     """
 
     def __init__(self) -> None:
@@ -116,13 +117,15 @@ class Failover:
             self.engine_failures += 1
 
     def assign_blame(self) -> None:
-        """Take the replicas that failed this request out of rotation, if they were at fault.
+        """Penalize the model replicas that failed this request, unless the request was at fault.
 
-        They were if another replica then answered the request. The request is blamed instead if an
-        engine rejected it or several replicas failed. If only one replica was tried, a timeout
-        takes it out of rotation, and a broken stream counts against it.
+        - If another replica then answered, the failed replicas are taken out of rotation.
+        - Otherwise, if an engine rejected the original request or several replicas failed, the
+          request is at fault, and no replica is penalized.
+        - Otherwise only one replica failed. A timeout takes it out of rotation. An interrupted
+          stream is counted, and several in a row take it out of rotation.
 
-        Call this once, however the request has ended.
+        Call this once, regardless of how the request has ended.
         """
         is_undecided = len(self._suspects) == 1 and self.state is not State.REFUSED
         was_interrupted = self.state in (State.INTERRUPTED, State.CONTINUING, State.ABANDONED)

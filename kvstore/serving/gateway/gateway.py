@@ -52,14 +52,15 @@ CLIENT_LEFT: Final = 499
 
 
 class Gateway:
-    """The request handling that the HTTP and gRPC ports share.
+    """The core of the model-serving gateway: the request handling that HTTP and gRPC share.
 
     Args:
         db: A client of the cluster.
-        upstream: The replicas.
-        callers: Checks which keys may use which models.
-        usage: Records and limits the usage of each key.
-        private_metrics: Whether only keys that may read the usage get the metrics.
+        upstream: The model replicas to which requests are forwarded.
+        callers: Checks which API keys can use which models.
+        usage: Records and limits the usage of each API key.
+        private_metrics: Whether reading the metrics requires an API key that is allowed to read the
+            usage counters.
     """
 
     def __init__(
