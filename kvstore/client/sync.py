@@ -214,11 +214,13 @@ class Client:
     ) -> ValueFile:
         """Open the value of a key as a binary file.
 
-        A written file becomes the value of the key when it is closed, all of it at once. If the
-        writer fails, the key keeps its old value, even if the file is wrapped in another file
-        object. A file that is open for reading keeps its content if the key is overwritten. If the
-        value has over 1 MiB, the reader must keep reading: after a pause of half a minute the old
-        content may be gone, and `ValueReplaced` is raised.
+        When a file that is open for writing is closed, its content atomically becomes the value of
+        the key. If the writer fails, the key keeps its old value, even if the file is wrapped in
+        another file object.
+
+        A file that is open for reading keeps its content if the key is overwritten. If the value
+        has over 1 MiB, the reader must keep reading: after a pause of half a minute the old content
+        may be gone, and `ValueReplaced` is raised.
 
         Args:
             key: The key.
@@ -585,9 +587,10 @@ class Client:
             DeadlineExceeded: conflicts with other writers lasted until the timeout; the
                 transaction was not committed.
             OutcomeUnknown: the transaction may have been committed.
-            BadRequest: the transaction exceeds a limit; or its keys have different tags while a
-                node runs release 0.5 or older; or it has conflicted with itself twice, because the
-                function reads a key in the transaction and then writes it through the client.
+            BadRequest: the transaction exceeds a limit. Also raised if its keys have different hash
+                tags while a node runs release 0.5 or older. Also raised if the transaction has
+                conflicted with itself twice, because the function reads a key in the transaction
+                and then writes that key through the client.
         """
         deadline = self._driver.deadline(timeout)
         return transact(self._driver, function, tx, operation_id, deadline)
@@ -724,15 +727,17 @@ class Client:
         """Iterate over every key that begins with `prefix`, with its value.
 
         Keys are fetched page by page, so the scan is not a snapshot, and can show a part of a
-        transaction. The order is always the same but has no meaning; only with a whole ``{tag}`` in
-        the prefix are the keys sorted, by their bytes, and only then can `start`, `stop` and
-        `reverse` be used. Keys are text if they are valid UTF-8, otherwise bytes.
+        transaction. Keys are text if they are valid UTF-8, otherwise bytes.
+
+        If the prefix contains a complete hash tag (``{tag}``), the keys are sorted by their bytes.
+        Only then can `start`, `stop` and `reverse` be used. Otherwise the order is arbitrary, but
+        always the same.
 
         Args:
             prefix: What the keys begin with.
             start: Only keys from this one on. It is a whole key, with the tag of the prefix.
             stop: Only keys below this one.
-            reverse: The same keys, the highest first.
+            reverse: Return the keys in descending order.
             limit: Maximum number of keys; None for all.
             skip_stopped: Go on with the other slots if some do not answer in time.
             type: The type of the values; see `get`.
@@ -906,15 +911,18 @@ class Client:
         `WatchEvent` and docs/use/watch.md have the details.
 
         Args:
-            prefix: What the keys begin with. A whole ``{tag}`` in it keeps the watch to one slot.
-            resume: The token of a watch of the same prefix, to go on after its last event.
-            skip_stopped: Begin without the slots that do not answer in time; they follow later.
+            prefix: What the keys begin with. If it contains a complete hash tag (``{tag}``), only
+                one slot is watched.
+            resume: The token of an earlier watch of the same prefix, to continue after its last
+                event.
+            skip_stopped: Start even if some slots do not answer in time. They are added later.
             type: The type of the values; see `get`.
-            timeout: Seconds to begin; a watch itself has no timeout. None is the client's timeout.
+            timeout: Seconds for starting the watch; None is the client's timeout. A running watch
+                has no timeout.
 
         Raises:
             Unavailable: some slots could not be watched in time.
-            BadRequest: the prefix or the token can never work.
+            BadRequest: the prefix or the token is invalid.
         """
         return self._driver.watch(
             prefix, resume, timeout, skips=skip_stopped, convert=converter(type)
@@ -945,7 +953,11 @@ class Client:
         *arguments: P.args,
         **options: P.kwargs,
     ) -> T:
-        """Run the generator ``flow(core, deadline, *arguments)``, and return its result."""
+        """Run a client operation with a timeout, and return its result.
+
+        ``flow`` implements the operation as a generator that does no I/O itself. It is called as
+        ``flow(core, deadline, *arguments, **options)``, and the client's driver does the I/O.
+        """
         deadline = self._driver.deadline(timeout)
         return self._driver.run(flow(self._core, deadline, *arguments, **options))
 

@@ -37,11 +37,13 @@ T = TypeVar("T")
 
 
 class Transaction:
-    """The ``tx`` object through which the function of ``transact`` reads and writes keys.
+    """The ``tx`` object through which a function passed to ``transact`` reads and writes keys.
 
-    Reads show one consistent state, with the transaction's own writes. If that state is gone, a
-    read raises `VersionConflict`, and the function runs again even if it catches the error. `put`
-    and `delete` return at once: their writes are sent when the function has returned.
+    All reads see one consistent snapshot, plus the transaction's own writes. If concurrent writes
+    make that impossible, a read raises `VersionConflict`. The function then runs again, even if it
+    catches the error.
+
+    `put` and `delete` only buffer their writes, which are committed after the function returns.
     """
 
     def __init__(self, driver: Driver, attempt: Attempt) -> None:
@@ -150,8 +152,9 @@ class _Run(Generic[T]):
 def _run_separately(driver: Driver, function: TransactionFunction[T], deadline: float) -> T:
     """Run a function as a separate transaction, retrying on conflict.
 
-    If a run shows that the function depends on an enclosing transaction (`parent_for`), the
-    function becomes part of that transaction instead.
+    If the call is nested, a run of the function may turn out to depend on the reads or writes of an
+    enclosing transaction (see `parent_for`). The function then commits as part of that transaction
+    instead.
     """
     outer = enclosing(driver.core)
     attempts = Attempts(driver.core, deadline, Signal(), is_nested=bool(outer))
@@ -197,8 +200,9 @@ def _join(
 ) -> _Run[T]:
     """Run a nested transaction as part of `parent`. On a conflict, run only `function` again.
 
-    A nested transaction may first run independently, and only then turn out to depend on `parent`.
-    `earlier` holds that first run. Its result is reused if `parent` sees the same values.
+    Sometimes `function` has already run as a separate transaction, and only then turned out to
+    depend on `parent`. `earlier` is that run, if any. It is reused if `parent` sees the same values
+    as that run read.
     """
     is_implicit = earlier is not None
     while True:

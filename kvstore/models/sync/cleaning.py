@@ -112,7 +112,10 @@ def _is_removed(copy: CachedCopy, index: Index) -> bool:
 
 
 def _evict(copies: list[CachedCopy], size: int) -> list[Path]:
-    """Remove copies in order until ``size`` bytes are freed; return their folders."""
+    """Delete cached model revisions, in the given order, until ``size`` bytes are freed.
+
+    Revisions that are in use are skipped. Returns the folders that were deleted.
+    """
     removed = []
     for copy in copies:
         if size <= 0:

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Wanted:
-    """The files that a download has to copy."""
+    """What one download must fetch: the model, the revision, and the list of files."""
 
     model: str
     index: Index
@@ -56,11 +56,11 @@ class _Wanted:
 
 
 class Downloads:
-    """Downloads model revisions to this machine. `Registry` documents the guarantees.
+    """Downloads model revisions to this machine, as `Registry.download` describes.
 
     Args:
         client: A client of the cluster.
-        cache: The folder for shared copies; None for the default one.
+        cache: The cache folder, which this machine's processes share; None for the default folder.
         cache_limit: The size limit of the cache in bytes; None to be limited only by the disk.
     """
 
@@ -90,7 +90,10 @@ class Downloads:
         file: str | None,
         progress: Progress | None,
     ) -> Path:
-        """Copy a revision, or one file of it, into a folder; return the folder or the file."""
+        """Download a model revision, or only its file ``file``, and return the local path.
+
+        The arguments are those of `Registry.download`.
+        """
         revision = (self._records.index(name)).find(number)
         target = self._cache.folder_of(name, revision) if to is None else user_path(to)
         user = self._records.user_of(revision.files_id)

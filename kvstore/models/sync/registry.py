@@ -84,29 +84,32 @@ class Registry:
         include: Iterable[str] = (),
         check: bool = True,
     ) -> Revision:
-        """Make a new revision of a model. It is visible when all of it is stored, or not at all.
+        """Upload files as a new revision of a model, and return that revision.
 
-        Files and tensors that recent revisions of the model have are not sent or stored again.
+        The revision becomes visible only once it is completely stored. Files and tensors that are
+        identical in a recent revision of the model are not sent or stored again.
 
         Args:
             name: The model, such as ``digits`` or ``team/digits``. Its first revision creates it.
-            files: A folder, a file, several files, or names with their files or bytes.
-            metrics: Such as ``{"accuracy": 0.97}``.
-            tags: Any words. The items of a mapping become ``name=value``.
+            files: The path of a folder or a file, or a list of file paths. It can also be a mapping
+                from file names to paths or bytes.
+            metrics: Numbers to store with the revision, such as ``{"accuracy": 0.97}``.
+            tags: Labels to store with the revision. A mapping is stored as ``name=value`` labels.
             keep: Keep this number of the newest revisions, and remove older ones. The current
-                revision, the previously current one, and revisions that have an alias or that
-                replicas serve also stay. A revision that is being downloaded stays until the
-                download is done.
+                revision, the previously current one, revisions with an alias, and revisions that
+                inference replicas serve are not removed. A revision that is being downloaded stays
+                until the download is done.
             progress: Called with the number of bytes stored so far, and the total.
             exclude: Patterns of files and folders to leave out, such as ``*.pt`` or ``logs``.
                 ``.git`` and ``.cache/huggingface`` in a folder are left out, too, with a warning.
-            include: Patterns of files and folders to publish anyway.
-            check: Check the content: refuse truncated ``.safetensors`` files, and Git LFS pointers
-                or missing shards unless there are other complete weights. Warn of other faults.
+            include: Patterns of files and folders to publish even if they would be left out.
+            check: Whether to check the files first. Truncated ``.safetensors`` files are refused.
+                Git LFS pointers and missing shards are refused too, but cause only a warning if the
+                model has other complete weights.
 
         Raises:
-            BadRequest: a file or name cannot be published, or weights changed meanwhile; there is
-                no new revision.
+            BadRequest: a file or name cannot be published, or a weights file changed during the
+                upload. No revision is created.
         """
         name = self._stored_name(name)
         if keep is not None and keep < 1:
@@ -327,10 +330,11 @@ class Registry:
         return [name for name, has_revisions in self._all_names() if has_revisions]
 
     def watch(self, name: Name, alias: str | None = None) -> Iterator[Revision]:
-        """Iterate over the current revision: the present one, and each that is promoted later.
+        """Yield a model's current revision, and then each revision that becomes current.
 
-        If several are promoted while the caller is busy, only the newest is yielded. This waits
-        through failovers and outages however long they take, and ends when the client is closed.
+        If several revisions are promoted while the caller is busy, only the last one is yielded.
+        The iterator waits through failovers and outages of any length, and ends when the client is
+        closed.
 
         Args:
             name: The name of the model.
@@ -380,13 +384,13 @@ class Registry:
     def tensor(self, name: Name, path: str, tensor: str, number: int | str | None = None) -> Tensor:
         """Read a single tensor of a ``.safetensors`` file, without the rest of the file.
 
-        If the model is in several files, `path` is the name that it would have as one file, such as
-        ``model.safetensors``.
+        If the weights are split into shards, pass as `path` the name of the unsplit file, such as
+        ``model.safetensors``. The right shard is then looked up in the shard index.
 
         Raises:
-            FileNotFoundError: the revision has no such file, and no index for it.
-            BadRequest: there is no such tensor, or the file is of another format.
-            CorruptValue: the file lacks bytes of the tensor.
+            FileNotFoundError: the revision has neither this file nor a shard index for it.
+            BadRequest: there is no such tensor, or the file is not a ``.safetensors`` file.
+            CorruptValue: the file is truncated, and does not contain the whole tensor.
         """
         name, index = self._read(name)
         revision = index.find(number)

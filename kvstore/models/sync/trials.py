@@ -78,9 +78,10 @@ class Trials:
         self._client.put(note_key, reason)
 
     def refusals(self, numbers: Collection[int]) -> dict[int, str]:
-        """Return why revisions failed to start, for those in `numbers` that have never run.
+        """Map each revision in `numbers` that has failed to start on a replica to its error.
 
-        The result is empty if the client's access token may not read the start results.
+        A revision that has ever started successfully is left out. The result is empty if the
+        client's access token may not read the records of these starts.
         """
         results = self._results(numbers)
         return {number: result for number, result in results.items() if isinstance(result, str)}

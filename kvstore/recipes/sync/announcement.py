@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class Announcement:
-    """A lease that is taken again when it was lost. `kvstore.recipes.announce` makes it."""
+    """A service discovery key that is kept alive, and registered again whenever it is lost.
+
+    Create one with `kvstore.recipes.announce`.
+    """
 
     def __init__(self, client: Client, key: str, value: Any = True, *, ttl: float = 10.0) -> None:
         self._client = client
@@ -42,7 +45,12 @@ class Announcement:
         return self._lease.is_held
 
     def change(self, value: Any) -> None:
-        """Change the key's value, immediately if the cluster can be reached."""
+        """Change the value that other processes read at the key.
+
+        If the key is registered, the value is written immediately. If the cluster cannot be
+        reached, no error is raised: the value is written later, when the key is renewed or
+        registered again.
+        """
         self._lease.change(value)
 
     def _ensure_held(self) -> bool:

@@ -132,9 +132,17 @@ class Hold:
             raise
 
     def begin(self, write: Callable[[], str | None]) -> bool:
-        """Acquire the key and start renewing it; return False if another owner has the key.
+        """Take ownership of the key by calling ``write``, and start renewing it in the background.
 
-        Unlike `acquire`, this does not release the key if the caller is cancelled.
+        `acquire` wraps this method, and releases the key if the call is interrupted, for example by
+        cancellation. A direct caller must do that cleanup itself.
+
+        Args:
+            write: Writes the key and returns its new version. If another owner has the key, it
+                writes nothing and returns None.
+
+        Returns:
+            True if this process now owns the key; False if ``write`` returned None.
         """
         begun = boot_time()
         version = write()

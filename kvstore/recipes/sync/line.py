@@ -76,13 +76,15 @@ class Line(Generic[T]):
 
     Args:
         client: Any client of the cluster.
-        prefix: The prefix of the line's keys. It contains a complete ``{tag}``.
+        prefix: The prefix of the waiters' keys. It must contain a hash tag, ``{...}``, so that all
+            these keys are in one slot.
         attempt: Tries to acquire the resource; returns None if it is not free.
-        give_back: Releases the resource, if the caller was cancelled.
+        give_back: Releases an acquired resource that cannot be returned to the caller, because it
+            has already expired or the caller was cancelled.
         watch: Opens a watch on the resource.
-        frees: Whether an event says that the resource has become free.
-        poll_interval_s: Returns the seconds without an event after which the first in the line
-            tries anyway: the resource's key may have expired.
+        frees: Returns whether a watch event means that the resource has become free.
+        poll_interval_s: Returns how many seconds the first waiter waits for an event. It then
+            tries to acquire the resource anyway, because the resource's key may have expired.
     """
 
     def __init__(
