@@ -79,8 +79,8 @@ _CHECKED_MARK: Final = "checked-"
 _READ_WAIT_S: Final = 0.001
 
 _CHECKED_SLOTS_MAX: Final = 32
-"""A batch of conditions locks contended slots one at a time (R24). Over more slots than this it
-could use up the timeout, so a paused read validates instead."""
+"""A batch of conditions locks contended slots one at a time (rule 24 of `protocol.md`). Over
+more slots than this it could use up the timeout, so a paused read validates instead."""
 
 
 class Guard(Protocol):
@@ -236,7 +236,11 @@ class Attempt:
             self.invalidated_keys.discard(key)
 
     def is_invalidated_by(self, key: bytes, *, deletes: bool) -> bool:
-        """Whether a write to `key` from outside this transaction would invalidate its read set."""
+        """Whether a write to `key` from outside this transaction would invalidate its read set.
+
+        `deletes` says that the write is a delete. Deleting a key that was read as absent is
+        harmless.
+        """
         return key in self.reads and not (deletes and self.reads[key] is None)
 
     def stop_joining(self) -> VersionConflict:
@@ -284,7 +288,10 @@ class Attempt:
             return False
 
     def request(self, flow: Flow[T]) -> Flow[T]:
-        """Run a network operation, and keep its start time in `requesting_since` while it runs."""
+        """Run the network operation `flow`, keeping its start time in `requesting_since`.
+
+        Transactions that wait for this one use that time to detect an outage.
+        """
         self.requesting_since = self._core.now()
         try:
             return (yield from flow)
@@ -491,7 +498,11 @@ class Attempt:
 
 
 def has_committed(core: ClientCore, deadline: float, operation_id: str) -> Flow[bool]:
-    """Return whether a commit whose outcome was unknown was applied. If not, it never will be."""
+    """Return whether the transaction with this `operation_id` was committed.
+
+    The id comes from the transaction's `OutcomeUnknown` error. If the result is False, the commit
+    can never be applied later either.
+    """
     own_id, _, key_hex = str(operation_id).partition(_KEY_MARK)
     try:
         key = check_key(bytes.fromhex(key_hex.removeprefix(_CHECKED_MARK)))

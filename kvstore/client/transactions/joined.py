@@ -91,7 +91,12 @@ class JoinedAttempt(Attempt):
         super().check_open()
 
     def check_time(self) -> None:
-        """Fail the outermost transaction if the deadline for retrying a nested one has passed."""
+        """Check that there is time left to run this nested transaction again.
+
+        Raises:
+            VersionConflict: the deadline has passed. The outermost attempt is marked as
+                conflicting.
+        """
         if self._core.now() >= self._deadline:
             raise self.root._conflict()
 
@@ -124,10 +129,10 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the innermost nested transaction that this thread or task is running in `attempt`.
+    """Return the attempt that a call on the ``tx`` object of `attempt` belongs to.
 
-    Only nested transactions that commit as part of `attempt` are considered. If there is none,
-    return `attempt` itself.
+    This is normally `attempt` itself. But the calling thread or task can be inside nested
+    transactions that commit as part of `attempt`. The result is then the innermost of those.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -167,14 +172,15 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 
 
 def check_middle(parent: Attempt) -> None:
-    """Prevent a call with ``tx=parent`` from being applied twice when transactions are nested.
+    """Prevent the writes of a call ``transact(function, tx=parent)`` from being applied twice.
 
-    The problem needs three levels. A middle transaction runs inside `parent`, but commits
-    separately. Its function makes a call with ``tx=parent``. Each retry of the middle transaction
-    would add that call's writes to `parent` again.
+    The risk arises if the call is made from a *middle* transaction: one that runs inside `parent`,
+    but commits separately. Each retry of the middle transaction would repeat the call, and add its
+    writes to `parent` again.
 
-    If the middle transaction can become part of its enclosing transaction, it is aborted and runs
-    again in that way. Otherwise it is marked, so that retrying it also restarts `parent`.
+    If the middle transaction can be merged into its enclosing transaction, this raises
+    `VersionConflict`, and the middle transaction is retried as part of the enclosing one. Otherwise
+    it is marked, so that retrying it also restarts `parent`.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]

@@ -43,13 +43,13 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort an enclosing transaction if ``ops`` would miss a write of a nested transaction.
+    """Abort an enclosing transaction if ``ops`` use a key that a nested transaction has written.
 
-    A transaction that is started inside another one, without ``tx=``, can be merged into the outer
-    one. Its writes are then only buffered, although its caller assumes that they are committed.
-    ``ops`` are sent directly through the client, so they would not see those writes.
+    A nested transaction that is called without ``tx=`` can be merged into the enclosing one. Its
+    writes are then only buffered, although its caller assumes that they are committed. ``ops`` are
+    sent directly through the client, outside the transaction, so they would not see those writes.
 
-    When the aborted transaction is retried, its nested transactions commit separately.
+    To abort, this raises `VersionConflict`. In the retry, nested transactions commit separately.
     """
     if is_own_request.get():
         return

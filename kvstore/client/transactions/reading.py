@@ -1,4 +1,6 @@
-"""Reads several keys, and validates that they had these values at one point in time (rule 29).
+"""Reads several keys, and validates that they had these values at one point in time.
+
+This is a part of rule 29 of `protocol.md`.
 
 If a second read finds the same versions, the keys had them all the time in between, because no
 version is used twice. An absent key has no version, and may have been created and deleted between
@@ -29,7 +31,7 @@ Records = dict[bytes, bytes | None]
 
 
 def read_validated(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[Records | None]:
-    """Read a consistent snapshot of the keys' records, without blocking writers.
+    """Read a consistent snapshot of the keys' records optimistically.
 
     The keys are read, and then checked for changes. Return None if a key changed in between.
     """
@@ -40,11 +42,11 @@ def read_validated(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow
 
 
 def read_paused(core: ClientCore, deadline: float, keys: list[bytes]) -> Flow[Records | None]:
-    """Read a consistent snapshot of the keys, for which a node briefly blocks writes to them.
+    """Read a consistent snapshot of the keys, while a node briefly blocks writes to them.
 
-    Returns None on any failure. The caller then falls back on a read that does not block writes,
-    and that read raises the error if it persists. To leave time for the fallback, this function
-    uses at most half of the time until `deadline`.
+    Return None on any failure. The caller then falls back on an optimistic read, which raises an
+    error if the failure persists. To leave time for that fallback, this function uses at most half
+    of the time until `deadline`.
     """
     # Use the lowest slot, so that reads of the same keys queue at the same node.
     slot = min(slots_of(keys, core.table.slot_count))

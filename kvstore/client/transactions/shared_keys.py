@@ -29,11 +29,12 @@ class SharedKeys:
         """The commits to each key since the last turn there."""
 
     def needing_turn(self, keys: list[bytes], now: float) -> bytes | None:
-        """Return the one of `keys` that needs a turn before a transaction commits, or None.
+        """Return a key of `keys` that a transaction must reserve before it commits, or None.
 
-        A turn is a reservation of a contended key, for which clients queue at the key's node.
-        A key needs one after a recent conflict with another client, and after every
-        `COMMITS_WITHOUT_TURN_MAX` commits to it.
+        Clients queue at the key's node for such a reservation (a turn). A key needs a turn after a
+        recent conflict with another client. It also needs one after every
+        `COMMITS_WITHOUT_TURN_MAX` commits, because a client that always wins has no conflicts, and
+        would let other clients starve.
         """
         for key in keys:
             if self._shared_until.get(key, now) > now:

@@ -166,10 +166,10 @@ class Connecting:
 
 
 def reraise_signal_timeout(error: Exception) -> None:
-    """Re-raise a `TimeoutError` that came from the caller's signal handler, not from a socket.
+    """Re-raise `error` if it is a `TimeoutError` from one of the application's signal handlers.
 
-    A signal handler may raise a `TimeoutError` at any moment. Timeouts from the operating system
-    differ in having an ``errno``.
+    A signal handler can raise a `TimeoutError` at any moment, and it must not be mistaken for a
+    network failure. It is recognised by having no ``errno``, unlike the timeout of a socket.
     """
     if isinstance(error, TimeoutError) and error.errno is None:
         raise error

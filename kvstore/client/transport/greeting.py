@@ -71,7 +71,7 @@ class Greeting:
         return self._node in self._given_up
 
     def first_bytes(self) -> bytes:
-        """Return the bytes that the connecting side sends first."""
+        """Return the bytes that the client sends to open the handshake, including its `Hello`."""
         hello = Hello(
             version=PROTOCOL_VERSION,
             role="client",

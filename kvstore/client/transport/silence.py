@@ -53,8 +53,9 @@ def reply_timeout_s(question: Question, allowance_s: float) -> float:
 def unsent_bytes(sock: socket.socket) -> int:
     """Return the number of bytes in the socket's kernel send queue, or 0 if that is unknown.
 
-    Up to `INITIAL_WINDOW_BYTES` also count as 0, because TCP sends that much without waiting for an
-    acknowledgement.
+    Callers use this to see whether a transfer is making progress. A queue of at most
+    `INITIAL_WINDOW_BYTES` is reported as 0: TCP sends that much without waiting for an
+    acknowledgement, so those bytes have already left.
     """
     size = system.unsent_bytes(sock)
     return size if size > INITIAL_WINDOW_BYTES else 0

@@ -104,7 +104,10 @@ class _Connection:
         self._unsent_bytes = 0
 
     def is_usable(self) -> bool:
-        """Whether an idle connection is still open: if it is readable, its node has closed it."""
+        """Whether this idle connection can be reused.
+
+        No reply is due on an idle connection. So if its socket is readable, the node has closed it.
+        """
         try:
             self.sock.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -115,7 +118,7 @@ class _Connection:
         return False
 
     def begin(self, question: Question) -> None:
-        """Restart the connection's idle timeout, before a batch of requests is sent.
+        """Start the timeout for the replies, just before a batch of requests is sent.
 
         `question` is the first request of the batch. It determines the length of the timeout.
         """
@@ -174,7 +177,10 @@ class _Connection:
 
 
 class _Pool:
-    """The connection pool for one node: idle connections, and a semaphore that limits their use."""
+    """The connection pool for one node.
+
+    It holds the idle connections, and limits how many connections are in use at the same time.
+    """
 
     def __init__(self) -> None:
         self.permits = FifoSemaphore(CONNECTIONS_PER_NODE_MAX)
@@ -197,10 +203,10 @@ class _Loan(msgspec.Struct, eq=False):
 
 
 class SocketTransport:
-    """A `kvstore.client.exchange.Transport` over TCP.
+    """A blocking `kvstore.client.exchange.Transport` over TCP, with a connection pool per node.
 
     Args:
-        connect_timeout: Seconds for one connection with its handshake.
+        connect_timeout: Timeout for connecting, including the handshake, in seconds.
     """
 
     def __init__(
@@ -524,7 +530,10 @@ def _ask(connection: _Connection, request: Question, deadline: float) -> Reply:
 def _send(
     connection: _Connection, indices: list[int], sends: list[Send], replies: list[Reply | None]
 ) -> None:
-    """Start sending the frames at `indices`. On an error, store the failure as their replies."""
+    """Start sending the frames of `sends` that are at `indices`, without blocking.
+
+    If sending fails, the failure is stored in `replies` at the same indices.
+    """
     if type(sends[indices[0]].frame) is PausedRead and not connection.greeting.knows_transactions:
         # A `PausedRead` is always the only frame of its exchange.
         _store_failure(indices, replies, NO_PAUSED_READS)

@@ -67,8 +67,8 @@ class StreamLinks:
     """The connections of one asyncio watch. Implements `kvstore.client.exchange.AsyncLinks`.
 
     Args:
-        open_: Makes a link to an address.
-        now: The clock that deadlines are on, in seconds; monotonic.
+        open_: Opens a connection to an address, whose frames go to the given `Receiver`.
+        now: A monotonic clock in seconds. Deadlines are on this clock.
     """
 
     def __init__(

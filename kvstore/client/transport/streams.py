@@ -194,7 +194,11 @@ class _Connection(asyncio.Protocol):
     def send(
         self, frame: Question, deadline: float, is_attempt: bool = True
     ) -> asyncio.Future[Reply]:
-        """Queue a frame for sending, and return a future for its reply or its timeout."""
+        """Queue a frame for sending, and return a future for its reply or its failure.
+
+        With `is_attempt`, the request times out before `deadline` if the node is unresponsive, so
+        that the caller can retry.
+        """
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self.lost or self._transport is None:
             future.set_result(NotSent(self.lost or "not connected"))
@@ -595,7 +599,10 @@ def _close_idle_connections(connections: dict[str, _Connection], since: float) -
 
 
 def _close_dropped(connections: dict[str, _Connection]) -> None:
-    """Close the connections of a transport that was dropped without `close`, from any thread."""
+    """Close the connections of a transport that was garbage collected without `close`, and warn.
+
+    Any thread may call this.
+    """
     opened = [connection for connection in connections.values() if connection.is_open]
     for connection in opened:
         connection.close_soon("the client was dropped")

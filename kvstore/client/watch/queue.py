@@ -37,7 +37,7 @@ class Reset(NamedTuple):
 
 
 class State(NamedTuple):
-    """The current record of one key, which a watch delivers after missing changes (`Reset`)."""
+    """A watch's queue item with the current record of one key. Such items follow a `Reset`."""
 
     key: bytes
     record: bytes
@@ -155,7 +155,10 @@ class WatchQueue:
         return None
 
     def settle(self) -> None:
-        """Mark the last item from `deliver_next` as delivered, so that it is not repeated."""
+        """Confirm that the caller has received the item that `deliver_next` returned last.
+
+        The queue then moves past that item, and `put_back` can no longer undo its delivery.
+        """
         if self._last_returned is None:
             return
         item, at = self._last_returned

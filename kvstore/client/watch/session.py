@@ -155,13 +155,11 @@ class WatchSession:
         return frozenset(self._unstarted)
 
     def _begin_without_the_rest(self) -> bool:
-        """Let the watch start although some of its slots are unreachable.
+        """Prepare to start the watch without its unreachable slots; return whether it can start.
 
-        The unreachable slots are set to start at sequence number 0, so that no change is missed.
-
-        Returns:
-            Whether the starting sequence number of every slot is now known. False means that a node
-            has yet to answer a subscription request.
+        An unreachable slot that has no position yet will start at sequence number 0, so that none
+        of its changes is missed. The result is False while some other slot has no position, because
+        its node has yet to answer the subscription request.
         """
         # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
         # slot's recovery and the next attempt to subscribe.
@@ -289,7 +287,7 @@ class WatchSession:
                         self._on_state(news, now)
 
     def _is_sent_by(self, slot: int, address: str) -> bool:
-        """Whether this node is the one that now sends the events of a slot."""
+        """Whether the watch is currently subscribed to `slot` at the node `address`."""
         at = slot - self._first
         if not 0 <= at < len(self._subscribed_to) or self._subscribed_to[at] != address:
             return False
@@ -334,7 +332,10 @@ class WatchSession:
             self.queue.put(SlotProgress(slot, sequence))
 
     def _wait(self, slot: int, now: float, attempts: int, *, at_once: bool) -> None:
-        """Schedule resubscribing to a slot, with backoff. `at_once` skips the first delay."""
+        """Schedule a new subscription to `slot`, after a backoff that grows with `attempts`.
+
+        With `at_once`, the first attempt (`attempts` is 0) has no backoff.
+        """
         pause = backoff_s(attempts, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
         pause *= 0.5 + self.core.chance.random() / 2
         self._attempts[slot] = attempts + 1

@@ -114,7 +114,7 @@ def decode_token(text: str, prefix: bytes, cluster_id: str, slot_count: int) -> 
 
 
 def _byte_order() -> range:
-    """Return the positions of a number's bytes in memory, the lowest byte first."""
+    """Return the offsets of a 64-bit integer's bytes on this machine, least significant first."""
     positions = range(_SEQUENCE_BYTES)
     return positions if sys.byteorder == "little" else positions[::-1]
 
