@@ -7,7 +7,10 @@ from typing import Any
 
 
 def seconds_of(value: Any) -> Any:
-    """Convert a duration or a numpy number to plain seconds. Return other values unchanged."""
+    """Convert a duration (`timedelta`, or that of pandas or numpy) to a number of seconds.
+
+    A numpy number becomes an int or a float. Any other value is returned unchanged.
+    """
     if isinstance(value, timedelta):  # also that of pandas
         return value.total_seconds()
     if type(value).__name__ == "timedelta64":

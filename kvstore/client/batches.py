@@ -1,7 +1,7 @@
 """Builds atomic batches, for ``batch``, the commit of a transaction and HTTP.
 
 A batch is always sent to the slot of its first key. If its keys are in several slots, that must be
-the lowest one, which coordinates the commit (rule 22), and smaller limits apply.
+the lowest one, which coordinates the commit (rule 22 of `protocol.md`), and smaller limits apply.
 """
 
 from __future__ import annotations

@@ -5,12 +5,12 @@ node travel together as a *run*, in one request with consecutive numbers. If the
 sent again, the run stays together, so each operation keeps its id. The runs of all nodes are under
 way at the same time.
 
-This is the client's side of rule 5. A write keeps one id and one ``seen`` position for all its
-attempts. A request that never left may be sent again as a first attempt. Every other request is
-sent again as a retry. An attempt without an answer makes the write *ambiguous*: from then on a
-refusal settles nothing. Only a result does, and without one the outcome is `Unsettled`. The
-transport drops an answer that arrives after its attempt was given up, so a conflict that is seen
-here always belongs to the newest attempt.
+This is the client's side of rule 5 of `protocol.md`. A write keeps one id and one ``seen`` position
+for all its attempts. A request that never left may be sent again as a first attempt. Every other
+request is sent again as a retry. An attempt without an answer makes the write *ambiguous*: from
+then on a refusal settles nothing. Only a result does, and without one the outcome is `Unsettled`.
+The transport drops an answer that arrives after its attempt was given up, so a conflict that is
+seen here always belongs to the newest attempt.
 
 All flows of a client share this state. Each update replaces a value in one assignment by a value
 that is at least as good, so threads need no lock, and an interrupt leaves none locked.
@@ -98,7 +98,7 @@ TRY_AGAIN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED, Code.DEADLINE, 
 """Codes of temporary failures, which are worth a retry."""
 
 _NOTHING_WRITTEN: Final = frozenset((Code.UNAVAILABLE, Code.OVERLOADED))
-"""After these failures the next attempt counts as the first one (R5)."""
+"""After these failures the next attempt counts as the first one (rule 5 of `protocol.md`)."""
 
 _REASONS_OUTSIDE_NODE: Final = frozenset((LOCKED, PARTICIPANT, ENABLING, EARLIER_RELEASE))
 """Reasons of failures that are not caused by the node that answers."""
@@ -498,7 +498,7 @@ class ClientCore:
     def _own_runs(
         self, ops: list[Operation], slots: list[int], size_bytes: int, own: OwnId
     ) -> list[Run]:
-        """Group operations into requests that use the operation id supplied by the caller.
+        """Group operations into requests, using the operation id `own` that the caller supplied.
 
         The requests are always marked as retries, because the id may have been sent before.
         """
@@ -551,9 +551,10 @@ class ClientCore:
         return Send(address, request, waits_for_turn, is_attempt=True)
 
     def _may_retry_elsewhere(self) -> bool:
-        """Whether the client may retry at another node.
+        """Whether the client is allowed to retry a request at another node.
 
-        It may if it chooses nodes by key (token-aware routing) and its retry budget is not used up.
+        This requires `token_aware` (the client chooses the node for each key), and a retry budget
+        that is not used up.
         """
         return self.token_aware and self._budget.credits >= 1.0
 
@@ -644,7 +645,7 @@ class ClientCore:
         return f"{self.client_id:x}-{self._reserve_numbers(1).start:x}"
 
     def _reserve_numbers(self, count: int) -> range:
-        """Reserve `count` consecutive, unused operation numbers. `count` must be at least 1."""
+        """Reserve `count` consecutive numbers for new operation ids. `count` must be at least 1."""
         while True:
             numbers = list(islice(self._numbers, count))
             if numbers[-1] - numbers[0] == count - 1:  # else another thread took one in between
@@ -662,9 +663,10 @@ class ClientCore:
         return result.code is not Code.UNKNOWN or run.unknowns < UNKNOWN_ANSWERS_MAX
 
     def _runs_to_retry(self, run: Run, address: str, again: dict[int, Failed]) -> list[Run]:
-        """Group the operations to retry into requests, and set the backoff of each request.
+        """Build the requests that retry the failed operations of `run`, each with its backoff.
 
-        A request holds adjacent operations that failed with the same code.
+        `again` maps the index in `run` of each operation to retry to its failure at the node
+        `address`. Adjacent operations that failed with the same error code share a request.
         """
         parts: list[Run] = []
         now = self.now()
@@ -700,11 +702,11 @@ class ClientCore:
         return parts
 
     def _learn_positions(self, slots: list[int], results: Sequence[Result]) -> None:
-        """Record, for each slot, the newest committed version that appears in `results`.
+        """Record in the routing table the newest log position of each slot that `results` show.
 
-        A version is a position in the slot's log of writes. The client sends the newest one with
-        each later write, so that the primary knows how far back to search the log for a duplicate
-        (rule 5 of `protocol.md`).
+        The result of a write holds its version, which is a committed position in the slot's log.
+        The client sends the newest known position with each later write, so that the primary knows
+        how far back to search the log for a duplicate (rule 5 of `protocol.md`).
         """
         positions = self.table.positions
         for slot, result in zip(slots, results, strict=True):
@@ -782,10 +784,9 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether a failure rejects only the current attempt of a write.
+    """Whether a failure rejects only this attempt of a write, and says nothing of earlier attempts.
 
-    If so, an earlier attempt of the same write might still have been applied. This is true of every
-    failure except `Code.WRONG_TYPE`, which is the final result of the operation (rule 3 of
-    `protocol.md`).
+    If so, an earlier attempt might still have been applied. Only `Code.WRONG_TYPE` gives False: it
+    is the final result of the write (rule 3 of `protocol.md`).
     """
     return failed.code is not Code.WRONG_TYPE

@@ -45,13 +45,14 @@ class ScanPlace(NamedTuple):
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
     """Return the scan position `place` with the cluster's slot count added, if that is safe.
 
-    Older releases mistake the slot count in a cursor for a part of the last scanned key. If that
-    could make them skip a key or reject the cursor, `place` is returned unchanged.
+    The slot count lets a cluster with another count reject the scan's cursor. But releases up to
+    0.5 mistake the count for a part of the last scanned key. If that could make them skip a key or
+    reject the cursor, `place` is returned unchanged.
 
     Args:
         place: A scan position without a slot count.
         slot_count: The number of slots of the cluster.
-        next_key: The next key of the slot, or a lower bound for it.
+        next_key: The key that the scan will return next from this slot, or a lower bound for it.
     """
     named = place._replace(slot_count=slot_count)
     after = _key_with_suffix(named)

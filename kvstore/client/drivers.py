@@ -50,10 +50,12 @@ _PARENTS_LOOP: Final = object()
 
 
 class Driver:
-    """Runs client operations (flows) over a blocking transport. Thread-safe and fork-safe.
+    """Runs client operations over a blocking transport. Thread-safe and fork-safe.
+
+    An operation is a generator (a flow) that yields I/O steps, which the driver performs.
 
     Args:
-        core: Routing and operation ids.
+        core: The client's sans-I/O core, which holds the routing table and issues operation ids.
         transport: Delivers requests. It is closed with the client.
         timeout: Default timeout of a call, in seconds.
     """
@@ -151,12 +153,13 @@ class Driver:
 
 
 class AsyncDriver:
-    """Runs client operations (flows) on an event loop.
+    """Runs client operations on an event loop.
 
-    It is bound to the loop and the process that first use it.
+    An operation is a generator (a flow) that yields I/O steps, which the driver performs. The
+    driver is bound to the event loop and the process that first use it.
 
     Args:
-        core: Routing and operation ids.
+        core: The client's sans-I/O core, which holds the routing table and issues operation ids.
         transport: Delivers requests. It is closed with the client.
         timeout: Default timeout of a call, in seconds.
     """

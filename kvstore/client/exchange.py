@@ -100,9 +100,9 @@ class Send(msgspec.Struct, frozen=True):
         frame: The request.
         waits_for_turn: Whether the request is a read that queues at the node behind other clients
             which update the same key (`cluster.operations.Get`). Its reply can therefore be late.
-        is_attempt: Whether the sender will retry if the node is unresponsive. If so, the transport
-            gives up after an idle timeout (`transport.silence`); otherwise it waits until the
-            deadline.
+        is_attempt: Whether the sender will retry if the node is unresponsive. If so, the asyncio
+            transport gives up after an idle timeout (`transport.silence`); otherwise it waits until
+            the deadline. The blocking transport ignores this flag.
     """
 
     address: str

@@ -107,10 +107,11 @@ class Tree:
         return b""
 
     def _skip_target(self, name: str, parts: list[str], at: int) -> bytes:
-        """Return the key that the scan can skip to after a name that does not match the glob.
+        """Return the key that the scan can skip ahead to, after a `name` that fails the glob.
 
-        ``parts`` are the path components of ``name``, and ``parts[at]`` is the component that does
-        not match its pattern. Return b"" if nothing can be skipped.
+        No key between `name` and the result can match either. Return b"" if nothing can be skipped.
+        ``parts`` are the path components of ``name`` below the listed folder, and ``parts[at]`` is
+        the component that does not match its pattern.
         """
         parent = "".join([self._folder, *(f"{part}/" for part in parts[:at])])
         first = parent + self._patterns[at].head
@@ -125,8 +126,8 @@ class Tree:
 def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
     """Fill the file listing `tree` by scanning the keys that begin with `prefix`.
 
-    Each round of requests gets the full timeout, which is the time from the start of this call
-    until `deadline`.
+    `deadline` does not limit the whole scan. The time that is left at the start of this call is the
+    timeout of each round of requests.
     """
     timeout_s = deadline - core.now()
     raw_prefix = checked_prefix(prefix)

@@ -394,7 +394,9 @@ class Conflicts:
         self._has_given_up = False
 
     def pause(self, what: str) -> Pause:
-        """Count a conflict, and return the pause before the next attempt.
+        """Count a conflict with another writer, and return the backoff before the next attempt.
+
+        `what` names the update or transaction in the error message.
 
         Raises:
             DeadlineExceeded: there is no time for another attempt.
@@ -562,7 +564,7 @@ def _execute_one(
 def settle_many(
     core: ClientCore, deadline: float, key: bytes, operation_id: str, *, only_checks: bool = False
 ) -> Flow[Outcome | None]:
-    """Find out whether a multi-key write with an unknown outcome was applied.
+    """Find out whether a write with an unknown outcome was applied. It can span several keys.
 
     This relies on the deduplication of writes (rule 5 of `protocol.md`).
 
@@ -575,7 +577,8 @@ def settle_many(
             this call needs only read permission for `key`.
 
     Returns:
-        The outcome of the write, or None if it was not applied and never will be.
+        The outcome of the write, or None if it was not applied and never will be. `Unsettled` means
+            that the outcome is still unknown.
     """
     # Send an operation whose condition always fails, under the write's id. If the id is in the
     # slot's key log (its log of recent operations), the node returns the original result. Otherwise
@@ -603,10 +606,10 @@ def _expected(if_version: str | None) -> bytes | None:
 
 
 def checked_keys(keys: Iterable[Key]) -> list[Key]:
-    """Return the keys as a list.
+    """Return a collection of keys as a list.
 
     Raises:
-        BadRequest: a single key was given, which would be taken for a list of letters.
+        BadRequest: `keys` is one `str` or `bytes`. Iterating would treat each character as a key.
     """
     if isinstance(keys, str | bytes):
         raise BadRequest(f"keys is a collection of keys, not one key: write [{shown(keys)}]")
@@ -619,10 +622,11 @@ def about_key(error: BadRequest, key: Key) -> BadRequest:
 
 
 def check_content_type(content_type: str, value: Any) -> None:
-    """Check that a content type can be stored and goes with the value.
+    """Validate the content type (media type) of a put. An empty content type is always valid.
 
     Raises:
-        BadRequest: the value is not bytes, or the type is not short printable ASCII.
+        BadRequest: `value` is not bytes, or `content_type` is not printable ASCII of at most
+            `CONTENT_TYPE_BYTES_MAX` characters.
     """
     if not content_type:
         return

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 def count(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
     """Count the keys that begin with a prefix.
 
-    The keys are scanned page by page. Each page gets the full timeout, which is the time from the
-    start of this call until `deadline`.
+    The keys are scanned page by page. `deadline` does not limit the whole scan: the time that is
+    left at the start of this call is the timeout of each page.
     """
     timeout_s = deadline - core.now()
     walk = Walk(core, prefix, values=False)
@@ -31,10 +31,13 @@ def count(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
 
 
 def delete_prefix(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
-    """Delete the keys with a prefix and return their number. The timeout applies to each page.
+    """Delete the keys that begin with a prefix, and return how many were deleted.
+
+    The keys are scanned and deleted page by page. `deadline` does not limit the whole call: the
+    time that is left at its start is the timeout for reading a page, and again for deleting it.
 
     Raises:
-        PartialFailure: keys of a page could not be deleted. The pages after it were not tried.
+        PartialFailure: some keys of a page could not be deleted. Later pages were not tried.
     """
     timeout_s = deadline - core.now()
     walk = Walk(core, prefix, values=False)

@@ -117,15 +117,18 @@ def attempt_of(client: Client | AsyncClient, tx: Transaction | AsyncTransaction)
 
 
 def cluster_id_of(client: Client | AsyncClient) -> str:
-    """Return the id of the client's cluster, or "" if the client has not reached a node yet."""
+    """Return the id of the client's cluster; "" until the client has fetched its routing table."""
     return client._core.table.cluster_id
 
 
 def plan_parallel_uploads(client: Client) -> None:
-    """Make later uploads send few parts at a time, to save memory when several run at once."""
+    """Tell a client that it will upload several large values at once, so that it saves memory.
+
+    Each later upload then sends only a few parts (chunks) at a time, even on a fast network.
+    """
     client._core.uploads_in_parallel = True
 
 
 def uses_transactions(client: Client) -> bool:
-    """Return whether the client has learned that its cluster uses transactions across slots."""
+    """Return whether a node has told this client that the cluster uses cross-slot transactions."""
     return client._core.table.uses_transactions

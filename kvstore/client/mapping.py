@@ -140,10 +140,11 @@ class KeyMapping(MutableMapping[str, V]):
                     yield name, whole
 
     def _whole(self, key: str, value: Any) -> Any:
-        """Turn a value from a scan into the value that the mapping returns.
+        """Return the mapping's value for `key`, given the `value` from a scan or from `get_entry`.
 
-        A scan gives only a placeholder for a large value, so its content is fetched first. Returns
-        `_MISSING` if the key has been deleted in the meantime.
+        If `value` is a `LargeValue` placeholder, its content is fetched; the result is `_MISSING`
+        if the key has been deleted in the meantime. The value is converted to the mapping's type,
+        if any.
         """
         if isinstance(value, LargeValue):
             value = self._store.get(self._prefix + key, _MISSING)
@@ -171,7 +172,11 @@ class KeyMapping(MutableMapping[str, V]):
         return default
 
     def popitem(self) -> tuple[str, V]:
-        """Delete some key and return it with its value."""
+        """Delete an arbitrary key, and return it with its value.
+
+        Raises:
+            KeyError: the mapping is empty.
+        """
         while self:  # keys may have been added behind the scan's position
             for key in self:
                 with suppress(KeyError):  # another caller was faster

@@ -1,4 +1,4 @@
-"""The id of a write, which stays the same over all its attempts (rule 5).
+"""The id of a write, which stays the same over all its attempts (rule 5 of `protocol.md`).
 
 `OutcomeUnknown.operation_id` carries it, so that a caller can resolve the write's outcome later,
 even from another process. It consists of the client's id, the number of the operation, and
@@ -60,9 +60,10 @@ class OwnId(NamedTuple):
     Attributes:
         id: The id of the request's first write. Further writes are numbered consecutively
             (`kvstore.client.runs`).
-        settles: True if the id comes from an earlier write whose outcome is unknown. If a node
-            refuses the new request, that outcome then remains unknown. False if the caller chose
-            the id itself, so that it can repeat the request safely.
+        settles: Whether the request repeats an earlier write whose outcome is unknown. If so, a
+            node's refusal is reported as "outcome unknown", because the earlier write might have
+            been applied. False if the caller made up the id, to be able to repeat the request
+            safely.
     """
 
     id: OperationId

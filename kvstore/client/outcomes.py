@@ -166,7 +166,7 @@ def datetime_of(unix_ms: int) -> datetime:
 
 
 def datetime_text(when: datetime) -> str:
-    """Format an expiry as RFC 3339. All outputs use this form."""
+    """Format an expiry time as RFC 3339, the form in which the CLI and the HTTP API show it."""
     return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -254,8 +254,8 @@ def _conflict(what: str, current: bytes, key: Key | None = None) -> VersionConfl
 def _failure(failed: Failed, message: str, left: str) -> KVError:
     """Return the exception that corresponds to ``failed.code``, with the text ``message``.
 
-    ``left`` is a remark that nothing was written, or an empty string. It is appended to the message
-    only if the caller can retry the operation.
+    ``left`` is the text "; nothing was written", or empty. It is appended to the message only for
+    temporary failures (overload, timeout, unavailability), after which the caller can retry.
     """
     match failed.code:
         case Code.BAD_REQUEST:

@@ -36,9 +36,10 @@ class KeyRange(NamedTuple):
     reverse: bool = False
 
     def name_for_cursors(self, prefix: bytes) -> bytes:
-        """Return bytes that identify a scan of this range under `prefix`.
+        """Return bytes that identify the scan of this range under `prefix`.
 
-        The scan's cursors are tied to this id, so that a different scan can reject them.
+        Each cursor of the scan contains a hash of these bytes. So a scan with another prefix or
+        range rejects the cursor.
         """
         return prefix if self == UNBOUNDED else msgspec.msgpack.encode((prefix, *self))
 
@@ -49,9 +50,12 @@ UNBOUNDED: Final = KeyRange()
 def checked_range(prefix: Key, start: Key | None, stop: Key | None, reverse: bool) -> KeyRange:
     """Validate the range arguments of a scan, and return them as a `KeyRange`.
 
+    Only keys with the same hash tag (``{...}``) are sorted. So `start`, `stop` and `reverse` need a
+    `prefix` that contains a complete hash tag. `start` and `stop` are whole keys: for the prefix
+    ``log:{7}:a``, they must begin with ``log:{7}``.
+
     Raises:
-        BadRequest: `start`, `stop` or `reverse` is given, but `prefix` has no hash tag (``{...}``).
-            Or `start` or `stop` differs from `prefix` before the end of that tag.
+        BadRequest: the arguments break these rules, or a bound is not a valid key.
     """
     within = KeyRange(_bound("start", start), _bound("stop", stop), bool(reverse))
     if within == UNBOUNDED:

@@ -91,8 +91,8 @@ def node_ms(left_s: float, attempt_s: float) -> int:
 class RetryBudget:
     """A token bucket that limits the retries that could worsen an overload.
 
-    Each retry costs one credit. There is no lock: a race between threads miscounts by at most one
-    credit.
+    Each such retry costs one credit. Credits are earned by answered operations, and over time.
+    There is no lock: a race between threads miscounts by at most one credit.
     """
 
     def __init__(self, now: float) -> None:

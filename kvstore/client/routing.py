@@ -3,8 +3,8 @@
 Any node can give the routing table (`Routes`). For each slot it names the primary and the newest
 position that this primary had committed. Answers correct the table: `Response.leads` names better
 primaries, and the versions of writes are newer positions. A wrong hint costs one forward, so
-nothing here needs to be exact. Only ``seen`` (rule 5) has a strict rule: it is a *committed*
-position, named by a serving primary, and it never goes back.
+nothing here needs to be exact. Only ``seen`` (rule 5 of `protocol.md`) has a strict rule: it is a
+*committed* position, named by a serving primary, and it never goes back.
 
 The client remembers the version of the table that each node gave, so that the node only needs to
 send what has changed since. Such a delta may be older than what another node sent meanwhile, which
@@ -63,7 +63,7 @@ _UNKNOWN_INDEX: Final = 0xFFFF
 _NO_POSITION: Final = bytes(VERSION_BYTES)
 """The log position before all operations. It is zeros rather than empty: with zeros the key log can
 always detect a repeated write, whereas without a position it can do so only as far back as the log
-reaches (rule 5)."""
+reaches (rule 5 of `protocol.md`)."""
 
 REFRESH_WRONG_HINTS: Final = 16
 REFRESH_WRONG_S: Final = 1.0
@@ -90,7 +90,11 @@ LATENCY_SAMPLES_MIN: Final = 3
 
 
 class Avoidance(NamedTuple):
-    """A node's failures since it last served a request, and until when to avoid the node."""
+    """The state of a node that the client avoids because it has failed recently.
+
+    The node is avoided until the time ``until``. ``failures`` counts its failures since the node
+    last served a request.
+    """
 
     until: float
     failures: int
@@ -102,7 +106,10 @@ _NO_FAILURE: Final = Avoidance(until=0.0, failures=0, failed_at=-inf)
 
 
 class FailureSigns(NamedTuple):
-    """A sort key for choosing a node: signs that it may be down, strongest first. Lowest wins."""
+    """Evidence that a node may be down. The client prefers the node whose tuple sorts lowest.
+
+    The fields are ordered from the strongest evidence to the weakest.
+    """
 
     failed_at: float
     """Time of the node's last failure, or -inf if it has served a request since. So no node is
@@ -186,11 +193,10 @@ class RoutingTable:
         return Send(address, RouteQuery(frame_id, source, version), is_attempt=True)
 
     def load(self, routes: Routes, now: float, address: str = NOBODY) -> None:
-        """Update the routing table from `routes`, which is a full table or a delta.
+        """Update the routing table from `routes`, a full table or a delta from the node `address`.
 
-        The table also stores each slot's latest known log position, which never moves backwards. A
-        table without slots is ignored: the node that sent it is still waiting for the cluster to be
-        created.
+        A slot's known log position is only ever replaced by a newer one. A table without slots is
+        ignored: the node that sent it is still waiting for the cluster to be created.
         """
         self.room_bytes = routes.room_bytes
         self.uses_transactions |= routes.uses_transactions
@@ -298,7 +304,11 @@ class RoutingTable:
                 self.primaries[slot] = address
 
     def note_failure(self, address: str, now: float, *, silent: bool) -> None:
-        """Avoid a node that could not be reached or did not answer."""
+        """Avoid for a while a node that could not be reached or did not answer.
+
+        `silent` means that the node did not respond at all. Such a node is avoided for longer,
+        because each request to it costs a timeout.
+        """
         self._latencies.pop(address, None)
         failures = self.avoided.get(address, _NO_FAILURE).failures
         if silent:
@@ -342,9 +352,10 @@ class RoutingTable:
     def at_near_nodes(self, groups: dict[str, list[int]]) -> dict[str, list[int]]:
         """Redirect eventually consistent reads from slow primaries to the lowest-latency node.
 
-        `groups` maps each primary's address to the reads for it. The result has the same form, but
-        the reads of a much slower primary are moved to the lowest-latency node. That node can take
-        any read: it either holds a replica of the slot or knows which node does.
+        `groups` maps each primary's address to the indices of the reads for it. The result has the
+        same form, but the reads for a primary with a much higher latency are moved to the
+        lowest-latency node. That node can take any read: it either holds a replica of the slot or
+        knows which node does.
         """
         latencies = {
             address: least
@@ -397,7 +408,11 @@ class RoutingTable:
     def _health_sort_key(
         self, now: float, not_again: str = NOBODY
     ) -> Callable[[str], FailureSigns]:
-        """Return a sort key for addresses that puts the node most likely to be up first."""
+        """Return a sort key for addresses that puts the node most likely to be up first.
+
+        For a retry, `not_again` is the address at which the previous attempt failed. The nodes in
+        the same zone then count as less likely to be up.
+        """
         nodes = self._nodes  # other threads replace this dict
         avoided = self.avoided.copy()  # and they change this one
         failed = [not_again, *(address for address in avoided if now < avoided[address].until)]

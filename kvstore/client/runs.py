@@ -1,8 +1,8 @@
 """Groups of operations that are sent together in one request.
 
 A *run* holds the operations that one request carries to one node. The id of an operation and its
-``seen`` position never change between attempts (rule 5). After an answer, the operations that must
-be sent again become smaller runs.
+``seen`` position never change between attempts (rule 5 of `protocol.md`). After an answer, the
+operations that must be sent again become smaller runs.
 """
 
 from __future__ import annotations
@@ -122,10 +122,10 @@ class Run:
 
 
 def own_numbers(ops: list[Operation], first: int) -> list[int]:
-    """Number the operations of a request whose operation id was supplied by the caller.
+    """Return the number of each operation, for a request whose id was supplied by the caller.
 
     The numbers become part of the ids by which nodes detect repeated writes. Writes are numbered
-    consecutively from `first`. A read gets the same number as the next write.
+    consecutively from `first`. A read uses up no number: it shares that of the next write.
 
     Never change this scheme: a request that is repeated through another node or release must get
     the same ids, or its writes would be applied twice.

@@ -3,10 +3,10 @@
 Keys are spread over the slots by hash, so a prefix has keys in every slot. Only a prefix with a
 whole ``{tag}`` is in a single slot. A walk goes through the slots in order. It asks for a *window*
 of several slots at a time, with one request to each node. Within a slot the keys are sorted. A
-node's page shows the slot at one point in time (rule 6), but a `ScanPage` may join several of them.
-The order of the slots has no meaning, but it is always the same. So a slot and the last key that
-was seen there are a position in the walk, and a cursor stays valid while other keys come and go: a
-key that exists all the time is seen exactly once.
+node's page shows the slot at one point in time (rule 6 of `protocol.md`), but a `ScanPage` may join
+several of them. The order of the slots has no meaning, but it is always the same. So a slot and the
+last key that was seen there are a position in the walk, and a cursor stays valid while other keys
+come and go: a key that exists all the time is seen exactly once.
 
 Each window tells how full the slots are, in keys and in bytes, and so how large the next one may
 be. Many prefixes have keys in few slots or in none. So with the first window the nodes also
@@ -236,10 +236,10 @@ class Walk:
     def next_page_records(
         self, deadline: float, limit: int, *, slots_max: int = SLOT_COUNT_MAX
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
-        """Return up to `limit` more keys of the scan, and their records without decoding them.
+        """Like `next_records`, but for a page that is returned to the user together with `cursor`.
 
-        Use this instead of `next_records` if the user also gets the `cursor`. This method may read
-        one key ahead, which is needed to build a cursor that older releases can resume from.
+        This method can read one key more than it returns. Only if the next key is known can the
+        cursor safely include the cluster's slot count (see `with_slot_count`).
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
@@ -587,10 +587,10 @@ def slots_named(slots: Collection[int]) -> str:
 
 
 def checked_prefix(prefix: Key) -> bytes:
-    """Return the prefix as bytes.
+    """Validate a key prefix, which can be empty, and return it as bytes.
 
     Raises:
-        BadRequest: it is too long, or neither text nor bytes.
+        BadRequest: the prefix is too long, or is neither text nor bytes.
     """
     return b"" if isinstance(prefix, str | bytes) and not prefix else check_key(prefix)
 

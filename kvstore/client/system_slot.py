@@ -1,10 +1,10 @@
 """Single operations on the system slot, each executed at most once.
 
 The system slot holds cluster-wide data: the topology and the access tokens. An operation has one
-id. If the outcome of an attempt is unknown, the same operation is sent again as a retry (rule 5),
-with the version that was read as ``seen``, because that is a committed position of the slot. If
-that position is older than the slot's key log, the slot says so, and the operation begins again
-with a newer ``seen``.
+id. If the outcome of an attempt is unknown, the same operation is sent again as a retry (rule 5 of
+`protocol.md`), with the version that was read as ``seen``, because that is a committed position of
+the slot. If that position is older than the slot's key log, the slot says so, and the operation
+begins again with a newer ``seen``.
 """
 
 from __future__ import annotations

@@ -95,7 +95,10 @@ class TokenRecord:
 
 @asynccontextmanager
 async def open_token_record(url: str) -> AsyncIterator[TokenRecord]:
-    """Connect to the nodes in ``url`` as an administrator."""
+    """Yield a `TokenRecord` for reading and changing the access tokens of the cluster at ``url``.
+
+    The credentials in ``url`` or in the environment must be those of an administrator.
+    """
     target = parse_url(url)
     transport = StreamTransport(
         connect_timeout=target.connect_timeout, credentials=target.credentials

@@ -119,10 +119,11 @@ class _Converter:
         return stored
 
     def _as_field(self, value: Any) -> Any:
-        """Convert a value that has no stored form of its own, such as a set, to plain data.
+        """Convert a value that cannot be stored directly, such as a set, to plain data.
 
-        It is serialized as if it were a field of a dataclass or Pydantic model. If reading the data
-        back as this converter's type would give a different value, return ``value`` unchanged.
+        The value is serialized as if it were a field of a dataclass or Pydantic model. If that data
+        would not be read back as the same value, ``value`` is returned unchanged. The put then
+        rejects it with an explanation.
         """
         with suppress(BadRequest, *MISFITS):
             packed = pack_field(value, of_model=names_pydantic(self._kind))
@@ -131,10 +132,11 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether `value` is an instance of a subclass, and can be read back as that subclass.
+        """Whether an update migrates a value from the converter's type to a subclass of that type.
 
-        This means a subclass of the converter's type. `packed` is the serialized value. The result
-        is False for a subclass that the converter's type lists explicitly, for example in a union.
+        This is so if the class of `value` is such a subclass, and `packed`, the serialized value,
+        can be read back as that class. A subclass that the converter's type names itself, for
+        example in a union, is not a migration.
 
         The caller must have checked that `value` is an instance of the converter's type.
         """

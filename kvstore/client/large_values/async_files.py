@@ -196,9 +196,10 @@ File = TypeVar("File", bound=AsyncValueFile, covariant=True)
 
 
 class Opening(Coroutine[Any, Any, File]):
-    """An awaitable that opens a file, and also an async context manager that closes it.
+    """The result of `AsyncClient.open`, for use with either ``await`` or ``async with``.
 
-    It is a proxy of a native coroutine, so that `inspect` treats it as a coroutine too.
+    Both open the file; ``async with`` also closes it. The object is a proxy of the coroutine that
+    opens the file, so that `inspect` treats it as a coroutine too.
     """
 
     def __init__(self, opening: Coroutine[Any, Any, File]) -> None:

@@ -142,9 +142,9 @@ class Content:
     def _check_era(self, deadline: float) -> Flow[None]:
         """Check that no recovery from data loss can have changed the value that is being read.
 
-        `kvstore accept-loss` forces such a recovery (rule 19 of `protocol.md`). The recovery can
-        lose appends to the value. A later append can then store different bytes under the keys of
-        the lost parts.
+        `kvstore accept-loss` forces such a recovery, which starts a new *era* of the slot's
+        versions (rule 19 of `protocol.md`). The recovery can lose parts that were appended to the
+        value. A later append can then store different bytes under the keys of those parts.
 
         Raises:
             ValueReplaced: a recovery happened after the value was stored, and the key has been
@@ -199,11 +199,13 @@ class Content:
     def _raise_for_bad_part(
         self, outcomes: list[Outcome], number: int, deadline: float
     ) -> Flow[None]:
-        """Raise the appropriate error for a part that is missing or damaged.
+        """Raise the error for part `number` of a large value, which is missing or damaged.
+
+        `outcomes` are the results of reading the part's records.
 
         Raises:
-            ValueReplaced: the key has another value by now, or none.
-            CorruptValue: the key still has this value, so the part is lost.
+            ValueReplaced: the part is missing because the key was overwritten or deleted.
+            CorruptValue: the part is damaged, or is missing although the key still has this value.
         """
         if all(type(outcome) is Found for outcome in outcomes):
             raise CorruptValue(f"key {shown(self._key)}: part {number} is not what was stored")
@@ -232,7 +234,7 @@ class Reading:
 
     Args:
         content: Fetches byte ranges of the value.
-        timeout_s: Timeout for each fetch, in seconds.
+        timeout_s: Timeout for each fetch, in seconds. A fetch gets at least `STEP_TIMEOUT_S_MIN`.
     """
 
     def __init__(self, content: Content, timeout_s: float) -> None:

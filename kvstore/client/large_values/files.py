@@ -181,9 +181,10 @@ class ValueWriter(io.BufferedIOBase):
                 self.commit()
 
     def commit(self) -> None:
-        """Store the bytes written to this file as the key's value, once the file is closed.
+        """Store the bytes written to this file as the key's value.
 
-        Does nothing while the file is open, or after `abandon` has discarded its content.
+        Call this after `close` if `autocommit` is off. It does nothing while the file is open, or
+        after `abandon` has discarded its content.
         """
         if self.closed and not self._is_abandoned:
             try:

@@ -37,9 +37,10 @@ RESERVATION_THRESHOLD_DIVISOR: Final = 1_000
 
 
 class Reservation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The disk space reserved for one upload.
+    """The disk space that is reserved for the upload of one large value.
 
-    The upload's id is hashed, because the id gives access to the content.
+    ``size`` is in bytes. ``upload`` is a hash of the upload's id: the id itself would give anyone
+    who reads the reservation access to the uploaded content.
     """
 
     upload: bytes

@@ -404,7 +404,10 @@ def put_bytes(upload: Upload, data: bytes | bytearray | memoryview, timeout_s: f
 
 
 def cut(data: memoryview) -> list[memoryview]:
-    """Split data into the fixed-size parts of a large value. It must start at a part boundary."""
+    """Split `data`, a range of a large value, into parts of `PART_BYTES`; the last can be shorter.
+
+    The range must begin at a part boundary of the value.
+    """
     return [data[at : at + PART_BYTES] for at in range(0, len(data), PART_BYTES)]
 
 

@@ -43,8 +43,9 @@ class Writing:
             after the upload.
         if_absent: As for `Client.put`, and checked like `if_version`.
         content_type: As for `Client.put`.
-        sha256: True stores the SHA-256 with the value, if the value is over 1 MiB. A string is the
-            expected SHA-256 in hex, which is verified before the value becomes visible.
+        sha256: True stores the SHA-256 with the value, if the value is over 1 MiB. A string also
+            does that, and gives the expected SHA-256 in hex, which is verified before the value
+            becomes visible.
         size: The size of the value in bytes, if it is known. A value that is too large is then
             refused before it is uploaded.
     """
@@ -111,11 +112,11 @@ class Writing:
         self._parts[-1] += rest
 
     def failure(self) -> BaseException | None:
-        """Return the exception that is being handled, if it was raised after this upload began.
+        """Return the exception being handled, if it was raised after this writer was created.
 
-        Otherwise return None. Call this when the upload's file object is closed: such an exception
-        means that the data may be incomplete and must not be stored. The exception also gets a
-        note, which tells the user that the key keeps its old value.
+        Otherwise return None. Call this when the file that is being written is closed. Such an
+        exception means that the data may be incomplete and must not be stored. A note is added to
+        the exception, which tells the user that the key keeps its old value.
         """
         handled = sys.exception()
         if handled is None or handled is self._handled_before:
@@ -215,7 +216,10 @@ def size_of(value: Any) -> int:
 
 
 def stream_of(value: Any) -> Iterator[Any] | AsyncIterable[Any]:
-    """Return an iterator over the chunks of an open file. Return an iterator unchanged."""
+    """Return an iterator over the chunks of bytes in `value`.
+
+    `value` is an open file, which is read in chunks, or an iterator, which is returned unchanged.
+    """
     read = getattr(value, "read", None)
     if callable(read):
         return iter(lambda: read(PIECE_BYTES) or None, None)
