@@ -123,7 +123,10 @@ def check_open(port: Port, *, insecure: bool) -> None:
 
 
 async def _close_silent(runner: web.AppRunner, used: set[web.RequestHandler]) -> None:
-    """Close the client connections that were opened but never send a request."""
+    """Periodically close client connections that have not sent their first request in time.
+
+    ``used`` has the connections that have sent a request. Runs until cancelled.
+    """
     assert runner.server is not None
     silent: set[web.RequestHandler] = set()
     while True:
@@ -137,7 +140,7 @@ async def _close_silent(runner: web.AppRunner, used: set[web.RequestHandler]) ->
 
 
 async def _reload_certificates(credentials: Credentials | None) -> None:
-    """Reload the certificate when it is renewed, as nodes do."""
+    """Poll for a renewed TLS certificate and load it, until cancelled. Do nothing without TLS."""
     while credentials is not None:
         await asyncio.sleep(_REFRESH_S)
         if problem := credentials.refresh():

@@ -28,8 +28,8 @@ def http_client(connect_s: float, **connections: Any) -> aiohttp.ClientSession:
 def name_of(url: str) -> str:
     """Return a unique, stable ``host:port`` name for the replica or gateway at this URL.
 
-    The host is taken from the URL, because two machines can have the same hostname but not the same
-    address. Only a loopback address is replaced by this machine's hostname.
+    The name uses the URL's host, because machines can share a hostname but not an address. If the
+    URL's host is a loopback address, this machine's hostname is used instead.
     """
     host, port = split_address(url.partition("://")[2])
     return f"{socket.gethostname() if is_loopback(host) else host}:{port}"

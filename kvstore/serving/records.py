@@ -54,7 +54,7 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         url: Where gateways reach the replica.
         secret: The bearer token that gateways send, so that nobody else can use the replica.
         revision: The model revision that it serves; 0 while it takes no requests.
-        alias: "canary" if it serves the canary revision; empty if it serves the current one.
+        alias: The alias whose revision it serves, such as "canary"; empty for the current revision.
         wanted: The revision that it should serve; 0 for none. None if the replica does not know
             yet, or runs a release without this field.
         index_version: The version of the model's registry entry that it has acted on, if any.
@@ -99,7 +99,7 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class GatewayRecord(msgspec.Struct, frozen=True):
-    """The record with its URL that a running model gateway publishes in the store."""
+    """The record that a running model gateway writes to the store to announce its URL."""
 
     url: str
 
@@ -115,7 +115,7 @@ replica_key: Final = model_keys.replica_key
 
 
 def gateway_key(gateway: str) -> str:
-    """Return the key of a gateway's record."""
+    """Return the store key under which the model gateway with this name announces itself."""
     return f"{PREFIX}gateway:{gateway}"
 
 

@@ -75,7 +75,7 @@ _ENDED: Final = (Phase.DONE, Phase.EMPTY)
 
 
 class _Usage(msgspec.Struct):
-    """Token counts, with the field names of all endpoints."""
+    """The token counts in an inference engine's response; each API uses different field names."""
 
     prompt_tokens: float | None = None
     completion_tokens: float | None = None
@@ -177,12 +177,12 @@ class Transcript:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the last token has arrived."""
+        """Whether the answer's last token has arrived. The usage and final event can follow."""
         return self.phase in (Phase.FINISHED, Phase.DONE)
 
     @property
     def is_done(self) -> bool:
-        """Whether the last event has arrived."""
+        """Whether the response is over: its final event, or its whole body, has arrived."""
         return self.phase in _ENDED
 
     @property
@@ -225,7 +225,10 @@ class Transcript:
             return self._with_name(body, part)
 
     def read(self, piece: bytes) -> bytes:
-        """Parse a piece of a stream. Return the events that it completes, for the client."""
+        """Parse the next bytes of a server-sent event stream; return the events to forward.
+
+        An incomplete event is buffered until a later call completes it.
+        """
         text = self._incomplete_event + piece
         if b"\r" in text:
             text = text.replace(b"\r\n", b"\n")
@@ -286,7 +289,10 @@ class Transcript:
         return self._with_name(event, part)
 
     def _read_unparsed(self, event: bytes, data: bytes) -> bytes:
-        """Handle ``[DONE]``, a comment, or data in an unknown format."""
+        """Handle a server-sent event that is ``[DONE]``, a comment, or in an unknown format.
+
+        ``data`` is the event's data field. Return the event to forward, or ``b""`` to drop it.
+        """
         if event.startswith(_ERROR_EVENT_NAMES):
             self.error = ErrorEvent(_status_of(None), data.strip(), event + b"\n\n")
             return b""
@@ -299,7 +305,7 @@ class Transcript:
         return event if data or self.has_text else b""
 
     def _note_choices(self, part: _Part, choices: list[_Choice]) -> None:
-        """Handle a chunk of a chat or a completion."""
+        """Update the answer's text and phase from a streamed chunk of a chat or text completion."""
         for choice in choices:
             if choice.finish_reason and _is_aborted(part):
                 self.error = _ABORT
@@ -405,7 +411,7 @@ def data_of(event: bytes) -> bytes:
 
 
 def _part_of(data: bytes) -> _Part | None:
-    """Decode the fields that a gateway needs; None if the data has another format."""
+    """Decode the JSON of an inference engine's event or response; None for an unknown format."""
     try:
         return _decode_part(data)
     except (ValueError, RecursionError):
@@ -438,7 +444,11 @@ def _is_cut_off(body: bytes) -> bool:
 
 
 def _status_of(error: object) -> int:
-    """Return the HTTP status of an error event. vLLM and llama.cpp give it as the code."""
+    """Return the HTTP status for the error object in an inference engine's stream.
+
+    vLLM and llama.cpp put the status into the object's ``code`` field. Without it, the result is
+    400 if the error's type means a bad request, and otherwise 500.
+    """
     about = error if isinstance(error, dict) else {}
     code = about.get("code")
     if isinstance(code, int) and 400 <= code < 600:

@@ -201,7 +201,7 @@ class Limiter:
             return None
 
     async def _flush(self) -> None:
-        """Add the token counts of finished requests to the rate limits in the store."""
+        """Write the token counts of finished requests to the store's shared rate limit counters."""
         for caller in list(self._unwritten):
             name = _tokens_name(caller)
             if self.state is not StoreState.AVAILABLE:

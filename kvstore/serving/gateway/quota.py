@@ -33,7 +33,7 @@ class Quota:
         self._last_answer: _StoreAnswer | None = None
 
     def add(self, amount: int, now: float) -> None:
-        """Count usage at this gateway."""
+        """Add ``amount`` requests or tokens to this gateway's count for the current time window."""
         window = int(now // WINDOW_S)
         if window not in self._counts:
             self._counts = {old: count for old, count in self._counts.items() if old >= window - 2}
@@ -45,9 +45,9 @@ class Quota:
         return previous * (1 - share) + current
 
     def note_answer(self, limit: int, allowance: Allowance, now: float) -> None:
-        """Save the store's latest rate limit decision, for estimates during a store outage.
+        """Remember the store's latest answer to a rate limit check, for `estimated_allowance`.
 
-        Call this after `add` has counted the request that the decision was for.
+        Call this after `add` has counted the request that was checked.
         """
         others = limit - allowance.left - self.used(now)
         # The store rounds `left` down, so a difference below 1 may be only a rounding error.
@@ -58,9 +58,9 @@ class Quota:
         return _allowance(limit, *self._windows(now))
 
     def estimated_allowance(self, limit: int, now: float) -> Allowance:
-        """Check whether one more request or token is allowed, while the store is unavailable.
+        """Estimate whether one more request or token is allowed, while the store is unavailable.
 
-        Uses this gateway's counts and the store's last rate limit decision.
+        The estimate uses this gateway's own counts, and the store's last answer (`note_answer`).
         """
         previous, current, share = self._windows(now)
         if (last := self._last_answer) is not None:
@@ -75,9 +75,9 @@ class Quota:
         return _allowance(limit, previous, current, share)
 
     def _windows(self, now: float) -> tuple[int, int, float]:
-        """Return the counts of the previous and the current time window, and a fraction.
+        """Return (count in the previous time window, count in the current one, elapsed fraction).
 
-        The fraction says how much of the current window has elapsed.
+        The fraction, from 0 to 1, says how much of the current window has passed.
         """
         window, share = divmod(now / WINDOW_S, 1.0)
         return self._counts.get(int(window) - 1, 0), self._counts.get(int(window), 0), share

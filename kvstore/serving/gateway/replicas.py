@@ -41,12 +41,12 @@ _INTERRUPTIONS_MAX: Final = 3
 
 
 class KnownReplica:
-    """A replica, and what this gateway has learned about it.
+    """A model replica, with its load and health as this gateway sees them.
 
     Attributes:
         calls: Number of open requests from this gateway.
         seen_at: When it last passed a health check, on the monotonic clock.
-        answered_at: When its engine last sent a part of any answer.
+        answered_at: When its inference engine last sent output for any request, on the same clock.
     """
 
     def __init__(self, name: str, record: ReplicaRecord) -> None:
@@ -65,7 +65,10 @@ class KnownReplica:
         return time.monotonic() < self._ejected_until
 
     def note_failure(self) -> None:
-        """Take the replica out of rotation. Requests that fail together count as one failure."""
+        """Record a failed request, and take the replica out of rotation for a backoff period.
+
+        Further failures during that period are ignored, so concurrent failures count only once.
+        """
         if self.is_ejected:
             return
         pause_s = backoff_s(self._failures, _EJECTION_S_FIRST, _EJECTION_S_MAX)
@@ -73,10 +76,10 @@ class KnownReplica:
         self._failures += 1
 
     def note_interruption(self) -> None:
-        """Count a response stream of this replica that broke off.
+        """Record that a streamed response from this replica was interrupted.
 
-        The request itself may be the cause, so only repeated interruptions take the replica out of
-        rotation.
+        A bad request can cause this too. So the replica is taken out of rotation only after
+        `_INTERRUPTIONS_MAX` interruptions in a row.
         """
         self._interruptions += 1
         if self._interruptions >= _INTERRUPTIONS_MAX:
@@ -175,9 +178,13 @@ class Replicas:
         return owners[0] if len(owners) == 1 and not self.exists(name) else name
 
     def named(self, model: str, replica: str, *, name: str = "") -> KnownReplica | None:
-        """Return the replica called ``replica``; None if it is unknown or cannot take the request.
+        """Look up a replica of ``model`` by its name; None if it cannot take the request.
 
-        ``name`` is the model name in the request, which may be an additional name of ``model``.
+        Args:
+            model: The name of the model.
+            replica: The name of the replica. An unknown name gives None.
+            name: The model name in the request, such as a LoRA adapter's. The replica must accept
+                this name.
         """
         known = self._by_model.get(model, {}).get(replica)
         return known if known is not None and self._takes_requests(known.record, name) else None
@@ -231,7 +238,7 @@ class Replicas:
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
-    """Return the number of open requests at the replica that consistent hashing picks for `key`."""
+    """Choose a replica for ``key`` by consistent hashing; return its number of open requests."""
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())
     if len(loads) <= 1:  # no need to hash

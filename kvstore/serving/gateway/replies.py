@@ -59,7 +59,16 @@ _STREAM_HEADERS: Final = {
 
 
 class TimeLimits(NamedTuple):
-    """Timeouts in seconds; `kvstore models gateway --help` describes them."""
+    """The model gateway's timeouts, in seconds.
+
+    Attributes:
+        connect: For connecting to a replica.
+        first_text: How long a replica can be silent before the first token of a stream.
+        silence: How long a replica can be silent after that, or a client can stop reading.
+        whole: For a non-streamed answer. It also limits how long a stream waits for its next token
+            while the replica is busy but not silent.
+        health_check: The silence after which a replica is probed, and the timeout of that probe.
+    """
 
     connect: float = 2.0
     first_text: float = 120.0
@@ -243,10 +252,10 @@ class Attempt:
         return not self._is_sending and time.monotonic() - heard_at >= self._limits.health_check
 
     async def check_health(self) -> None:
-        """Probe the replica with an HTTP request, to check that its machine still responds.
+        """Probe the replica with an HTTP request, to check that its machine is still up.
 
-        A refused connection counts as a response, because a replica that is shutting down closes
-        its port but still finishes its open requests.
+        A refused connection passes the check, because a replica that is shutting down closes its
+        port but still finishes its open requests.
 
         Raises:
             ReplicaFailed: the machine does not respond.
@@ -348,10 +357,10 @@ class Attempt:
         return Reply(status, self._headers(), passed)
 
     def _refusal(self, status: int, body: bytes) -> Reply:
-        """Return the error response for the client if the status means that the request is bad.
+        """Handle an HTTP error from a replica: return it as the reply if the request is at fault.
 
         Raises:
-            ReplicaFailed: the status means that the replica or its engine has failed.
+            ReplicaFailed: ``status`` shows that the replica or its inference engine is at fault.
         """
         text = body[:2_000].decode(errors="replace")
         # A 403 without a revision comes from the replica itself, whose secret has changed.

@@ -56,7 +56,7 @@ async def run_gateway(
         times: The timeouts for model replicas and clients.
         grpc_port: The port for gRPC; None to serve only HTTP.
         origins: The allowed CORS origins.
-        wait_s: How long a request waits while no replica can take it.
+        wait_s: For how many seconds after its start a request can wait for an available replica.
         require_tls: Send no requests to replicas that listen without TLS.
         private_metrics: Show ``/metrics`` only to API keys with read access to the usage counters.
     """
@@ -113,7 +113,9 @@ async def _wait_for_store(db: kvstore.AsyncClient) -> None:
 def _grpc_api(
     gateway: Gateway, port: Port, number: int | None
 ) -> AbstractAsyncContextManager[str | None]:
-    """Return a context manager that runs the gRPC server, or does nothing if ``number`` is None.
+    """Return a context manager that serves gRPC on the port ``number``, and yields its address.
+
+    The other settings come from ``port``. If ``number`` is None, the context manager does nothing.
 
     Raises:
         SetupError: gRPC is not installed.

@@ -95,9 +95,9 @@ class Usage:
                 await self._flush()
 
     def _aggregate(self) -> None:
-        """Aggregate the finished requests into pending counter increments.
+        """Sum the usage of finished requests by day, API key and model, for `_flush` to write.
 
-        Doing this in batches is cheaper than doing it for each request.
+        Summing in batches is cheaper than updating the counters after each request.
         """
         for (day_number, caller, model), uses in self._finished.items():
             day = time.strftime("%Y-%m-%d", time.gmtime(day_number * _DAY_S))

@@ -25,7 +25,7 @@ _LAST_SERVED_FILE: Final = ".last-served"
 
 
 class Copies:
-    """Downloads revisions for a replica into the default cache, and locks them against eviction."""
+    """A model replica's downloaded revisions in the local cache, locked against eviction."""
 
     def __init__(self, registry: AsyncRegistry, model: str) -> None:
         self._registry = registry
@@ -57,7 +57,10 @@ class Copies:
         return self._downloads[number]
 
     async def drop_downloads(self, *, but: int = 0) -> None:
-        """Cancel all downloads except that of revision ``but``, and unlock their copies."""
+        """Cancel running model downloads, and unlock finished ones so that they can be evicted.
+
+        The download of revision ``but`` is left alone.
+        """
         for number in self._downloads.keys() - {but}:
             task = self._downloads[number]
             task.cancel()

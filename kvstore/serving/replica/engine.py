@@ -56,7 +56,7 @@ _NAMES_POLL_S: Final = 10.0
 
 
 class EngineFailed(Exception):
-    """An engine did not start, or does not answer as it should."""
+    """An inference engine did not start, or failed the tests that it must pass to serve."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -240,7 +240,10 @@ class Engine:
             self._copy.close()
 
     async def _ended(self) -> str:
-        """Wait until the engine's process exits. For an external engine, wait for ever."""
+        """Wait until the inference engine's process exits; return a message with its exit status.
+
+        If the replica did not start the engine, there is no process, and this never returns.
+        """
         if self._process is None:
             return await asyncio.Future[str]()
         return await self._process.ended()
@@ -334,7 +337,10 @@ class Engine:
         raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(probes) :]))
 
     def _candidate_names(self, listed: list[str]) -> list[str]:
-        """Return the names that the engine may have for the model, the most likely first."""
+        """Return the model names to try in requests to the inference engine, most likely first.
+
+        ``listed`` has the names that the engine reports at ``/v1/models``.
+        """
         if self._settings.name:
             return [self._settings.name]
         name = self._model

@@ -65,7 +65,7 @@ class _List(msgspec.Struct):
 
 
 class EngineApi:
-    """The HTTP interface of an engine.
+    """An HTTP client for the OpenAI-compatible API of an inference engine.
 
     Args:
         http: The HTTP client.

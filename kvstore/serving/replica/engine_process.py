@@ -32,13 +32,14 @@ _TAIL_BYTES: Final = 1_000
 
 
 class EngineProcess:
-    """An engine's process and its descendants.
+    """Starts and stops the process of an inference engine, including its child processes.
 
     Args:
-        command: The program and its arguments, with ``{model}`` for the folder of the files and
-            ``{port}`` for the port.
-        folder: The files of the revision.
-        passes_token: Let the engine inherit the replica's token and certificates.
+        command: The program and its arguments. ``{model}`` is replaced by ``folder``, and
+            ``{port}`` by a free port.
+        folder: The folder with the files of the model revision.
+        passes_token: Let the engine inherit this process's access token and certificates for the
+            store.
     """
 
     def __init__(self, command: Sequence[str], folder: Path, *, passes_token: bool) -> None:
@@ -79,7 +80,10 @@ class EngineProcess:
             os.close(engine_stderr)
 
     def _copy_stderr(self, errors: int) -> None:
-        """Copy the engine's stderr to ours, and keep the last bytes for error messages."""
+        """Copy the inference engine's stderr to ours, and keep its last bytes for error messages.
+
+        ``errors`` is the file descriptor of the pipe from the engine's stderr.
+        """
         with open(errors, "rb", buffering=0) as file:
             while piece := file.read(65_536):
                 self._tail = (self._tail + piece)[-_TAIL_BYTES:]

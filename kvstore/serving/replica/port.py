@@ -62,7 +62,7 @@ def replica_app(replica: Replica) -> web.Application:
 
 
 def _disconnect(request: web.Request) -> None:
-    """Close the gateway's connection. That also cancels the handler of the request."""
+    """Abort a gateway's request by closing its connection, which also cancels its handler."""
     if request.transport is not None:
         request.transport.close()
 

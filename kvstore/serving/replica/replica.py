@@ -170,7 +170,10 @@ class Replica:
                 await self._shut_down()
 
     async def _step(self, announcement: AsyncAnnouncement) -> None:
-        """Run the action of the state machine's current state until it ends or is interrupted."""
+        """Do the work of the replica's current state, such as downloading or starting a revision.
+
+        The work is cancelled if another revision is to be served, or if the inference engine dies.
+        """
         machine = self._machine
         self._apply_interrupts()
         if machine.alias and machine.state in (State.HALTED, State.PAUSED):
@@ -322,11 +325,12 @@ class Replica:
         return True
 
     async def _earlier_revisions(self) -> list[int]:
-        """Return the model revisions to try if the revision that should be served fails to start.
+        """Return the model revisions to try as fallbacks when the wanted revision fails to start.
 
-        The candidates are revisions that were promoted in the past, except the one that should be
-        served and the one that this replica served last. Those without a recorded failure come
-        first.
+        These are revisions that were promoted in the past, except the wanted one and the one that
+        this replica served last. Revisions that are not marked as refused (they failed and have
+        never run) come first. Unless the wanted revision is refused, at most `_EARLIER_TRIED_MAX`
+        are returned.
         """
         machine = self._machine
         try:

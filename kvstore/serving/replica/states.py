@@ -233,10 +233,10 @@ class StateMachine:
 
     @property
     def needs_lock(self) -> bool:
-        """Whether switching model revisions needs the rollout lock.
+        """Whether this replica needs the rollout lock to switch to another model revision.
 
-        The lock lets only one replica at a time interrupt its service. It is needed if an inference
-        engine is running, and there is no memory for a second one.
+        It does if it must stop its running inference engine first, because there is no memory for
+        two. The lock lets only one replica at a time interrupt its service.
         """
         return self.room == 1 and bool(self.served)
 
@@ -450,10 +450,10 @@ class StateMachine:
     def _may_retry(
         self, failure: StartFailure, peers: Mapping[str, ReplicaRecord], now: float
     ) -> bool:
-        """Return whether to try again to start a revision that has failed to start.
+        """Return whether to retry a model revision that has failed to start on this replica.
 
-        The retry must be due. If it requires stopping this replica's inference engine, another
-        replica must be serving the model.
+        The backoff time must have passed. If the retry would stop this replica's inference engine,
+        one of the ``peers`` must also be serving the model.
         """
         others_serve = any(peer.revision for peer in peers.values())
         return now >= failure.retry_at and (others_serve or not self.needs_lock)
