@@ -152,7 +152,7 @@ class ContentFiles:
             return head
 
     def remove(self, numbers: Iterable[bytes]) -> None:
-        """Delete files, if they exist."""
+        """Delete the files with these file numbers, if they exist."""
         for number in numbers:
             path = self._path(number)
             with suppress(OSError):

@@ -104,7 +104,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DataDir:
-    """A directory locked for this process until it is closed; `DataDir.open` makes it."""
+    """A node's data directory, locked by this process until `close`. Create it with `open`."""
 
     def __init__(self, path: Path, identity: Identity, lock: filelock.FileLock) -> None:
         self.path = path
@@ -162,7 +162,10 @@ class DataDir:
 
     @property
     def uses_transactions(self) -> bool:
-        """Whether the directory's format version allows cross-slot transactions."""
+        """Whether the directory's format version allows cross-slot transactions.
+
+        See rule 31 of `protocol.md`.
+        """
         return self.identity.format > FORMAT_WITHOUT_TRANSACTIONS
 
     def mark_transactions(self) -> None:
@@ -187,11 +190,11 @@ class DataDir:
 
     @contextmanager
     def replace_store(self) -> Iterator[Path]:
-        """Yield an empty directory for a new store, and then put that in place of the old one.
+        """Context manager that replaces the node's store; it yields a directory for the new one.
 
-        The caller syncs what it writes. The commit point is the rename of the old store. After an
-        error or a crash before that rename, the old store stays in use; after the rename, the new
-        store is used.
+        The caller writes and syncs the new store there. When the block ends, the old store is moved
+        aside, and the new one takes its place. Moving the old store is the commit point: after an
+        error or a crash before that move, the old store stays in use.
         """
         partial = self.path / _PARTIAL
         try:
@@ -450,7 +453,7 @@ def _write_identity(path: Path, identity: Identity) -> None:
 
 
 def replace_file(file: Path, content: bytes) -> None:
-    """Write a file atomically and durably, by way of ``FILE.new``."""
+    """Write a file atomically and durably: write ``<file>.new``, fsync it, and rename it."""
     new = file.with_name(f"{file.name}.new")
     _write(new, content)
     new.replace(file)

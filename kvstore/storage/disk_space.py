@@ -45,7 +45,8 @@ class DiskSpace:
         path: The data directory.
         reserve_bytes: The disk counts as full when less than this is free; with 0 it never does.
             None means a tenth of the disk, at most `DISK_RESERVE_BYTES_MAX`.
-        free_bytes: For tests: a function that returns the free space instead of the file system.
+        free_bytes: For tests: a function whose result replaces the free space that the file system
+            reports.
         setting: The name of the setting for ``reserve_bytes``, to show in messages.
         merge_bytes: Returns the temporary space that the storage engine's next compaction needs;
             see `Engine.merge_bytes`.
@@ -94,10 +95,10 @@ class DiskSpace:
 
     @property
     def spare_bytes(self) -> int:
-        """Bytes that new data may still use, if it may also use half of the reserved space.
+        """Bytes of new data that fit until only half of `reserve_bytes` is free.
 
-        The reserved space (`reserve_bytes`) is normally kept free. Its other half always stays
-        available for deletes and compactions.
+        New data is allowed to use the first half of the disk's reserve. The second half is kept for
+        deletes and compactions.
         """
         return 0 if self.spent else self.free_bytes - self.reserve_bytes // 2
 

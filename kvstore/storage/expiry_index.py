@@ -117,7 +117,7 @@ class ExpiryIndex:
             self._has_dropped = True
 
     def end_batch(self) -> None:
-        """Forget the index changes that were remembered for the current write batch.
+        """Note that the current write batch is complete, and clear the state cached for it.
 
         The caller must write that batch to the storage engine before it uses the index again.
         """

@@ -46,9 +46,9 @@ MARK_DELAY_S: Final = 0.02
 
 
 class Commit(Protocol):
-    """Writes batches and calls back once they are durable. Its counters may be read at any time.
+    """The interface for writing batches to the storage engine, with a callback once durable.
 
-    The counters never decrease.
+    Its counters, such as `batches`, never decrease and can be read at any time.
     """
 
     batches: int
@@ -118,7 +118,7 @@ class GroupCommit:
         self._thread.start()
 
     def write(self, batch: Batch, done: Done) -> None:
-        """Write at once; ``done`` runs on the event loop once the batch is durable."""
+        """Write a batch to the engine now, and call ``done`` on the event loop after its fsync."""
         assert not self._closing, "written to after close"
         if self._failed:
             return
@@ -252,7 +252,10 @@ class ImmediateCommit:
         self._closing = False
 
     def write(self, batch: Batch, done: Done) -> None:
-        """Write at once; ``done`` runs in the next event loop iteration, never after an error."""
+        """Write a batch to the engine now, and call ``done`` in the next event loop iteration.
+
+        Once any write or callback has failed, ``done`` is not called.
+        """
         assert not self._closing, "written to after close"
         if self._failed:
             return

@@ -235,7 +235,10 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
 
 
 def uses_transactions(engine: Engine) -> bool:
-    """Return whether the store's format version allows cross-slot transactions."""
+    """Return whether the store's format version allows cross-slot transactions.
+
+    See rule 31 of `protocol.md`.
+    """
     return _format_of(engine) > FORMAT_WITHOUT_TRANSACTIONS
 
 

@@ -61,8 +61,8 @@ def torn_logs(path: Path) -> dict[str, int]:
 def _readable_bytes(log: Path) -> int | None:
     """Return the length to which a write-ahead log that ends in zeros should be truncated.
 
-    That is the offset after its last complete batch. Return None if the log does not end in zeros,
-    or has a malformed record header before the zeros.
+    That is the offset after its last complete batch. Return None if the log needs no truncation, or
+    has a malformed record header before the zeros.
     """
     size = log.stat().st_size
     with log.open("rb") as file:

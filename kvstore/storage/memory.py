@@ -282,7 +282,7 @@ class MemoryEngine:
         return EngineStats(0, len(self._tables[Table.RECORDS]))
 
     def close(self) -> None:
-        """Sync; any later use raises."""
+        """Mark all batches as synced, and close the store. Later use raises `EngineError`."""
         if not self._closed:
             self.sync()
             self._closed = True
@@ -297,7 +297,11 @@ class MemoryEngine:
         return self._tables[table]
 
     def _reader(self, table: Table) -> Callable[[bytes], bytes]:
-        """Return the function that converts a stored row of this table to a complete record."""
+        """Return a function that converts a stored row of ``table`` to its complete record.
+
+        In `Table.CONTENT`, it appends the content of the file that the row refers to. Rows of other
+        tables are returned unchanged.
+        """
         return self.files.whole if table is Table.CONTENT else bytes
 
     def _set(self, table: Table, key: bytes, value: bytes | None) -> bytes | None:

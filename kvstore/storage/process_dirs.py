@@ -21,7 +21,10 @@ _STORE: Final = "db/CURRENT"
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
-    """The supervisor's ``PROCESSES`` file: the process count, and which nodes left the cluster."""
+    """The content of the file ``PROCESSES``, in which the supervisor records its node processes.
+
+    It says how many processes the machine runs, and which of them have left the cluster.
+    """
 
     count: Annotated[int, msgspec.Meta(ge=1)]
     """Number of processes at the last start. ``--processes auto`` keeps it."""

@@ -226,8 +226,8 @@ def _sequence_bound(old: RocksEngine, prefix: bytes, known: int) -> int:
     Args:
         old: The damaged store.
         prefix: The storage key prefix of the slot's data.
-        known: A sequence number after which the log entries are known to be numbered
-            consecutively; 0 if there is no such number.
+        known: The sequence number from which to search for the end of the log. The log must have no
+            gaps after it. With 0, there is no search.
     """
     with suppress(EngineCorruption), closing(old.cursor(Table.LOG, prefix)) as cursor:
         newest = cursor.last_below(prefix_end(prefix))

@@ -100,7 +100,10 @@ class SyncedMark:
 
 
 def synced_sizes(path: Path) -> dict[str, int]:
-    """Read how much of each log was synced; empty if the `SYNCED` file is missing or torn."""
+    """Return how many bytes of each write-ahead log in ``path`` were synced, by file name.
+
+    The sizes come from the `SYNCED` file. The result is empty if that file is missing or damaged.
+    """
     try:
         line = (path / MARK_NAME).read_bytes().partition(b"\n")[0].decode()
         checksum, _, text = line.partition(" ")

@@ -86,7 +86,7 @@ def supervise(settings: NodeSettings, program: Sequence[str]) -> int:
 
 
 class Supervisor:
-    """Runs the node processes of one machine, with a task for each that restarts it."""
+    """Runs the node processes of one machine, and restarts any that exit or hang."""
 
     def __init__(self, settings: NodeSettings, count: int, program: Sequence[str]) -> None:
         self._settings = settings

@@ -107,7 +107,9 @@ def check_ports_free(settings: NodeSettings, count: int) -> None:
 
 
 def check_none_dropped(data_dir: Path, count: int) -> None:
-    """Check that ``count`` processes cover all cluster members whose data is in ``data_dir``.
+    """Check that running only ``count`` processes leaves out no cluster member of this machine.
+
+    ``data_dir`` can hold the data of more nodes, from an earlier run with more processes.
 
     Raises:
         SetupError: some members would not run; the message names them.
