@@ -156,7 +156,10 @@ def parse_host(value: object) -> str:
 
 
 def whole_number(value: object, low: int, high: int, what: str) -> int:
-    """Parse a whole number within bounds; ``what`` names it in the error."""
+    """Parse an integer setting; raise `ValueError` unless it is from ``low`` to ``high``.
+
+    ``what`` describes the setting in the error message, such as "a port".
+    """
     text = str(value)  # "True" has no digits
     if isinstance(value, int | str) and re.fullmatch("[0-9]{1,10}", text):
         number = int(text)
@@ -226,7 +229,9 @@ def parse_processes(value: object) -> int | Literal["auto"]:
 
 
 def auto_processes(cpus: int) -> int:
-    """Return how many nodes to run on this many CPUs: half, as each uses a second CPU for I/O.
+    """Return how many node processes to run on ``cpus`` CPUs, from 1 to `AUTO_PROCESSES_MAX`.
+
+    Each node gets two CPUs, because it uses a second one for I/O.
 
     >>> [auto_processes(cpus) for cpus in (1, 2, 4, 7, 16, 64)]
     [1, 1, 2, 3, 8, 8]

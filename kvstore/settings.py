@@ -400,7 +400,11 @@ def _known_variable(variable: str) -> str:
 
 
 def nearest(name: str, known: list[str], cutoff: float = 0.6) -> str:
-    """Return a "did you mean" suffix for an error message, or else a list of the known names."""
+    """Return a hint to append to the error message for an unknown ``name``.
+
+    The hint is "did you mean ...?" with the most similar ``known`` name. If no name has a
+    similarity of at least ``cutoff`` (0 to 1), it lists all known names.
+    """
     near = difflib.get_close_matches(name, known, n=1, cutoff=cutoff)
     return f"; did you mean {near[0]}?" if near else f"; known are {', '.join(known)}"
 

@@ -187,7 +187,7 @@ def release_pages(descriptor: int) -> None:
 
 
 def write_beginning(descriptor: int, data: bytes) -> None:
-    """Write at the beginning of a file."""
+    """Overwrite the first bytes of an open file with ``data``; the rest is unchanged."""
     if hasattr(os, "pwrite"):
         os.pwrite(descriptor, data, 0)
     else:
@@ -381,9 +381,10 @@ def fast_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def gateway_event_loop() -> asyncio.AbstractEventLoop:
-    """Make an event loop for many connections and for child processes.
+    """Create the event loop for a gateway, which has many connections, or child processes.
 
-    On Windows this is the default (proactor) loop, which does not support ``add_reader``.
+    On Windows this is the default (proactor) loop, which does not support ``add_reader``. Elsewhere
+    it is `fast_event_loop`.
     """
     return asyncio.new_event_loop() if sys.platform == "win32" else fast_event_loop()
 

@@ -74,9 +74,9 @@ def marked_encoding(head: bytes) -> str | None:
 
 
 def find_encoding(file: IO[bytes]) -> str:
-    """Return the encoding of a file, after reading all of it if there is no other way to be sure.
+    """Detect a text file's encoding, and rewind the file.
 
-    The file is left at its beginning.
+    Unless its first bytes show the encoding, the whole file is read to check that it is UTF-8.
 
     Raises:
         UnknownEncoding: The text is not UTF-8, and has no byte-order mark.
@@ -131,7 +131,9 @@ def _count_lines(data: bytes) -> int:
 
 
 def readings(data: bytes) -> dict[str, str]:
-    r"""Decode sample non-ASCII words in each plausible encoding; return them by encoding.
+    r"""Show how ``data`` would read in each plausible encoding, so that a user can choose one.
+
+    The result maps each encoding to a few non-ASCII words of ``data``, decoded with it.
 
     If most of the text is UTF-8, it is taken as damaged UTF-8, and only that encoding is returned.
 

@@ -70,7 +70,7 @@ class Traffic:
 
 
 class Metrics:
-    """The counters of the HTTP port and of refused inputs."""
+    """A node's counters of HTTP requests and connections, and of rejected inputs by reason."""
 
     def __init__(self) -> None:
         self.http = Traffic()

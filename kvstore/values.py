@@ -166,11 +166,11 @@ _packers = _Packers()
 
 
 def check_key(key: str | bytes) -> bytes:
-    """Convert a key to the stored form; text becomes UTF-8.
+    """Validate a user's key, and return it as bytes. Text is encoded as UTF-8.
 
     Raises:
-        BadRequest: it is neither str nor bytes, is empty, exceeds 4,096 bytes, or cannot be
-            encoded.
+        BadRequest: the key is not str or bytes, is empty, exceeds 4,096 bytes, cannot be encoded,
+            or begins with the prefix that is reserved for internal keys.
     """
     was_text = False
     if isinstance(key, str):
@@ -385,7 +385,7 @@ def _too_deep_message(path: str) -> str:
 
 
 class _ParentClass(Enum):
-    """The kind of class that contains a field, which decides how the field may be converted."""
+    """Whether a field belongs to a Pydantic class, which can store more types, such as URLs."""
 
     MODEL = "a model or a dataclass of Pydantic"
     OTHER = "a dataclass, an attrs class or a struct"
@@ -402,7 +402,14 @@ def _is_plain(value: Any) -> bool:
 
 
 def _plain(value: Any, path: str, depth: int, parent: _ParentClass | None = None) -> Any:
-    """Recursively convert a value that msgpack cannot pack directly into types that it can.
+    """Recursively convert a value to types that msgpack can pack, such as dicts and lists.
+
+    Args:
+        value: The value, or a nested part of it.
+        path: Where this part is in the whole value, for error messages.
+        depth: The nesting level of this part, from 1.
+        parent: The kind of dataclass or model that contains this part; None if there is none. Sets,
+            enums, UUIDs and similar types are converted only inside such a class.
 
     Raises:
         BadRequest: the value contains something that cannot be stored.
@@ -455,10 +462,12 @@ def _is_typed(value: Any) -> bool:
 
 
 def _plain_record(record: Any, path: str, depth: int, parent: _ParentClass | None) -> Any:
-    """Convert a dataclass, attrs, msgspec or Pydantic instance to its plain stored form.
+    """Convert a dataclass, attrs, msgspec or Pydantic instance to types that msgpack can pack.
+
+    The result is usually a dict of its fields. `_plain` describes the other arguments.
 
     Raises:
-        BadRequest: it holds something that cannot be stored.
+        BadRequest: the instance holds something that cannot be stored.
     """
     is_model = is_pydantic(type(record))
     try:
@@ -496,7 +505,10 @@ def _check_depth(path: str, depth: int) -> None:
 
 
 def _refusal_message(value: Any, path: str) -> str:
-    """Say why a scalar cannot be stored, and how to convert it."""
+    """Return the error message for a value that cannot be stored, usually with a remedy.
+
+    ``path`` says where the value is nested in the user's data.
+    """
     if isinstance(value, int):
         return f"{path} is an int beyond 64 bits; use str(...)"
     if isinstance(value, str):

@@ -60,7 +60,8 @@ class Record(NamedTuple):
 class Checkpoints:
     """Saves and loads the checkpoints of a PyTorch training job.
 
-    In a distributed job, all processes must call the same methods in the same order.
+    In a distributed job, all processes must call `save`, `save_async` and `load_newest` together,
+    in the same order.
 
     Args:
         path: Where the checkpoints are stored, such as ``kv://runs/7``. The environment variable
@@ -162,7 +163,10 @@ class Checkpoints:
         return folder
 
     def _publish(self, step: int, folder: str) -> None:
-        """Commit a folder as the checkpoint of its step, and delete the checkpoints it replaces."""
+        """Record a fully written folder as the checkpoint of ``step``, and delete obsolete ones.
+
+        Obsolete are an earlier checkpoint of the same step, and the oldest ones beyond ``keep``.
+        """
         replaced: list[str] = []
 
         def publish(record: Record) -> Record:
@@ -190,7 +194,10 @@ class Checkpoints:
             return Record({}, [])
 
     def _change(self, change: Callable[[Record], Record]) -> None:
-        """Update the checkpoint index with ``change``. This is atomic for a ``kv://`` path."""
+        """Replace the list of checkpoints (a `Record`) with the result of ``change(old_record)``.
+
+        The update is atomic on a ``kv://`` path, but not in a local folder.
+        """
         if isinstance(self._files, KVFileSystem):
             self._files.client.update(self._complete, lambda old: _encoded(change(_decoded(old))))
         else:  # a local folder, for experiments

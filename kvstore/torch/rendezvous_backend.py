@@ -58,7 +58,7 @@ def create(parameters: RendezvousParameters) -> RendezvousHandler:
 
 
 def state_ttl_s(parameters: RendezvousParameters) -> float:
-    """Return the TTL of a job's rendezvous state, in seconds after its last heartbeat."""
+    """Return how many seconds a job's rendezvous state is kept after the job's last heartbeat."""
     interval_s = parameters.get_as_int("keep_alive_interval", 5)  # the defaults of PyTorch
     attempts = parameters.get_as_int("keep_alive_max_attempt", 3)
     return max(STATE_TTL_S_MIN, float(STATE_TTL_FACTOR * interval_s * attempts))

@@ -84,9 +84,10 @@ def _is_open(kind: Any) -> bool:
 
 
 def _field_check(cls: Any, field: Field, *, in_model: bool) -> Check | None:
-    """Return a function that checks that a field survives serialization and deserialization.
+    """Return a function that checks that a field's value would be read back unchanged.
 
-    Return None if the field cannot be checked without running user code, such as validators.
+    Return None if the field of ``cls`` cannot be checked, for example because it has an unbound
+    type variable or a custom Pydantic serializer. ``in_model`` says that Pydantic reads the field.
     """
     if _is_open(field.kind) or (is_pydantic(cls) and _has_own_format(cls, field.name)):
         return None
@@ -200,10 +201,10 @@ def _check_records(
 
 
 def _check_choice(check_records: Check, read: Reader, value: Any, stored: Any) -> None:
-    """Check that the value of a union field would be read back unchanged.
+    """Check that the ``value`` of a union field would be read back unchanged from ``stored``.
 
-    A value that contains dataclass or model instances is passed to ``check_records``. Any other
-    value is compared with ``read(stored)``.
+    If ``value`` contains dataclass or model instances, call ``check_records``, which runs no user
+    code. Otherwise deserialize ``stored`` with ``read``, and raise if the result differs.
     """
     if _has_record(value):
         check_records(value, stored)

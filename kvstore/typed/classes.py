@@ -355,7 +355,7 @@ def by_name(kind: Any, stored: Any) -> dict[Any, Any]:
 
 
 def is_array(cls: Any) -> bool:
-    """Whether the fields of this class are stored as a list."""
+    """Whether instances are serialized as a list, not a map: named tuples, array-like structs."""
     return is_named_tuple(cls) or (
         issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like
     )

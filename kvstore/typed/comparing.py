@@ -125,7 +125,8 @@ def _has_same_fields(one: Any, other: Any) -> bool:
 def is_instance(value: Any, kind: Any) -> bool:
     """Return whether a value matches a type annotation, such as ``list[int]``.
 
-    The items of containers are checked, but the fields of classes and constraints are not.
+    The items of containers are checked too. Two things are not checked: the fields of class
+    instances, and the constraints in ``Annotated``.
     """
     kind = resolved(kind)
     cls = class_of(kind)

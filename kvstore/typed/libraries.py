@@ -140,11 +140,11 @@ _model_reader = lru_cache(CLASSES_CACHED)(pydantic_reader)
 
 
 def _custom(kind: Any, stored: Any) -> Any:
-    """Convert stored data to a class that msgspec does not support; this is its ``dec_hook``.
+    """Convert stored data to the class ``kind``; msgspec calls this for classes it does not know.
 
-    It handles Pydantic models, and the stand-in classes made by `placeholder`, which have their own
-    conversion function. For any other class the data is returned unchanged, and msgspec then checks
-    its type.
+    This is msgspec's ``dec_hook``. It converts Pydantic models and the stand-in classes that
+    `placeholder` makes. For any other class, it returns the data unchanged, and msgspec then checks
+    the data's type.
     """
     try:
         if isinstance(kind, _Placeholder):

@@ -147,7 +147,10 @@ def _lazy_reader(kind: Any, *, in_model: bool) -> Reader:
 
 
 class _Opaque:
-    """A probe value that raises an error on any use, even in a comparison or a condition."""
+    """A dummy field value that raises when it is used, to detect whether user code reads a field.
+
+    Even comparing it or testing its truth raises.
+    """
 
     def _refuse(self, *_: Any) -> NoReturn:
         raise TypeError("ringkv passed this value to test whether the field is used")
@@ -309,10 +312,10 @@ class _Checked:
         return not is_same(value, get_field(self._read_fields(others), field.name))
 
     def _looks_at(self, field: Field, stored: dict[str, Any]) -> bool:
-        """Return whether validators or ``__post_init__`` use a field's stored value.
+        """Return whether a field's stored value matters to validators or ``__post_init__``.
 
-        Leaving the value in place counts as using it. The result is False only if they overwrite
-        the field without reading it.
+        Return False only if that user code overwrites the field without reading it. If it reads the
+        value or leaves it in place, return True.
         """
         opaque = _Opaque()
         try:
@@ -334,10 +337,10 @@ class _Checked:
         return self._try_read(fields.get("root") if is_root else fields)
 
     def _try_read(self, stored: Any) -> Any:
-        """Deserialize ``stored`` with msgspec or Pydantic; return `UNSET` on any error.
+        """Deserialize a test input with msgspec or Pydantic; return `UNSET` on any error.
 
-        This is for made-up inputs that test how a type's validators behave. Errors are suppressed,
-        because they say nothing about the user's real data.
+        This class makes up such inputs to find out how a type's validators behave. Errors are
+        suppressed, because they say nothing about the user's real data.
         """
         try:
             return self._library(unpack(pack(stored)))

@@ -180,7 +180,10 @@ class RouteQuery(msgspec.Struct, frozen=True, array_like=True, tag=72):
 
 
 class ReportQuery(msgspec.Struct, frozen=True, array_like=True, tag=74):
-    """Request a node's statistics, and its last hour's history from ``since_s`` (Unix time) on."""
+    """A request for a node's statistics, which the node answers with a `Report`.
+
+    The report includes the node's history since the Unix time ``since_s``, at most the last hour.
+    """
 
     id: int
     since_s: int = 0
@@ -205,9 +208,9 @@ class HoldWrites(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class KeepSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Tell a node to save a snapshot of its slots, and to resume the writes that it has delayed.
+    """Tell a node to take its part of a snapshot, and to resume the writes that it has delayed.
 
-    ``snapshot`` is the id by which later requests refer to the snapshot.
+    The node keeps a read-only view of its slots. Later requests refer to it by the id ``snapshot``.
     """
 
     snapshot: int
@@ -251,17 +254,20 @@ class EndSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class DrainTransactions(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Tell a node to pause cross-slot transactions until it has saved its part of a snapshot.
+    """Tell a node to pause cross-slot transactions until it has taken its part of a snapshot.
 
-    Meanwhile the node neither starts such a transaction nor decides its outcome (rule 30 of
-    `protocol.md`).
+    Meanwhile the node neither starts such a transaction nor decides its outcome. The pause lasts
+    two seconds at most (rule 30 of `protocol.md`).
     """
 
     snapshot: int
 
 
 class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
-    """A snapshot request, from a backup client or from the coordinating node."""
+    """The envelope for all requests about backup snapshots; ``ask`` is the request itself.
+
+    The sender is a backup client, or the node that coordinates the snapshot.
+    """
 
     id: int
     ask: (
@@ -281,10 +287,10 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: One byte for each slot; 0 unless the node is the slot's primary. Otherwise it is
-            the number of replicas, including this one, that must answer to confirm that the node
-            is still the primary (always 1 up to release 0.5).
-        held_ms: The longest time for which the snapshot has delayed a write.
+        leads: One byte for each slot; 0 if the node is not the slot's primary. For a primary, it is
+            the number of replicas, including this one, that must answer to confirm that the node is
+            still the primary (always 1 up to release 0.5).
+        held_ms: The longest pause of writes on this node since it last took a snapshot.
     """
 
     slots: bytes
@@ -304,7 +310,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
         positions: The log position of each slot in the snapshot, 20 bytes each.
         holders: For each slot, the nodes that have its data at that position, as indexes into
             ``nodes``.
-        held_ms: The longest time for which the snapshot has delayed a write on any node.
+        held_ms: The longest pause of writes that any node has reported (`Kept.held_ms`).
     """
 
     snapshot: int
@@ -320,16 +326,19 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A page of a snapshot's keys and records, in key order; ``more`` says if others follow."""
+    """The answer to `ReadSnapshot`: the next (key, record) pairs of a slot, in key order.
+
+    ``more`` says whether the slot has further records.
+    """
 
     rows: list[tuple[bytes, bytes]]
     more: bool
 
 
 class NoSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A reply to a `SnapshotQuery` that carries no data.
+    """A reply to a `SnapshotQuery` without data: either a plain acknowledgement or an error.
 
-    ``why`` is an error message, or empty if the request has succeeded.
+    ``why`` is the error message. It is empty if the request has succeeded.
     """
 
     why: str = ""
@@ -461,13 +470,15 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
 
 
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
-    """The newest committed topology that the sender knows (`topology.document`).
+    """A message with the newest committed topology that the sender knows (`topology.document`).
 
-    It answers a `TopologyQuery`. It is also sent unasked to two kinds of nodes:
+    It is the answer to a `TopologyQuery`. That answer also includes changes of node addresses that
+    are not committed yet. The message is also sent without a query to two kinds of nodes:
 
     - A node of this cluster that the sender's topology does not list. That node is either new or
       removed, and finds out which by comparing the topologies' epochs (version numbers).
-    - A node whose `Welcome` has an older epoch, because all the nodes that it knows might be gone.
+    - A node whose `Welcome` has an older epoch. That node might have no other way to get the
+      topology, because all the nodes that it knows might be gone.
 
     ``arrived`` means that every slot whose primary is the sender has finished moving to the nodes
     that this topology assigns to it. See rule 17 of `protocol.md`.
@@ -503,9 +514,9 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, tag=90):
 class SlotChanged(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """A watch event: one committed operation, with its changes under the watched prefix.
 
-    A change is a key and its record. The record is None if the key was removed, or empty bytes if
-    the key was changed again later and this value is no longer known
-    (`replication.watches.SUPERSEDED`).
+    Each change is a key and its new record. The record is None if the key was deleted. It is empty
+    (`replication.watches.SUPERSEDED`) if a later write has replaced the value, so that it is no
+    longer known.
     """
 
     slot: int
