@@ -25,7 +25,11 @@ REFUTATION_MS = 300_000
 
 
 class MemberState(IntEnum):
-    """A member's state in the failure detector. With equal incarnations the higher state wins."""
+    """A member's state in the failure detector.
+
+    If two claims about a member have the same incarnation (a counter that only the member itself
+    raises), the claim with the higher state wins.
+    """
 
     ALIVE = 0
     SUSPECT = 1
@@ -34,14 +38,14 @@ class MemberState(IntEnum):
 
     @property
     def is_down(self) -> bool:
-        """Whether the member is down, by accident or on purpose."""
+        """Whether the member was declared dead, or has announced that it stopped."""
         return self >= MemberState.DEAD
 
 
 class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A gossiped claim about a member's state.
 
-    ``accuser`` is the node whose probe got no answer, or 0 if there is none.
+    ``accuser`` is the node that suspects the member or has declared it dead, or 0 for none.
     """
 
     node: NodeId
@@ -51,9 +55,9 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Member(msgspec.Struct, frozen=True, gc=False):
-    """What this node believes about one member.
+    """What this node's failure detector believes about one cluster member.
 
-    It is immutable, so that all members that were never heard of can share one object.
+    It is immutable, so that all members that are still in the initial state can share one object.
     """
 
     incarnation: int
@@ -81,7 +85,10 @@ class Member(msgspec.Struct, frozen=True, gc=False):
         return (update.incarnation, update.state) > (self.incarnation, self.state)
 
     def after(self, update: MemberUpdate, now_ms: int) -> Member:
-        """Return this member's entry after applying ``update``, which must take precedence."""
+        """Return what this node believes about the member once ``update`` is applied.
+
+        The caller must have checked that ``update`` takes precedence (`loses_to`).
+        """
         assert self.loses_to(update), "a belief is only replaced by a stronger one"
         since_ms = self.state_since_ms if update.state is self.state else now_ms
         refuted_ms = self.refuted_ms

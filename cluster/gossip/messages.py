@@ -9,14 +9,17 @@ from kvstore.cluster.gossip.members import MemberUpdate
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
-    """Asks the receiver for a `PingAck` with this number."""
+    """A probe that checks whether the receiver is alive; its `PingAck` repeats ``number``."""
 
     number: int
     updates: list[MemberUpdate]
 
 
 class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
-    """Asks the receiver to ping ``target`` and to relay the answer with this number."""
+    """An indirect probe: asks the receiver to ping the member ``target`` for the sender.
+
+    If ``target`` answers, the receiver sends back a `PingAck` that repeats ``number``.
+    """
 
     number: int
     target: NodeId
@@ -24,7 +27,10 @@ class PingReq(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
 
 
 class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
-    """The answer to a ping: the member that was probed with this number is alive."""
+    """The answer to a `Ping` or `PingReq`: the probed member is alive.
+
+    ``number`` repeats the number of the request.
+    """
 
     number: int
     updates: list[MemberUpdate]

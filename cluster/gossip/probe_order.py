@@ -20,7 +20,7 @@ class Chance(Protocol):
     """A source of random numbers: the part of `random.Random` that is used here."""
 
     def randrange(self, stop: int, /) -> int:
-        """Return a number from 0 to below ``stop``."""
+        """Return a random integer that is at least 0 and less than ``stop``."""
 
 
 class ProbeOrder:
@@ -42,7 +42,7 @@ class ProbeOrder:
         return iter(self._nodes)
 
     def add(self, nodes: Iterable[NodeId]) -> None:
-        """Add members; they are first probed in the current round."""
+        """Add members to the probe order; they will be probed before the current round ends."""
         self._nodes += nodes
 
     def remove(self, node: NodeId) -> None:
@@ -66,9 +66,10 @@ class ProbeOrder:
         return nodes[at]
 
     def sample(self, count: int, fits: Callable[[NodeId], bool]) -> list[NodeId]:
-        """Choose up to ``count`` different members at random that satisfy ``fits``.
+        """Choose up to ``count`` different random members for which ``fits`` returns True.
 
-        O(count), however many members there are. So it may find fewer if few members fit.
+        Only ``4 * count`` random draws are made, however large the cluster is. So the result can be
+        shorter than ``count`` even if enough members qualify.
         """
         chosen: list[NodeId] = []
         for _ in range(4 * count):

@@ -12,8 +12,8 @@ from kvstore.cluster.gossip.broadcasts import ACCUSATION_SENDS, CONFIRMATION_SEN
 class SwimSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Intervals, timeouts and message limits of the failure detector.
 
-    With these values, three nodes suspect a frozen one after 0.1 to 0.3 s and declare it dead 0.5 s
-    later.
+    With the defaults, in a cluster of three nodes, a node that stops responding is suspected after
+    0.1 to 0.3 s, and is declared dead 0.5 s later.
     """
 
     probe_interval_ms: int = 100

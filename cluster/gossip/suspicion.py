@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 def suspicion_timeout_ms(
     confirmations: int, *, expected: int, timeout_ms_min: int, timeout_ms_max: int
 ) -> int:
-    """Return the time that a suspect has to refute, counted from the first accusation.
+    """Return how long after the first accusation a suspected member is declared dead.
+
+    ``confirmations`` is the number of further nodes that suspect the member too. The timeout is
+    ``timeout_ms_max`` with none, and falls to ``timeout_ms_min`` once there are ``expected``.
 
     >>> [
     ...     suspicion_timeout_ms(n, expected=3, timeout_ms_min=1_000, timeout_ms_max=6_000)

@@ -151,7 +151,7 @@ class Swim:
         return due_ms
 
     def join(self, nodes: Iterable[NodeId], now_ms: int) -> None:
-        """Add members that the topology names; they are presumed alive."""
+        """Start monitoring these cluster members; those that are new are presumed alive."""
         alive = presumed_alive(now_ms)
         known = self._members
         new_members = {node: alive for node in nodes if node not in known}
@@ -159,7 +159,7 @@ class Swim:
         self._order.add(new_members)
 
     def remove(self, node: NodeId) -> None:
-        """Remove a node that is no member any more."""
+        """Stop monitoring a node that is no longer a cluster member."""
         assert node != self.me
         del self._members[node]
         self._order.remove(node)
@@ -367,7 +367,11 @@ class Swim:
             self._confirm(update.node, update.accuser)
 
     def _refute(self, update: MemberUpdate, now_ms: int) -> None:
-        """Refute a claim about this node by announcing a higher incarnation."""
+        """Answer a gossiped claim about this node, such as a suspicion, by announcing it is alive.
+
+        The announcement has a higher incarnation number than the claim, so it overrides the claim.
+        A claim that is already outdated is ignored.
+        """
         if not self._members[self.me].loses_to(update):
             return
         if update.state is not MemberState.ALIVE:

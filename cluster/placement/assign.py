@@ -252,9 +252,10 @@ class _Owners:
     def _choose(self, slot: int, ring: Ring) -> Seat:
         """Choose an additional owner for a slot.
 
-        Normally, prefer a node that already shares other slots with each of the slot's owners. If
-        one of the owners shares slots with too few nodes, prefer the next suitable node on the hash
-        ring instead.
+        Two nodes are partners if they both own some slot. A node that is already a partner of all
+        of this slot's owners is preferred, so that nodes keep few partners. But if there is no such
+        node, or an owner has too few partners, the next suitable node on the hash ring is
+        preferred.
         """
         row = self.rows[slot]
         near = self._common(row)
@@ -297,9 +298,10 @@ class _Owners:
         return sorted(able, key=self._fullness, reverse=True)
 
     def _gain_partners(self, taker: Seat) -> bool:
-        """Move one slot copy to the node ``taker``, so that it shares slots with more nodes.
+        """Move one slot copy to the node ``taker``, so that it gains at least one new partner.
 
-        Return False if no slot qualifies, or if ``taker`` already has its target number of slots.
+        Two nodes are partners if they both own some slot. Return whether a copy was moved. None is
+        moved if ``taker`` already has its target number of slots, or if no slot qualifies.
         """
         if self.loads[taker] >= self.quotas[taker]:
             return False
@@ -320,10 +322,10 @@ class _Owners:
         return bool(found)
 
     def _move_shared_slots_to(self, taker: Seat) -> None:
-        """Move slots from the most loaded nodes to ``taker``, until it has its target number.
+        """Move slot copies from the most loaded nodes to ``taker``, up to its target number.
 
-        A slot moves only if each owner that keeps it already shares some slot with the node
-        ``taker``.
+        Only slots whose remaining owners all share some slot with ``taker`` already are moved. So
+        the number of nodes with which ``taker`` shares slots does not grow.
         """
         ring = Ring({taker: self.points[taker]}, len(self.rows))
         partners = self.partners[taker]
@@ -398,9 +400,10 @@ class _Owners:
         raise AssertionError(f"the spread allows no placement within the limit of seat {start}")
 
     def part(self, left: int) -> None:
-        """Move at most ``left`` slot copies, so that no node shares slots with too many others.
+        """Move slot copies so that no node has slots in common with too many other nodes.
 
-        Pairs of nodes that have the fewest slots in common are separated first.
+        At most ``left`` copies are moved. The pairs of nodes that have the fewest slots in common
+        are separated first.
         """
         # In a cluster placed by an earlier release, nearly all pairs of nodes share slots. Because
         # of the limit `left`, such a cluster converges step by step as nodes join and leave.
@@ -420,10 +423,11 @@ class _Owners:
                             left -= 1
 
     def _replace(self, slot: int, *givers: Seat) -> bool:
-        """Move one copy of ``slot`` away from one of the nodes ``givers``; return whether it moved.
+        """Try to replace one of ``givers``, as an owner of ``slot``, with another node.
 
-        The aim is to concentrate shared slots on fewer pairs of nodes. So the copy moves only to a
-        node that has more slots in common with the slot's other owners than the giving node has.
+        The new owner must have more slots in common with the slot's other owners than the replaced
+        node has. That way fewer pairs of nodes end up sharing slots. Return whether an owner was
+        replaced.
         """
         found: list[tuple[int, float, Seat, Seat]] = []
         for giver in givers:
@@ -442,10 +446,11 @@ class _Owners:
 
 
 class _Primaries:
-    """Chooses each slot's primary: the previous one if possible, with no node above its quota.
+    """Chooses each slot's primary among its owners, so that nodes lead their quota of slots.
 
-    A node above its quota, or a slot without a primary, searches for the shortest path to an owner
-    with room. Along the path each node hands the next one a slot that both of them own (Kuhn's
+    A slot keeps its previous primary if possible. If a slot has no primary, or a node leads more
+    than its quota, leadership is passed along the shortest chain of nodes that ends at a node below
+    its quota. Each node in the chain hands the next one a slot that both of them own (Kuhn's
     augmenting paths).
     """
 

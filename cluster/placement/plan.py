@@ -69,7 +69,9 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def plan(before: Sequence[tuple[NodeId, ...]], after: Sequence[tuple[NodeId, ...]]) -> Plan:
-    """Compare two placements of the same slots; O(slots).
+    """Return what must move between nodes to get from placement ``before`` to ``after``.
+
+    A placement lists the owners of each slot, with the primary first. Takes O(slots) time.
 
     >>> found = plan([(1, 2), (2, 1)], [(1, 3), (2, 1)])
     >>> found.slots, found.copies, [share.node for share in found.shares if share.receives]

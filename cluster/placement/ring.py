@@ -32,10 +32,11 @@ _CIRCUMFERENCE = 1 << (TOKEN_BITS + SEAT_BITS)
 class Ring:
     """A consistent hash ring: a sorted list of virtual nodes.
 
-    Each is stored as one integer: its position on the ring (token), then its node's number (seat).
+    Each virtual node is stored as one integer. The high bits are its position on the ring, and the
+    low bits are the number (`Seat`) of the real node that it stands for.
 
     Args:
-        counts: Number of virtual nodes of each seat, at least one.
+        counts: For each real node, its number of virtual nodes; at least one.
         slot_count: Number of slots. They lie on the ring at equal distances.
     """
 
@@ -57,7 +58,10 @@ class Ring:
         return (first - start) % _CIRCUMFERENCE
 
     def walk(self, slot: int) -> Iterator[Seat]:
-        """Yield each node once, clockwise from the slot; O(log n) for the first."""
+        """Yield each real node once, in clockwise order from the slot's position on the ring.
+
+        Finding the first node takes O(log n) time for n virtual nodes.
+        """
         start = slot * self._arc
         seen: set[Seat] = set()
         for points in (self._points.irange(start), self._points.irange(maximum=start - 1)):

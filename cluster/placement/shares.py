@@ -34,7 +34,10 @@ def replica_shares(nodes: Sequence[PlacedNode], slot_count: int, replicas: int) 
 
 
 def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat, float]]:
-    """Divide ``total`` copies among the nodes of a group, by weight."""
+    """Divide ``total`` slot copies by weight among the nodes of a cluster, zone or machine.
+
+    Yields each node with its share, which can be fractional.
+    """
     weights = [node.weight for node in group.nodes]
     if not group.parts:
         shares = fill(weights, [float(slot_count)] * len(weights), total)
@@ -53,9 +56,9 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
 
 
 def _share_at(level: float, group: Group, slot_count: int) -> float:
-    """Return how many copies of slots a zone or machine holds, within its limits.
+    """Return the slot copies that a zone or machine gets at ``level`` copies per unit of weight.
 
-    ``level`` is the number of copies that a node gets for each unit of its weight.
+    The result is kept within the minimum and maximum that ``group`` may hold.
     """
     if group.parts:
         share = sum(_share_at(level, part, slot_count) for part in group.parts)
@@ -67,17 +70,21 @@ def _share_at(level: float, group: Group, slot_count: int) -> float:
 def primary_shares(
     nodes: Sequence[PlacedNode], slot_count: int, held: Mapping[Seat, float]
 ) -> dict[Seat, float]:
-    """Return how many slots each node should lead: by weight, but no more than it holds."""
+    """Return how many of ``slot_count`` slots each node should lead, in proportion to its weight.
+
+    ``held`` is the number of slots that each node holds. A node cannot lead more than that.
+    """
     capacities = [held[node.seat] for node in nodes]
     shares = fill([node.weight for node in nodes], capacities, slot_count)
     return {node.seat: share for node, share in zip(nodes, shares, strict=True)}
 
 
 def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict[K, int]:
-    """Round each fractional share up or down, so that the results add up to ``total``.
+    """Round each fractional share of slots up or down, so that the results add up to ``total``.
 
-    ``held`` is what each key has now. Keys that already have more than their rounded-down share are
-    rounded up first, and then those with the largest fraction.
+    The keys are nodes or groups of nodes, and ``held`` is the number of slots that each has now.
+    Those that already have more than their rounded-down share are rounded up first, so that fewer
+    slots move. Next come those with the largest fraction.
 
     >>> quotas({1: 2.5, 2: 2.5}, {1: 2, 2: 3}, 5)
     {1: 2, 2: 3}

@@ -27,7 +27,7 @@ _CLOSE = ord("}")
 
 
 def slots_of(keys: Iterable[bytes], count: int) -> list[int]:
-    """Return `slot_of` for many keys, in a third of the time.
+    """Return the slot of each key, about three times as fast as calling `slot_of` for each.
 
     >>> slots_of([b"city:2950159", b"{cart:7}n"], 4096) == [3352, slot_of(b"cart:7")]
     True

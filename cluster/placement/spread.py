@@ -89,10 +89,10 @@ class Spread:
 
 
 def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
-    """Return a `Group` per zone, with the minimum and maximum copies of a slot it may hold.
+    """Return a `Group` for each zone, with the fewest and most copies of a slot that it may hold.
 
-    The ``copies`` are split evenly among the zones. Each remaining copy goes to a zone that can put
-    it on a machine with as few other copies of the slot as possible.
+    A slot's ``copies`` are split evenly among the zones. Copies that are left over go to the zones
+    that can put them on the machines with the fewest other copies of that slot.
     """
     zones = _split(nodes, lambda node: node.zone)
     machines = [_split(zone, lambda node: node.machine) for zone in zones]
@@ -135,11 +135,13 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return how many copies of a slot each zone or machine gets before the last round.
+    """Return a lower bound on the copies of a slot in each of ``groups`` (zones or machines).
 
-    The ``copies`` are dealt out in rounds: in each round, every group that still has an unused node
-    gets one. The last round is not counted, even if it is complete. So 5 or 6 copies on three large
-    groups both give 1.
+    The ``copies`` are spread evenly, so each group holds the result or one copy more. A group with
+    too few nodes holds one copy per node instead.
+
+    If the copies divide exactly, the result is the lower of the two numbers that fit this rule: 6
+    copies on three large groups give 1, as 5 copies do.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:
@@ -155,7 +157,11 @@ def _split(nodes: Sequence[PlacedNode], key: Callable[[PlacedNode], str]) -> lis
 
 
 def _paths(group: Group, *enclosing: Group) -> Iterator[tuple[Seat, tuple[Group, ...]]]:
-    """Yield each node with the groups that contain it, the smallest first."""
+    """Yield each node of ``group`` with all groups that contain it, innermost first.
+
+    The groups are the node's machine (if it has a `Group`), its zone and the cluster. ``enclosing``
+    are the groups that contain ``group``.
+    """
     for part in group.parts:
         yield from _paths(part, group, *enclosing)
     if not group.parts:
