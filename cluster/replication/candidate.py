@@ -50,10 +50,11 @@ def next_ballot(slot: Slot, ctx: Context) -> Ballot:
 
 
 def ask(slot: Slot, ctx: Context) -> None:
-    """Start an election with a pre-vote: ask whether a quorum would promise a new ballot (R9).
+    """Start an election with a pre-vote: ask whether a quorum would vote for this node (R9).
 
-    The pre-vote changes no durable state. The slot's preferred primary, which is its first member,
-    skips the pre-vote if all other members have announced that they do not lead the slot.
+    The pre-vote changes no durable state. It is skipped, and the election starts at once, if this
+    node is the slot's first member (its preferred primary) and all other members have announced
+    that they do not lead the slot.
     """
     assert slot.holds_state
     assert slot.role is None
@@ -156,10 +157,11 @@ def prepare(slot: Slot, ctx: Context) -> Candidate:
 
 
 def on_promise(slot: Slot, sender: NodeId, promise: Promise, ctx: Context) -> None:
-    """Count a replica's promise (its vote) for this candidate, and proceed with a quorum (R9).
+    """Count a replica's vote (`Promise`) for this candidate, and take over with a quorum (R9).
 
-    The quorum must be one of the slot's members as the most up-to-date of these replicas knows
-    them. The candidate then fetches that replica's data if it is behind, and becomes primary.
+    Replicas can disagree about who the slot's members are. The quorum is counted with the member
+    list of the most up-to-date replica that has voted. If the candidate is behind that replica, it
+    fetches the replica's data before it becomes primary.
     """
     candidate = slot.role
     if not isinstance(candidate, Candidate) or candidate.ballot != promise.ballot:

@@ -148,11 +148,12 @@ def _wait_for_room(slot: Slot, copy: Copy, missing_bytes: int, ctx: Context) -> 
 def _may_replace_content(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> bool:
     """Return whether this replica may replace its data with the full copy that ``sender`` sends.
 
-    If this node is a candidate for primary and asked ``sender`` for a copy, the chunk must carry
-    this node's ballot. In all other cases, both of these must hold:
+    ``chunk`` is a page of that copy. There are two cases:
 
-    - The chunk carries the sender's own ballot.
-    - The copy is newer than this replica's data. A damaged replica also accepts an equally new one.
+    - This node is a candidate for primary, and has asked ``sender`` for its data. Then the page
+      must belong to this node's current election (ballot).
+    - Otherwise ``sender`` must be the primary of the page's ballot, and the copy must be newer than
+      this replica's data. A damaged replica also accepts a copy that is equally new.
     """
     candidate = slot.role
     if isinstance(candidate, Candidate) and candidate.copying == sender:

@@ -165,12 +165,13 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
     """Return whether the disk has room for the changes that a lagging slot is receiving.
 
-    Several slots may be receiving changes at once. If they do not all fit, the transfer that began
-    first has priority: a call for its slot discards the other transfers.
+    Several slots can be receiving changes at once. If the disk has room for this transfer but not
+    for all of them, only the oldest transfer may continue. If that is this one, the others are
+    discarded.
 
     Args:
         slot: The slot that is catching up.
-        size: The disk space needed for the changes received so far.
+        size: The disk space needed for the changes received so far, in bytes.
         whole_bytes: The estimated space for the whole transfer. If ``size`` does not fit, the slot
             waits until this much is free.
         ctx: The node's shared state, with all incomplete transfers.

@@ -58,13 +58,16 @@ INTEGER_MAX = 2**63 - 1
 
 
 def evaluate(op: Write, version: bytes, prefix: bytes, ctx: Context) -> Evaluation:
-    """Check the condition of ``op`` and compute its changes, without writing anything.
+    """Check the condition of the write ``op`` and compute its changes, without storing anything.
 
     Args:
-        op: An operation that was validated when the request arrived.
-        version: The 20 bytes that name this operation.
+        op: The write. It was validated when the request arrived.
+        version: The version that the written records get (`records.pack_version`).
         prefix: The prefix of the slot's keys in the store.
-        ctx: The node's shared state, with the store and the time that decides on expiry.
+        ctx: The node's shared state, with the store and the current time for expiry.
+
+    Returns:
+        The changes, or None if the write is refused, and the result for the client.
     """
     match op:
         case Put():
@@ -193,7 +196,9 @@ def _atomic(op: Atomic, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
 
 
 def live_record(prefix: bytes, key: bytes, ctx: Context) -> bytes | None:
-    """Return the present record, or None if there is none or it has expired (R7).
+    """Return the stored record of ``key``; None if the key is absent or has expired (R7).
+
+    ``prefix`` is the prefix of the slot's keys in the store.
 
     Raises:
         Damage: the record fails its checksum (R18).

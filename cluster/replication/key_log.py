@@ -103,9 +103,13 @@ class Outline(NamedTuple):
 def log_begin(sequence: int, long_begin: int = 0) -> int:
     """Return the sequence number of the oldest entry in a slot's key log (R20).
 
-    The key log lists the slot's latest operations, without their values; ``sequence`` is the number
-    of the newest. Normally the log has a fixed maximum length. If the primary has chosen to keep
-    more history, ``long_begin`` is nonzero and is the result.
+    The key log lists the slot's latest operations, without their values.
+
+    Args:
+        sequence: The sequence number of the newest entry.
+        long_begin: 0 if the log has its default length, so that its start follows from
+            ``sequence``. Otherwise the start that the primary has chosen to keep more history,
+            which is returned as it is.
 
     >>> log_begin(5), log_begin(320), log_begin(321), log_begin(321, long_begin=7)
     (1, 1, 65, 7)
@@ -122,8 +126,8 @@ def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
     Args:
         runs: For each ballot (election round) in the log, the ballot and its first sequence number.
         sequence: The sequence number of the newest entry.
-        long_begin: The sequence number of the oldest entry if the log keeps more than the default
-            number of entries, otherwise 0.
+        long_begin: The sequence number of the oldest entry if the log is allowed to exceed its
+            default length, otherwise 0.
     """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 
@@ -140,10 +144,11 @@ def is_recent(slot: Slot, above: int) -> bool:
 def log_page(
     slot: Slot, above: int, store: Store, size: int | None = None
 ) -> list[tuple[int, bytes]]:
-    """Return a page of the slot's key log (its latest operations), after sequence ``above``.
+    """Return the next entries of a slot's log of writes, after the sequence number ``above``.
 
-    The page is limited to ``size`` bytes if it starts within about the newest `KEY_LOG_ENTRIES_MAX`
-    entries (`is_recent`). If it starts earlier, the limit is `LOG_PAGE_BYTES`.
+    The result has (sequence number, encoded entry) pairs. Reading stops at `LOG_PAGE_BYTES` if it
+    starts in the older history of a long log. If it starts among the recent entries (`is_recent`),
+    it stops at ``size`` bytes instead, or at the end of the log if ``size`` is None.
     """
     above = max(above, slot.log_begin - 1)
     if above >= slot.sequence:
@@ -175,16 +180,18 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 
 
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
-    """Return the sequence number after which ``source`` must send changes to ``receiver`` (R11).
+    """Return the sequence number after which one replica must send its log to another (R11).
 
-    The arguments summarize the operation logs of two replicas of a slot. The result is:
+    ``source`` summarizes the sending replica's log, and ``receiver`` that of the replica that is
+    catching up. Normally the result is the sequence number of the newest entry that both logs hold.
+    There are three special cases:
 
-    - normally, the newest entry that both logs hold;
-    - 0 if they share no entry, but both reach back to the slot's first operation;
-    - None otherwise: the receiver needs a full copy.
-
-    If no full copy is needed but the source's log reaches further back than the receiver's, the
-    result is lowered so that the transfer starts with the source's oldest entry.
+    - The logs share no entry, but both start at the slot's first operation. The result is 0.
+    - The logs share no entry, and one of them starts later. The result is None: the receiver needs
+      a full copy.
+    - The logs share an entry, but the source still has old entries that the receiver has deleted.
+      The result is the number before the source's oldest entry, so that the whole log is sent:
+      replicas that are equally up to date must have equal logs (R20).
     """
     ours = _spans(source)
     others = _spans(receiver)

@@ -52,7 +52,11 @@ class Leaders:
         return [number for number, leader in self.announced.items() if leader == node]
 
     def is_free(self, number: int, others: AbstractSet[NodeId]) -> bool:
-        """Return whether each of these nodes has announced that it does not lead the slot."""
+        """Return whether it is known that none of the nodes ``others`` leads the slot ``number``.
+
+        That requires that each of them has reported all slots that it leads, and that no reachable
+        peer claims this slot.
+        """
         return self._complete >= others and self.of(number) is None
 
     def learn(

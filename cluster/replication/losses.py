@@ -30,15 +30,19 @@ def losses(
     up: AbstractSet[NodeId],
     group_of: Mapping[NodeId, str],
 ) -> Counter[tuple[str, ...]]:
-    """Count the slots that lose their quorum if one or two groups of nodes (such as zones) fail.
+    """Count the slots that would lose their quorum if one or two groups of nodes failed.
 
-    The keys of the result have one group, or two in the order of their names. A slot counts for a
-    pair only if neither group alone stops it. Combinations that stop nothing are left out.
+    A group is, for example, a zone or a single node.
 
     Args:
-        slots_of: The number of slots for each config.
-        up: The nodes that serve.
-        group_of: The group of each node. A node without a group is assumed not to fail.
+        slots_of: For each slot membership (`SlotConfig`), the number of slots that have it.
+        up: The nodes that are working now.
+        group_of: The name of each node's group. A node without a group is assumed not to fail.
+
+    Returns:
+        The number of slots lost for each failure, which is given as a sorted tuple of one or two
+        group names. A slot counts for a pair of groups only if it survives the failure of either
+        group alone. Failures that lose no slot are left out.
 
     >>> from kvstore.cluster.replication.slot_config import SlotConfig
     >>> losses({SlotConfig(((1, 2, 3),)): 7}, {1, 2, 3}, {1: "a", 2: "a", 3: "b"})

@@ -28,9 +28,9 @@ SlotNumber = Annotated[int, msgspec.Meta(ge=0, le=SLOT_COUNT_MAX)]
 
 
 class Malformed(ValueError):
-    """A message that no node of this cluster can have sent.
+    """A message from a peer is invalid: no correctly working node would have sent it.
 
-    It names an unknown slot, or its fields do not fit together.
+    It names an unknown slot, or its fields are inconsistent with each other.
     """
 
 
@@ -67,10 +67,10 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Acks(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Several `Ack` messages for different slots, merged into one message of parallel lists.
+    """Several `Ack` messages, merged into one message of parallel lists.
 
-    A ballot is the pair (round, node id). Only the rounds are sent, because the node is always the
-    receiver.
+    The ballot of an `Ack` is the pair (round, node id). Only the rounds are sent here, because the
+    node is always the receiver.
     """
 
     slots: list[SlotNumber]
@@ -417,9 +417,10 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
 
 
 class Compared(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
-    """A replica's digest of a key range, or the damage it found there, in answer to `Compare`.
+    """A replica's answer to `Compare`: its hash of the key range, or the damage it found there.
 
-    If both digest and damage are empty, the sender was at another position and could not compare.
+    If ``digest`` and ``damage`` are both empty, the replica could not compare: it was not at the
+    requested log position, or its copy is already marked as damaged.
     """
 
     slot: SlotNumber

@@ -32,10 +32,13 @@ def is_quorum(nodes: Container[NodeId], config: SlotConfig) -> bool:
 
 
 def committed_sequence(durable: Mapping[NodeId, int], config: SlotConfig) -> int:
-    """Return the highest sequence that a quorum has made durable, or -1 if there is none.
+    """Return the highest sequence number that a quorum of a slot's members has on disk.
 
-    `durable` maps a node to the last sequence that it acknowledged in the present ballot. Nodes
-    that acknowledged nothing are missing from it. See rule 3 of `protocol.md`.
+    Operations up to that number are committed (rule 3 of `protocol.md`). The result is -1 if no
+    quorum has acknowledged anything.
+
+    ``durable`` maps each node to the last sequence number that it has acknowledged to the current
+    primary. Nodes that have acknowledged nothing are missing from it.
 
     >>> from kvstore.cluster.replication.slot_config import SlotConfig
     >>> committed_sequence({1: 9, 2: 7}, SlotConfig(((1, 2, 3),)))

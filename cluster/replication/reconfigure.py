@@ -40,7 +40,11 @@ if TYPE_CHECKING:
 
 
 def next_config(config: SlotConfig, wanted: tuple[NodeId, ...]) -> SlotConfig | None:
-    """Return the next config on the way to ``wanted``, or None if it is reached (R13, R14).
+    """Return a slot's next membership on the way from ``config`` to the members ``wanted``.
+
+    The steps are: add the new nodes as learners (non-voting replicas), use the old and the new
+    member set together (joint consensus), and keep only the new set (R13, R14). Returns None if no
+    step is left.
 
     >>> next_config(SlotConfig(((1, 2),)), (1, 3))
     SlotConfig(sets=((1, 2),), learners=(3,))
@@ -72,12 +76,17 @@ def is_config_committed(primary: Primary) -> bool:
 
 
 def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bool:
-    """Return whether enough nodes have caught up to change the slot's config to ``step`` (R14).
+    """Return whether a slot's primary may now propose the membership ``step`` (R14).
 
-    This mainly concerns a joint config, which needs a quorum of both the old and the new members.
-    The protocol requires all learners (non-voting replicas) to be up to date first. This function
-    also requires a quorum of the new members to be up to date and reachable. Otherwise, if a member
-    that stays is down, the slot could lose its quorum as soon as the joint config is applied.
+    If ``step`` is a joint config, in which a quorum of both the old and the new members is needed,
+    two conditions must hold:
+
+    - All learners (non-voting replicas) are up to date, as the protocol requires.
+    - A quorum of the new members is up to date and reachable. Otherwise, if a member that stays is
+      down, the slot could lose its quorum as soon as ``step`` is applied.
+
+    Also, while the slot keeps a long log of writes, ``step`` must not add a node that is not known
+    to support such logs (R20).
     """
     newcomers = set(step.everyone).difference(slot.config.everyone)
     # R20: the log must be made short first.
@@ -102,7 +111,11 @@ def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None
 
 
 def on_surplus(slot: Slot, sender: NodeId, ctx: Context) -> None:
-    """Tell the sender to drop its copy of the slot, if the committed config excludes it (R15)."""
+    """Answer a node that asks whether it may delete its copy of the slot (`Surplus`, R15).
+
+    The primary replies with `Drop` if the slot's committed membership does not include the sender.
+    Otherwise there is no reply.
+    """
     primary = slot.role
     if (
         isinstance(primary, Primary)

@@ -75,7 +75,11 @@ def promise_of(slot: Slot) -> Promise:
 
 
 def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context) -> None:
-    """Follow a new primary if this replica has the same data, or request a state transfer (R9)."""
+    """Handle a primary's announcement that it leads the slot (`Establish`, R9).
+
+    This replica follows the primary if it has the data with which the primary's term began. If it
+    is behind, it asks for the missing data. If it has promised a higher ballot, it refuses.
+    """
     ballot = establish.ballot
     if slot.promised > ballot:
         ctx.out.send[sender].append(Refuse(slot.number, slot.promised))

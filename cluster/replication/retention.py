@@ -111,10 +111,11 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return counters of how much has been written to a slot's log, packed into a `Segment`.
+    """Return the running totals of a slot's log; a segment's size is the difference of two totals.
 
-    The counters are the slot's next sequence number, and the bytes that ``primary`` has logged so
-    far. Bytes are counted for one replica, whereas other `Segment` values sum over all replicas.
+    `Segment` serves only as a container here. It holds the slot's next sequence number, the current
+    time, and the bytes that ``primary`` has logged so far. Unlike in a real segment, the bytes are
+    those of one replica, not of all.
     """
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
@@ -180,13 +181,16 @@ class Retention:
         return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
 
     def may_trim(self, slot: Slot, begin: int) -> bool:
-        """Return whether this node, as primary, may delete the log entries before ``begin``.
+        """Return whether the entries before ``begin`` may be deleted from a slot's log of writes.
 
-        This is about the slot's key log, its log of recent writes. All of these must hold:
+        All of these must hold:
 
-        - The log is in the mode in which it may grow beyond its fixed default length (R20).
-        - At least that default length remains.
-        - At least `entries_min` entries remain, or large batches make up most of the log's bytes.
+        - This node serves the slot as its primary.
+        - The log is *long*: it is allowed to exceed the default length (R20).
+        - The log has entries before ``begin``, and keeps at least the default length without them.
+        - At least `entries_min` entries remain. This is not required if most of the log's bytes
+          come from large batches of writes, because that many such entries would take too much
+          space.
         """
         if slot.serving is None or not 0 < slot.long_begin < begin <= log_begin(slot.sequence):
             return False

@@ -242,7 +242,10 @@ class Copy:
 
 
 class Slot:
-    """This node's state for one slot. The invariants in `check` hold between any two handlers."""
+    """This node's state for one slot: its replica's metadata, and its role in the slot.
+
+    The invariants in `check` must hold whenever no message or timer is being handled.
+    """
 
     __slots__ = (
         "config",
@@ -375,7 +378,7 @@ class Slot:
         ctx.store.set_slot(self.number, encode_row(self.row()))
 
     def check(self) -> None:
-        """Assert the invariants that hold between any two handlers."""
+        """Assert the invariants that hold whenever no message or timer is being handled."""
         assert self.established <= self.promised
         assert self.sequence >= 0
         assert 0 <= self.long_begin <= log_begin(self.sequence)

@@ -26,7 +26,10 @@ class SlotConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """All voting members, without duplicates, in the newest member set's order."""
+        """All voting members of the slot, each listed once, in order of preference.
+
+        During a membership change, the new members come first, then those that are being removed.
+        """
         if len(self.sets) == 1:
             return self.sets[0]
         return tuple(dict.fromkeys(node for members in reversed(self.sets) for node in members))

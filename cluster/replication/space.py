@@ -107,7 +107,13 @@ class Disks:
         return Space(self._me in self.full, self._me in self.without_reserve)
 
     def set_own(self, *, full: bool, spare_bytes: int, detail: str) -> bool:
-        """Record this node's own disk state; return whether its `report` has changed."""
+        """Record this node's own disk state; return whether peers must be sent a new `report`.
+
+        Args:
+            full: Whether the free disk space is below the minimum that the node keeps in reserve.
+            spare_bytes: How many more bytes the node may store to catch up with other replicas.
+            detail: Text to add to the error message of a refused write.
+        """
         before = self.report()
         self.spare_bytes = spare_bytes
         self._detail = detail

@@ -66,8 +66,9 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Finish(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """The commit or abort message of two-phase commit, sent to a participant (R26).
 
-    The participant deletes its pending writes (the intent), and applies them if ``version`` is
-    their version. An empty version means that the transaction was aborted.
+    To commit, ``version`` is the version under which the participant stored its pending writes (the
+    intent). To abort, it is empty. The participant applies the pending writes only if the version
+    matches, and deletes the intent in either case.
     """
 
     id: CoordinationId

@@ -13,7 +13,12 @@ BURST_MS = 100
 
 
 class Throttle:
-    """A token bucket that limits bytes per second. The caller passes in monotonic time.
+    """A token bucket that limits the rate at which data is sent.
+
+    It reads no clock: the caller passes monotonic time, in milliseconds, to `has_room`.
+
+    Args:
+        bytes_per_s: The limit in bytes per second, or None for no limit.
 
     >>> throttle = Throttle(1_000_000)
     >>> throttle.has_room(0)
@@ -33,13 +38,16 @@ class Throttle:
         self._at_ms = 0
 
     def set_rate(self, bytes_per_s: int | None) -> None:
-        """Change the rate; None removes the limit. A negative token balance is kept."""
+        """Change the limit to ``bytes_per_s``; None removes the limit.
+
+        Bytes that were already sent in excess of the old limit still count against the new one.
+        """
         assert bytes_per_s is None or bytes_per_s > 0
         self.bytes_per_s = bytes_per_s
         self._tokens = min(self._tokens, self._burst())
 
     def has_room(self, now_ms: int) -> bool:
-        """Return whether something may be sent now."""
+        """Return whether the rate limit allows sending a message, of any size, at ``now_ms``."""
         if self.bytes_per_s is None:
             return True
         elapsed_ms = now_ms - self._at_ms
@@ -48,7 +56,7 @@ class Throttle:
         return self._tokens > 0
 
     def spend(self, size: int) -> None:
-        """Count bytes that were sent."""
+        """Count one sent message of ``size`` bytes against the rate limit."""
         self.spent_total += size
         self.messages_total += 1
         if self.bytes_per_s is not None:
@@ -56,7 +64,7 @@ class Throttle:
 
     @property
     def message_bytes(self) -> float:
-        """The average size of a message."""
+        """The average size in bytes of the messages that `spend` has counted so far."""
         return self.spent_total / max(self.messages_total, 1)
 
     def _burst(self) -> float:

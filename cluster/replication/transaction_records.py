@@ -61,9 +61,10 @@ def is_transaction_key(key: bytes) -> bool:
 
 
 def free_key(kind: bytes, used: Container[bytes]) -> bytes:
-    """Return the lowest key that has the prefix ``kind`` and is not in ``used``.
+    """Return an unused key under which a slot can store a new transaction record.
 
-    ``kind`` is `INTENTS` for a transaction's pending writes, or `DECISIONS` for a commit decision.
+    The key is ``kind`` plus the lowest number that gives a key not in ``used``. ``kind`` is
+    `INTENTS` for a transaction's pending writes, or `DECISIONS` for a commit decision.
     """
     keys = (kind + number.to_bytes(4, "big") for number in count())
     return next(key for key in keys if key not in used)

@@ -85,8 +85,8 @@ def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
 def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[tuple[int, bytes]]:
     """Return one message's worth of a slot's log entries, after the sequence number ``above``.
 
-    Reading stops at the end of the log, at `PAGE_BYTES`, or once it has at least ``count`` and at
-    least `KEY_LOG_ENTRIES_MAX` entries.
+    Reading stops at the end of the log, after `PAGE_BYTES`, or once there are enough entries.
+    Enough is ``count`` or `KEY_LOG_ENTRIES_MAX`, whichever is larger.
     """
     entries: list[tuple[int, bytes]] = []
     # The minimum keeps large entries from taking a round trip each.
@@ -150,9 +150,10 @@ def content_for(
 def _add_records(
     slot: Slot, keys: list[bytes], records: dict[bytes, bytes | None], ctx: Context
 ) -> int:
-    """Read the keys' records into ``records``; return the bytes added.
+    """Read the records of ``keys`` from the store into ``records``; return the bytes added.
 
-    Keys that are already there are skipped. Reading stops above `MESSAGE_BYTES_MAX`.
+    Keys that are already in ``records`` are skipped. Reading stops once more than
+    `MESSAGE_BYTES_MAX` bytes were added.
     """
     size = 0
     for key in keys:
@@ -227,7 +228,10 @@ def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
 
 
 def note_copied(slot: Slot, peer: NodeId, changes: list[Change], ctx: Context) -> None:
-    """Count the data sent to a learner, for the throttle and for progress reports (R13)."""
+    """Count data sent to ``peer`` towards the copy rate limit and the progress reports (R13).
+
+    Does nothing unless the peer is a learner, a new replica that has no vote yet.
+    """
     primary = slot.role
     if isinstance(primary, Primary) and peer in slot.config.learners:
         size = stored_bytes(changes, [])
@@ -237,7 +241,10 @@ def note_copied(slot: Slot, peer: NodeId, changes: list[Change], ctx: Context) -
 
 
 def page(slot: Slot, after: bytes, ctx: Context) -> tuple[list[Change], bool]:
-    """Return the records after a key, up to the size of a page, and whether there are more.
+    """Read the next page of a full copy of a slot: the records that follow the key ``after``.
+
+    Returns:
+        The (key, record) pairs, and whether another page must follow.
 
     Raises:
         Damage: a record fails its checksum (R18).
@@ -256,8 +263,9 @@ def install(
 ) -> None:
     """Update this replica with records and log entries received from another replica (R11).
 
-    The data and the two ballots are added to the store's pending batch, so they are written
-    atomically.
+    ``promised`` and ``established`` become the slot's fields of those names: the highest ballot
+    that it has promised, and the ballot that its data belongs to. They are stored in one atomic
+    batch with the data.
     """
     store = ctx.store
     sequence = content.position.sequence
@@ -356,8 +364,9 @@ def send_content(
         slot: This node's replica.
         ballot: The ballot of the primary or candidate.
         peer: The receiver.
-        base: The peer's replication position. It applies the page only while it is still there.
-        common: The sequence number of the last operation that both have; None forces a full copy.
+        base: The peer's log position. The peer ignores the page if its position has changed.
+        common: The sequence number of the last operation that both replicas have; None forces a
+            full copy.
         keys: The keys that the peer has changed after ``common``.
         ctx: The node's shared state, with the store.
         more: The peer's request for a later page; None for the first page.

@@ -126,10 +126,13 @@ def reject(
 ) -> Result | None:
     """Reject a write whose condition has failed, and delete the ``expired`` keys (R7).
 
+    ``result`` is the rejection for the client. If the client has retried this write, the rejection
+    is replicated like a write, so that no other attempt can still succeed (R5).
+
     Returns:
-        ``result``, which the caller must send once a quorum confirms that this node leads (R3).
-        None if the client has retried this write. The rejection is then replicated like a write,
-        and is sent automatically once it is committed.
+        None if the rejection is replicated: it is sent automatically once it is committed.
+        Otherwise ``result``, which the caller must send once a quorum has confirmed that this node
+        still leads (R3).
     """
     if is_retried(primary, call):
         # R5: log the result even without a change, so that no other attempt can still succeed
@@ -145,11 +148,15 @@ def reject(
 def answer_or_hold(
     slot: Slot, primary: Primary, call: Call, op: Write, ctx: Context, *, retried: bool
 ) -> bool:
-    """Answer or queue a write that must not be executed now; return False if it may be executed.
+    """Answer or queue a write if it must not be executed now; return whether either was done.
 
-    A duplicate gets the result of its earlier attempt. A write is refused if the slot is overloaded
-    or a disk is full, and is queued if the check for duplicates has to wait for an index. ``op`` is
-    the part of the call's operation that this slot stores.
+    - A duplicate gets the result of its earlier attempt, or an error if the slot's log does not
+      reach back far enough to tell whether it is one.
+    - A write is refused if the slot is overloaded or lacks disk space.
+    - A write is queued while the index that finds duplicates is being built.
+
+    If the result is False, the caller executes the write. ``op`` is the part of the call's
+    operation that this slot stores.
     """
     if len(primary.waiting) >= SLOT_OPERATIONS_IN_FLIGHT_MAX:
         ctx.out.answers.append((call.ticket, _OVERLOADED))
@@ -178,11 +185,12 @@ def answer_or_hold(
 
 
 def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
-    """Return the bounds for finding an earlier attempt of ``call`` in the slot's log (R5).
+    """Return where to search the slot's log for an earlier attempt of the write ``call`` (R5).
 
     Returns:
-        Two sequence numbers: the newest that the client knew when it began the operation (from
-        ``call.seen``), and the one after which the search starts.
+        Two sequence numbers. The first is the newest that the client knew when it began the write
+        (from ``call.seen``), so an earlier attempt can only come after it. The search starts after
+        the second. If the second is higher, the search cannot rule out an earlier attempt.
     """
     seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
     # For a first attempt, only recent entries are searched. Letting the client start again with a
@@ -270,7 +278,7 @@ def note_expiry(number: int, at_ms: int, ctx: Context) -> None:
 
 
 def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context) -> None:
-    """Delete expired keys in one operation that no client asked for (R7)."""
+    """Delete these expired keys on all replicas, in one internal operation of the primary (R7)."""
     if slot.number in ctx.locks:
         assert not any(map(ctx.locks[slot.number].is_locked, keys)), "R23: expiry is a write"
     deletes: list[Change] = [(key, None) for key in keys]
