@@ -38,9 +38,10 @@ class Ballot(NamedTuple):
 
 
 class Position(NamedTuple):
-    """How far a replica has got: the ballot of its content, and its last operation's sequence.
+    """How up to date a replica of a slot is, as a pair of ballot and sequence number.
 
-    Replicas with equal positions have equal content.
+    ``established`` is the ballot (term of leadership) whose data the replica holds. ``sequence`` is
+    the number of its last operation. Replicas with equal positions have equal data.
     """
 
     established: Ballot

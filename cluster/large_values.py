@@ -99,7 +99,11 @@ class State(IntEnum):
 
 
 class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An upload record: the key that is being uploaded, and whether the upload is published."""
+    """The stored record that tracks one upload of a large value.
+
+    ``key`` is the user key that the value is uploaded to. ``state`` says whether the upload is
+    still in progress, or has been published (made visible at that key).
+    """
 
     key: bytes
     state: State
@@ -123,9 +127,11 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The record stored at the key of a large value.
+    """The small record at the key of a large value, which says where the content is stored.
 
-    ``sha256`` is empty if the writer did not ask for a digest.
+    The content is stored in separate records, called parts, of up to ``part_bytes`` each. Their
+    keys are derived from the id ``upload``. ``sha256`` is empty if the writer did not ask for a
+    digest.
     """
 
     upload: bytes
@@ -139,7 +145,11 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return min(self.part_bytes, self.size - number * self.part_bytes)
 
     def keys_of(self, number: int) -> list[bytes]:
-        """Return the keys that store a part: one key, or several if it was appended in pieces."""
+        """Return the keys under which part ``number`` of this large value is stored.
+
+        Usually that is one key. If appends have left the last part incomplete, that part is stored
+        in smaller pieces, each under its own key.
+        """
         appended = self.appended
         if appended is None or number < appended.from_part:
             return [part_key(self.upload, number)]
@@ -194,14 +204,18 @@ def manifest_of(record: bytes | None) -> Manifest | None:
 
 
 def is_hidden(key: bytes) -> bool:
-    """Return whether this is an internal key of the store."""
+    """Return whether ``key`` is reserved for internal records, which users cannot access."""
     return key.startswith(HIDDEN)
 
 
 def upload_id(key: bytes, slot: int, slot_count: int, unique: bytes) -> bytes:
-    """Build the id for an upload of a large value to `key`.
+    """Build the id for an upload of a large value to ``key``.
 
-    ``unique`` must contain only letters, digits and dashes, and must differ for every upload.
+    Args:
+        key: The user key that will hold the value.
+        slot: The slot of ``key``. The upload's record is placed in the same slot.
+        slot_count: The number of slots of the cluster.
+        unique: Different for every upload; only letters, digits and dashes.
     """
     # The hash tag puts the upload's record into the same slot as `key`. The hash of `key` at the
     # end stops a client from using the id for another key (`kvstore.security.access`).
@@ -218,12 +232,14 @@ def _mark_of(key: bytes) -> bytes:
 
 
 def upload_key(upload: bytes) -> bytes:
-    """Return the key of an upload's record."""
+    """Return the key of the record that tracks the large-value upload with the id ``upload``."""
     return UPLOADS + upload
 
 
 def part_key(upload: bytes, number: int) -> bytes:
-    """Return the key of a large value's part. It has no hash tag, so parts spread over all slots.
+    """Return the key that stores part ``number`` of the large value with the id ``upload``.
+
+    The key has no hash tag (``{...}``), so the parts of one value are spread over all slots.
 
     >>> part_key(b"{1f}a0-7", 10)[len(PARTS):]
     b'1f.a0-7.0000000a'
@@ -243,7 +259,10 @@ def upload_of(key: bytes) -> bytes:
 
 @lru_cache(maxsize=4_096)
 def _tag_of(slot: int, slot_count: int) -> bytes:
-    """Find a hash tag for this slot by brute force; takes a millisecond for 4,096 slots."""
+    """Return a hash tag (the ``{...}`` part of a key) that places a key in ``slot``.
+
+    The tag is found by brute force, which takes a millisecond if there are 4,096 slots.
+    """
     number = 0
     while mmh3_32_uintdigest(tag := b"%x" % number) % slot_count != slot:
         number += 1

@@ -65,7 +65,11 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class PutManifest(Put, frozen=True, array_like=True, tag=8, gc=False):
-    """Store the manifest of a large value, in a batch with its upload record."""
+    """A `Put` of a large value's manifest, the small record that says where the content is.
+
+    It is always part of an `Atomic` batch. To finish an upload, the same batch marks the upload's
+    record as published. An append only replaces the manifest.
+    """
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -90,7 +94,7 @@ class Incr(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
     @property
     def step(self) -> int:
-        """The number to add."""
+        """The amount to add to the counter."""
         return self.amount if self.ttl_ms else self.by
 
 
@@ -183,7 +187,8 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Read one page of the keys in ``slot``, in key order (rule 6 of `protocol.md`).
 
     Nodes of earlier releases ignore the fields that they do not know, and return an ordinary page
-    of ``slot``.
+    of ``slot``. The exceptions are ``start``, ``stop`` and ``reverse``: a node that does not know
+    them rejects the scan, because ``limit`` is then negative.
 
     Attributes:
         slot: The number of the slot to read.
@@ -194,10 +199,11 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
         values: Whether to return each key's record too.
         heads: Whether to truncate each record to `records.HEAD_BYTES_MAX` bytes. That is enough to
             tell the type and size of its value.
-        slots: Slot numbers, packed as 16-bit integers. If given, the request is a *search*, which
-            returns no keys. Instead, a node that leads all these slots reports which of them have
-            no key with the prefix (`Page`), so that a scan can skip them. The search stops early
-            once ``limit`` slots have turned out to have such a key.
+        slots: Slot numbers, packed as 16-bit integers. If given, the request is a *search*: instead
+            of keys, the answer says which of these slots have no key with the prefix (`Page`), so
+            that a scan can skip them. The search stops early once ``limit`` slots have turned out
+            to have such a key. A node that does not lead all these slots returns an ordinary page
+            of ``slot`` instead.
         unconfirmed: If set, the primary answers without having other replicas confirm that it still
             leads. This saves a round trip, but the page can be outdated, or show writes that never
             commit.
@@ -272,21 +278,21 @@ class Done(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Deleted(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """A delete is committed; ``existed`` says whether there was a record."""
+    """The result of a committed `Delete`; ``existed`` says whether the key existed before."""
 
     version: bytes
     existed: bool
 
 
 class Number(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """An increment is committed; ``value`` is the new number."""
+    """The result of a committed `Incr`; ``value`` is the counter's new value."""
 
     version: bytes
     value: int
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """The record of a key as it is stored (`cluster.records`)."""
+    """The result of reading a key that exists: its record, encoded as in `cluster.records`."""
 
     record: bytes
 
@@ -309,13 +315,16 @@ def results_of(records: Iterable[bytes | None]) -> list[Result]:
 class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """The result of a `Scan`: one page of a slot's keys, in order.
 
+    A scan with `Scan.slots` is a *search*: it asks which of those slots have no key with the scan's
+    prefix, and its answer has no keys.
+
     Attributes:
-        keys: The keys. Empty in the answer to a search (`Scan.slots`).
+        keys: The keys.
         records: The record of each key, if the scan asked for values.
-        more: Whether the scan must continue. This can be set even if ``keys`` is empty. The caller
-            then repeats the request with the same ``after`` (see `replication.scan`).
-        of_all: For a search: whether no searched slot has a key with the prefix.
-        empty: For a search in which ``of_all`` is not set: the slots that were found to have no key
+        more: Whether the scan must continue. If this is set but ``keys`` is empty, the caller
+            repeats the request with the same `Scan.after` (see `replication.scan`).
+        of_all: For a search: True if all searched slots were found to have no key with the prefix.
+        empty: For a search in which ``of_all`` is False: the slots that were found to have no key
             with the prefix, packed as 16-bit integers.
     """
 

@@ -36,11 +36,7 @@ EXPIRY_KEY_BYTES = 8_192
 key."""
 
 VERSION_BYTES = 20
-"""Size of a packed version: ``round u32
-
-node u64
-
-sequence u64``."""
+"""Size of a packed version: ``round u32 | node u64 | sequence u64``."""
 
 _VERSION = struct.Struct(">IQQ")
 _BALLOT = struct.Struct(">IQ")
@@ -168,7 +164,7 @@ def is_manifest(record: bytes) -> bool:
 
 
 def record_version(record: bytes) -> bytes:
-    """Return a record's version without checking the record."""
+    """Return the version in a record's header, without verifying the record's checksum."""
     return bytes(record[_VERSION_AT:RECORD_HEAD_BYTES])
 
 
@@ -180,7 +176,10 @@ def expires_at_ms(record: bytes) -> int:
 
 
 def expiry_work(record: bytes) -> int:
-    """Return the cost of deleting this record on expiry; a small record costs 1."""
+    """Return how much deleting this expired record counts against the work budget for expiry.
+
+    The cost is 1, plus 1 for each full `EXPIRY_KEY_BYTES` of the record's size.
+    """
     return 1 + len(record) // EXPIRY_KEY_BYTES
 
 
@@ -202,7 +201,7 @@ def is_intact(record: bytes) -> bool:
 
 
 def are_intact(records: list[bytes]) -> bool:
-    """Return whether all checksums are right; inlines `is_intact` for speed."""
+    """Return whether every record has a valid checksum; a faster `is_intact` for many records."""
     for record in records:
         if len(record) < RECORD_HEAD_BYTES or (crc32(record[4:]),) != CHECKSUM(record):
             return False

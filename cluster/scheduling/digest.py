@@ -84,13 +84,13 @@ def measure(
 
 
 def log_range(slot: Slot, above: int) -> bytes:
-    """Return an identifier for the range of a slot's log after the sequence number ``above``.
+    """Return a pseudo-key that names the slot's log entries after the sequence number ``above``.
 
-    To find damage, replicas compare hashes of key ranges, and also of ranges of their logs of
-    recent operations. The identifier takes the place of a key range's first key.
+    To find damage, replicas compare hashes of key ranges, each named by its first key. They compare
+    the older entries of their logs in the same way, with this pseudo-key as the name.
 
-    Returns empty bytes if the entries are so recent that every replica keeps them. Such entries are
-    hashed together with the slot's last key range.
+    Returns empty bytes if these entries are recent (`is_recent`). Recent entries need no range of
+    their own, because they are hashed together with the slot's last key range.
     """
     above = max(above, slot.log_begin - 1)
     return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
@@ -122,8 +122,9 @@ def _joined(entries: list[tuple[int, bytes]]) -> bytes:
 def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> RangeDigest:
     """Hash a slot's records in ``[begin, end)``, for comparison with the other replicas.
 
-    ``rows`` is the expected number of records; at most one more is read. If ``begin`` comes from
-    `log_range`, log entries are hashed instead. Damage is reported in the result.
+    ``rows`` is the number of records that the primary has in the range; at most one more is read.
+    If ``begin`` is a pseudo-key from `log_range`, log entries are hashed instead of records. If the
+    data is damaged, the result describes the damage and has no hash.
     """
     digest = blake2b(digest_size=_DIGEST_BYTES)
     try:

@@ -201,10 +201,11 @@ class Scrub:
                 self._ctx.out.send[primary].append(gap)
 
     def _spend(self, until_bytes_total: float) -> None:
-        """Compare key ranges between replicas until `bytes_total` reaches ``until_bytes_total``.
+        """Start comparing further key ranges between replicas, up to this tick's byte budget.
 
-        `bytes_total` counts all bytes scrubbed so far. This stops earlier if the rate limit is
-        reached or too many comparisons are running.
+        The budget is used up when `bytes_total`, the count of all bytes compared so far, reaches
+        ``until_bytes_total``. The method returns earlier if the rate limit is reached or too many
+        comparisons are running.
         """
         # A tick's byte budget covers one range of full size or several small ones.
         for _ in range(min(SLOTS_WALKED_MAX, len(self._slots))):
@@ -314,7 +315,7 @@ class Scrub:
         return [slot is not None and slot.damaged for slot in self._slots].count(True)
 
     def damaged_copies(self) -> set[tuple[int, NodeId]]:
-        """Return slot and node of each copy that this node knows to be damaged, for reports."""
+        """Return a (slot number, node) pair for each replica that this node knows to be damaged."""
         own = {
             (slot.number, self._ctx.me)
             for slot in self._slots

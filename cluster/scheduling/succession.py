@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 def able_members(slot: Slot, ctx: Context) -> list[NodeId]:
-    """Return the members that can lead the slot, the best one first."""
+    """Return the members that can become the slot's primary now, in order of preference.
+
+    Such a member is reachable and is not shutting down. Members with a full disk come last.
+    """
     able = [n for n in slot.config.members if n in ctx.reachable and n not in ctx.retiring]
     return sorted(able, key=ctx.disks.full.__contains__) if ctx.disks.full else able
 

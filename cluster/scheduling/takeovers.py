@@ -55,10 +55,10 @@ REQUESTED_MS = 200
 
 
 class Chance(Protocol):
-    """The part of `random.Random` that is used here."""
+    """A source of random numbers: the part of `random.Random` that is used here."""
 
     def randrange(self, start: int, /) -> int:
-        """Return a number from 0 to below ``start``."""
+        """Return a random integer that is at least 0 and less than the argument."""
 
 
 class Takeovers:
@@ -132,10 +132,11 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return the earliest time at which this node may try to become a slot's primary (R10).
+        """Return until when this node must leave a slot's election to more preferred members (R10).
 
-        A slot's members are ordered by preference, and the earlier ones try first. If one of those
-        has recently taken over other slots, it may just be slow, so this node waits longer.
+        A slot's members try to become its primary in order of preference. If a member ahead of this
+        node has recently taken over other slots, it may just be slow, so it gets more time. The
+        result is 0 if no such member has taken over any slot.
         """
         slot = self._slots[number]
         assert slot is not None

@@ -37,7 +37,9 @@ slot, so no other node could take them."""
 
 
 def check_replaceable(topology: Topology, node: Node) -> None:
-    """Check that the cluster can replace an active node that is down.
+    """Check that enough other nodes remain to take over the slots of ``node``, which is down.
+
+    ``node`` must still be marked as active in the topology.
 
     Raises:
         TopologyError: there are too few other nodes.
@@ -53,13 +55,13 @@ def check_replaceable(topology: Topology, node: Node) -> None:
 
 
 def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> set[str]:
-    """Return the dead machines whose slots must not be reassigned to other nodes.
+    """Return the machines that are down, but whose slots must not be given to other nodes.
 
-    This concerns clusters that place each slot's replicas on different machines. If fewer machines
-    are running than the replication factor, each of them already has a replica of every slot.
-    Reassigning would add second replicas, which could fill their disks.
+    The result is empty unless the cluster places each slot's replicas on different machines, and
+    fewer machines are running than a slot has replicas. In that case each running machine already
+    has a replica of every slot, and second replicas could fill its disk.
 
-    Only dead machines with more than one node are returned.
+    Only machines with more than one node are returned. ``dead`` are the nodes that are down.
     """
     running = {node.machine for node in topology.nodes if node.is_active and node.id not in dead}
     if len(running) >= topology.replicas or not is_spread_by_machine(topology):
@@ -77,8 +79,8 @@ class Absences:
     def look(self, topology: Topology, dead: Collection[NodeId], now_ms: int) -> Node | None:
         """Track how long members have been dead; return one whose slots are due for reassignment.
 
-        If several nodes are due, return the one that has been dead longest. If none is, return
-        None.
+        If several nodes are due, return the one that has been dead longest. Return None if none is
+        due, or if reassigning would do harm, for example because too few nodes are running.
 
         Args:
             topology: The newest topology that this node knows.

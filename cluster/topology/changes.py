@@ -104,7 +104,10 @@ class Lead(msgspec.Struct, frozen=True, tag="primary_zone", forbid_unknown_field
 
 
 class ByMachine(msgspec.Struct, frozen=True, tag="by_machine", forbid_unknown_fields=True):
-    """Move copies that share a machine to different machines, as far as the zones allow."""
+    """Reassign slots so that the replicas of each slot are on different machines.
+
+    Spreading the replicas over zones still comes first, so some may keep sharing a machine.
+    """
 
 
 class Replicate(msgspec.Struct, frozen=True, tag="replicas", forbid_unknown_fields=True):
@@ -179,8 +182,8 @@ class EnableTransactions(msgspec.Struct, frozen=True):
 
     ``able`` has the ids of the nodes that are known to support them (rule 31 of `protocol.md`).
 
-    This is not a `TopologyChange`, so it cannot be sent to another node: each node learns from its
-    own handshakes which peers support transactions.
+    Unlike a `TopologyChange`, this cannot be sent to another node, because each node learns from
+    its own handshakes which peers support transactions.
     """
 
     able: frozenset[int]
