@@ -126,9 +126,11 @@ class Script:
             self._run(tx, job)
 
     def _restart(self, tx: Transaction) -> None:
-        """Prepare to rerun the script because its inputs have changed, and count the restart.
+        """Prepare to rerun the Lua script, because data that it read has changed.
 
-        Raises `TooManyConflicts` once both the restart limit and the time limit are exceeded.
+        Raises:
+            TooManyConflicts: there were more than `RESTARTS_MAX` restarts, and the EVAL call has
+                also lasted longer than `TRIES_S_MAX`.
         """
         self._restarts += 1
         if self._restarts > RESTARTS_MAX and time.monotonic() > self._tries_until:
@@ -160,7 +162,10 @@ class Script:
         return inputs
 
     def _look_up(self, tx: Transaction, needs: Needs) -> State:
-        """Return those of the requested records that the transaction or the cache has."""
+        """Return the data that a Lua script requests (`needs`), as far as it is in memory.
+
+        The data comes from the writes of `tx` and from the gateway's cache. The rest is left out.
+        """
         cache = tx.cache
         found = State(
             {name: head for name in needs.names if (head := tx.peek(name)) is not UNKNOWN},
@@ -172,10 +177,15 @@ class Script:
         return found
 
     def _use_outcome(self, tx: Transaction, depends: Sequence[bytes]) -> Any:
-        """Apply the finished script's read set and write set to `tx`, and return its reply.
+        """Add the finished Lua script's reads and writes to `tx`, and return the script's reply.
 
-        If the script has read no key, the keys in `depends` are used as its read set. That makes
-        the nodes check the client's access token even then.
+        Args:
+            tx: The transaction of the EVAL call.
+            depends: The keys to add to the read set if the script has read none. This ensures that
+                the transaction reaches the nodes, which check the client's access token.
+
+        Raises:
+            RedisError: the script has failed. Its writes are discarded.
         """
         outcome = self.state.outcome
         with suppress(Missing):  # `Transaction.carry_out` raises it at the end

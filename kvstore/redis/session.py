@@ -321,7 +321,9 @@ class Session(asyncio.Protocol):
             return (answer_to(error),)
 
     def _call_of(self, text: str, name: bytes, arguments: list[bytes]) -> Call:
-        """Look up a command, resolving EVALSHA to EVAL, and return it with its arguments.
+        """Look up a Redis command, resolving EVALSHA to EVAL, and return it with its arguments.
+
+        `name` is the command's name as the client sent it, and `text` is that name in lower case.
 
         Raises:
             RedisError: the command is unknown, or the number of arguments is wrong.
@@ -455,7 +457,11 @@ class Session(asyncio.Protocol):
         return (NULL_ARRAY if answer is TIMED_OUT else answer,)
 
     def _next_compatible(self, command: Command, partition: Partition) -> Call | None:
-        """Return the next command if it can be batched with `command`."""
+        """Return the client's next pipelined command if it can be batched with `command`.
+
+        It can if both only read or both write, it does not block, and its keys are in `partition`.
+        Otherwise return None.
+        """
         name, *arguments = self._requests[0]
         text = lowered(name)
         if text in SESSION_COMMANDS:

@@ -20,7 +20,7 @@ class SessionCommand(NamedTuple):
         in_multi: What happens to the command inside a MULTI. With "now", it runs at once. With
             "later", it runs after the transaction. With "never", it is refused, because it would
             not see the queued writes. With "twin", the transactional `Command` of the same name is
-            queued instead, unless the database is spread over all nodes.
+            queued instead. In a database that is spread over all nodes, "twin" acts like "never".
         is_open: Whether the command is allowed before authentication.
     """
 

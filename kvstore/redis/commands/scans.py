@@ -27,7 +27,14 @@ IN_STORE = b"s"
 
 
 class Scan(NamedTuple):
-    """The parsed arguments of a scan command. `place` is the position, empty at the start."""
+    """The parsed arguments of SCAN, HSCAN, SSCAN or ZSCAN.
+
+    Attributes:
+        place: The scan position that the client's cursor stands for; empty at the start.
+        pattern: The MATCH option.
+        number: The COUNT option, capped at `COUNT_MAX`.
+        kind: The TYPE option, or None.
+    """
 
     place: bytes
     pattern: bytes
@@ -81,10 +88,10 @@ def of_kind(tx: Transaction, names: list[bytes], kind: bytes) -> list[bytes]:
 
 @command("scan", -2, keys=NO_KEYS, reads=True)
 def scan(tx: Transaction, cursor: bytes, *rest: bytes) -> Any:
-    """SCAN, inside a MULTI or script.
+    """SCAN, inside a MULTI or script. Elsewhere the session handles this command.
 
-    COUNT is ignored, and each call examines up to `COUNT_MAX` keys. Smaller steps would save
-    nothing, because each call must first list all keys that have the pattern's prefix.
+    The COUNT option is ignored: each call examines up to `COUNT_MAX` keys. A smaller count would
+    save no work, because each call must first list all keys that have the pattern's prefix.
     """
     wanted = Scan.read(tx.cache.cursors, cursor, rest, typed=True)
     names = tx.names(literal_prefix(wanted.pattern))

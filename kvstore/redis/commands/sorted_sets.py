@@ -137,8 +137,10 @@ command("zrevrank", -3, reads=True)(_rank(reverse=True))
 def _open(tx: Transaction, name: bytes, by: str, *bounds: bytes) -> SortedSet:
     """Validate the bounds of a range query, and return the sorted set at the key `name`.
 
+    `by` is the kind of the bounds: "index", "score", or "text" (lexicographic).
+
     Raises:
-        RedisError: a bound is invalid. Like Redis, this is checked before the key's type.
+        RedisError: a bound is invalid. As in Redis, this is checked before the key's type.
     """
     for text in bounds:
         if by == "index":
@@ -168,9 +170,10 @@ def _score_position(found: SortedSet, text: bytes, *, is_upper: bool) -> int:
 
 
 def _text_position(found: SortedSet, text: bytes, *, is_upper: bool) -> int:
-    """Return the number of members before a lexicographic bound.
+    """Convert a lexicographic bound, such as ``[a``, to a slice index into the sorted set `found`.
 
-    Redis defines such ranges only for sets in which all members have the same score.
+    The index is the end of the slice if `is_upper` is true, and otherwise its start. Redis defines
+    such ranges only for sets in which all members have the same score.
     """
     if text in (b"-", b"+"):
         return len(found) if text == b"+" else 0

@@ -92,7 +92,13 @@ def change(tx: Transaction, name: bytes, value: bytes) -> None:
 
 
 def expiry(tx: Transaction, name: str, text: bytes, what: str) -> int:
-    """Convert the value of an EX, PX, EXAT or PXAT option to Unix time in milliseconds.
+    """Convert the value of an expiry option to Unix time in milliseconds.
+
+    Args:
+        tx: The transaction, which has the current time.
+        name: The option: EX, PX, EXAT or PXAT.
+        text: The option's value.
+        what: The command's name, for the error message.
 
     Raises:
         RedisError: the value is not a positive integer, or the time is after the year 9999.
@@ -107,7 +113,10 @@ def expiry(tx: Transaction, name: str, text: bytes, what: str) -> int:
 
 
 def _expiry_option(tx: Transaction, options: Options, what: str) -> int | None:
-    """Return the expiry time (Unix ms) from the EX, PX, EXAT or PXAT option, or None if absent."""
+    """Return the expiry time (Unix ms) from the EX, PX, EXAT or PXAT option, or None if absent.
+
+    `what` is the command's name, for the error message.
+    """
     found = None
     for name in ("EX", "PX", "EXAT", "PXAT"):
         text = options.value(name)

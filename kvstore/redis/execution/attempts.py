@@ -71,7 +71,10 @@ class Attempts:
         return not names or any(names <= fetch.versions.keys() for fetch in self._fetches)
 
     def is_snapshot(self, names: set[bytes]) -> bool:
-        """Return whether a single request has read all these keys as a consistent snapshot."""
+        """Return whether one read request has loaded all keys in `names` as a snapshot.
+
+        Requests from before the last detected write conflict do not count.
+        """
         for fetch in self._fetches:
             if fetch.is_snapshot and names <= fetch.versions.keys():
                 return True

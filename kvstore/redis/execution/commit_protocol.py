@@ -153,7 +153,7 @@ MODE_AFTER: Final[dict[State, Mode]] = {
 
 
 class CommitProtocol:
-    """The state machine that chooses the next step in committing a batch of Redis commands.
+    """The state machine that chooses the next step in committing a group of Redis commands.
 
     Args:
         now: Monotonic time in seconds.

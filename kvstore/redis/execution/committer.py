@@ -30,7 +30,7 @@ request for each level of a B+ tree. Of a larger read set, most pages are usuall
 
 
 class Committer:
-    """Commits the Redis commands of one partition (shard) in batches, one batch at a time.
+    """Commits the Redis commands of one partition (shard), one group of commands at a time.
 
     Args:
         store: The client of the cluster.
@@ -91,7 +91,7 @@ class Committer:
     async def _perform(
         self, protocol: CommitProtocol, group: Group, missing: Missing | None, attempts: Attempts
     ) -> bool:
-        """Perform the next I/O step in committing a batch of Redis commands (`group`).
+        """Perform the next I/O step in committing a group of Redis commands.
 
         ``protocol.state`` selects the step, such as fetching records, taking a lock or committing
         writes. Return False on a conflict with another writer.
@@ -168,7 +168,7 @@ def _result_of_run(group: Group, missing: Missing | None, attempts: Attempts) ->
 
 
 async def _read_after_wait(group: Group, missing: Missing | None, attempts: Attempts) -> None:
-    """Reload the records that a batch of Redis commands (`group`) needed when it last ran.
+    """Reload the records that a group of Redis commands needed when it last ran.
 
     Call this after waiting for other gateways to finish their writes, which may have changed those
     records.

@@ -112,9 +112,12 @@ class Sweeper:
     async def _unused_pages(self, tag: bytes, owner_key: bytes) -> set[bytes]:
         """Return the store keys of the B+ tree pages that a Redis collection no longer uses.
 
-        ``owner_key`` is the record that names the collection's Redis key, and ``tag`` is its key
-        prefix. If the Redis key no longer holds the collection, this deletes all its pages at once,
-        and returns an empty set.
+        If the whole collection was deleted or replaced, delete its pages right away, and return an
+        empty set.
+
+        Args:
+            tag: The key prefix of the partition (shard) that holds the collection.
+            owner_key: The store key of the record that maps the collection's id to its Redis key.
         """
         collection = owner_key[len(tag) + 1 :]
         (owner,) = await self._store.read([owner_key])

@@ -83,11 +83,10 @@ class Group:
 
     @property
     def pending_script(self) -> ScriptPending | None:
-        """The unfinished Lua script that delays the commit of this group of commands, or None.
+        """The unfinished Lua script that this group of commands must wait for, or None.
 
-        This can only happen if the group consists of one command or MULTI block (`sole_unit`) that
-        has locked its partition of the keyspace. In all other cases, the group commits without
-        waiting for the script.
+        A group waits for a script only if it holds the lock on its partition (shard) for one
+        command or MULTI block (`sole_unit`). Any other group commits without the script.
         """
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None
@@ -221,10 +220,10 @@ class Group:
         return None
 
     def _has_deleted(self, name: bytes) -> bool:
-        """Return whether a command of this commit has deleted a key, as by popping its last item.
+        """Return whether this group's commands have deleted the key `name`.
 
-        Returns False for a key that is merely cached as absent, because another gateway may have
-        created it since.
+        Popping a list's last item counts as deleting the key. A key that is merely cached as absent
+        does not count, because another gateway might have created it since.
         """
         return self.tx.heads.get(name, UNKNOWN) is None
 
@@ -250,11 +249,11 @@ class Group:
         return replies
 
     def fail(self, error: RedisError, *, is_unknown: bool) -> None:
-        """Reply with `error` to the commands that this commit group took from the queue.
+        """Reply with `error` to this group's commands, after their commit has failed.
 
-        Commands that were already blocked, such as a waiting BRPOP, stay blocked, with one
-        exception. If the commit's outcome is unknown (`is_unknown`), a blocked command that popped
-        an item in this group gets the error too, because the item may have been removed.
+        Commands that were blocked before the group began, such as a waiting BRPOP, normally stay
+        blocked. But if such a command popped an item in this group and the commit's outcome is
+        unknown (`is_unknown`), it gets the error too: the item might have been removed.
         """
         for unit in self._units:
             unit.finish(error)

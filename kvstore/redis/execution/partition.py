@@ -111,7 +111,7 @@ class Partition:
 
     @property
     def idle(self) -> bool:
-        """Whether no task is running, so that the partition can be discarded."""
+        """Whether this partition (shard) has no background task, so its object can be discarded."""
         return self._worker is None and self._listener is None and self._cleaner is None
 
     @property
@@ -323,7 +323,7 @@ class Partition:
             self._cleaner = asyncio.create_task(self._clean())
 
     async def _gather(self) -> None:
-        """If the last commit was slow, wait briefly for more commands to commit in the next batch.
+        """If the last commit was slow, wait briefly so that more commands can share the next one.
 
         Waiting pays off because clients usually send their next command as soon as they get a
         reply.

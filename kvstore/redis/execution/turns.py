@@ -51,13 +51,17 @@ CONTENDED_S: Final = 1.0
 
 
 class Turns:
-    """Makes gateways that conflict on a partition write one after the other.
+    """Lets Redis gateways write to a partition (shard) one after the other, after a conflict.
 
-    It acquires and releases two things for this gateway: a *turn*, which is a short advisory lease
-    that the primary grants in order, and the partition's lock, which is for slower commits.
+    This object acquires and releases two things for this gateway:
+
+    - A *turn*: a short advisory lease, which the primary node grants to one gateway at a time, in
+      the order of their requests.
+    - The partition's *lock*, for commits that a turn does not protect well enough, such as slow
+      ones. It makes other gateways' writes fail while it is held.
 
     Args:
-        store: The cluster.
+        store: The client of the cluster.
         tag: The key prefix of the partition's records.
     """
 
@@ -122,8 +126,9 @@ class Turns:
         If the store refuses to write the lock record, only the turn is taken.
 
         Args:
-            attempt_s: How long the last attempt to run the caller's Redis commands took. The lock
-                expires after twice that time, within limits.
+            attempt_s: The duration of the last commit attempt that ended in a conflict; 0 if there
+                was none. The lock's lease is twice as long, but between `LEASE_S_MIN` and
+                `LEASE_S_MAX`. It is renewed until the lock is released.
         """
         # A slow command blocks the event loop, and the lease cannot be renewed meanwhile.
         lease_s = min(max(2 * attempt_s, LEASE_S_MIN), LEASE_S_MAX)
@@ -142,11 +147,15 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit a batch, and release our advisory write lease (turn) and partition lock with it.
+        """Commit `writes` atomically, and release this gateway's write locks in the same batch.
 
-        Return the new version, or None if a condition failed or another gateway has the lock. If
-        the access token may not check or release the lock and the lease, the batch is committed
-        without doing so.
+        These are its advisory lease (turn) and its lock on the partition, if it holds them. If the
+        access token has no permission for their records, the batch is committed without checking or
+        releasing them.
+
+        Returns:
+            The version of the written keys. None if a condition of `writes` failed, or if another
+            gateway holds the partition's lock.
         """
         if self._turn_until is None:
             return await self._commit_without_turn(writes)

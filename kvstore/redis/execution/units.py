@@ -44,7 +44,7 @@ class Unit:
         run: A function that runs the commands in a transaction.
         names: The keys in the commands' arguments.
         needs_lock: Whether the commands must run while their partition (shard) is locked against
-            other gateways' writes. They are then not batched with other commands.
+            other gateways' writes. They then share their commit with no other queued command.
     """
 
     __slots__ = (

@@ -99,7 +99,11 @@ class Guess(NamedTuple):
 
 
 class CursorQuestion(NamedTuple):
-    """A request to translate a scan cursor: a number into its position, or the reverse."""
+    """A Lua process's request to the Redis gateway to translate a SCAN cursor.
+
+    If `about` is a cursor number, the reply is the scan position that it stands for. If `about` is
+    a scan position, the reply is a new cursor number.
+    """
 
     about: int | bytes
 

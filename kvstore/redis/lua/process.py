@@ -82,7 +82,7 @@ class Process:
         return self._channel.receive() if self._channel.has_message(seconds) else None
 
     def watch(self, on_readable: Callable[[], None]) -> None:
-        """Call a function once, as soon as `receive` has something to return or to raise."""
+        """Call `on_readable` once, as soon as the Lua process has sent a message or has ended."""
         self._on_readable = on_readable
         asyncio.get_running_loop().add_reader(self._channel.descriptor, self._stop_watching)
 
@@ -100,8 +100,8 @@ class Process:
     def read_receipt(self) -> bool:
         """Return whether the Lua process began to run the last script that was sent to it.
 
-        The process writes one byte to a pipe when it begins a script. Reading that byte blocks, so
-        call this only after the script or the process has ended.
+        The process writes one byte to a socket when it begins a script. Reading that byte blocks,
+        so call this only after the script or the process has ended.
         """
         return bool(os.read(self._receipts, 1))
 
@@ -153,9 +153,9 @@ class Processes:
 
     @property
     def blocking_left_s(self) -> float:
-        """The seconds for which the gateway may still block its event loop to wait for scripts.
+        """The seconds for which the gateway can still block its event loop to wait for scripts.
 
-        All Lua scripts share a budget of `BLOCKING_S_MAX` per event loop iteration.
+        The Lua scripts of this pool share a budget of `BLOCKING_S_MAX` per event loop iteration.
         """
         if not self._iteration_ends:
             self._iteration_ends = time.monotonic() + BLOCKING_S_MAX
@@ -201,9 +201,10 @@ class Processes:
         return error
 
     def available(self) -> asyncio.Future[None]:
-        """Return a future that completes when a process is idle, so that `acquire` can be retried.
+        """Return a future that completes when a Lua process is idle, so `acquire` can be retried.
 
-        It fails with `RedisError` if no process can be started. Cancelling it affects nobody else.
+        The future fails with `RedisError` if no process can be started, or if the pool is closed.
+        Each caller gets its own future, and can cancel it without affecting the other callers.
         """
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()

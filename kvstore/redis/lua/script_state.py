@@ -39,7 +39,7 @@ A script that names another key in each run, for example by the time, has no oth
 
 
 class Phase(Enum):
-    """The phase of one script call."""
+    """The phase of one EVAL call, which can run its Lua script several times."""
 
     READY = auto()
     """The call needs a run, for which it may have to wait for records or for a process."""
@@ -139,7 +139,8 @@ class ScriptState:
     def record_request(self, needs: Needs, found: State) -> None:
         """Record the data that the running Lua script requested (`needs`) and received (`found`).
 
-        If some of the data was not loaded, the run is marked speculative: its inputs may be wrong.
+        If the gateway could not supply all of it, the script treats the rest as absent. The run is
+        then marked as speculative, which means that its inputs might be wrong.
         """
         self.needs.add(needs)
         self.inputs.add(found)
@@ -226,7 +227,7 @@ class ScriptState:
     def record_use(self) -> None:
         """Record that a transaction has used the result of the Lua script.
 
-        This resets the count of runs with cache misses, which `start` uses to decide whether the
-        next run blocks on a miss.
+        This resets the count of the script's runs that had cache misses. (Once that count reaches
+        `INCOMPLETE_RUNS_MAX`, the next run waits for uncached records to be loaded.)
         """
         self._incomplete_runs = 0

@@ -57,7 +57,10 @@ PAGES_KEPT_MAX: Final = 256
 
 
 class GatewayCursors(Cursors):
-    """A proxy for the gateway's scan cursors, so that a scan can continue outside of the script."""
+    """A Lua process's proxy for the Redis gateway's table of SCAN cursors.
+
+    The cursors stay in the gateway, so that a client can continue a scan that a script began.
+    """
 
     def __init__(self, ask: Callable[[CursorQuestion], Any]) -> None:
         self._ask = ask
@@ -128,7 +131,9 @@ class Worker:
             self._interpreter = Interpreter(self._call)
 
     def _call(self, texts: Sequence[bytes]) -> Any:
-        """Carry out one command. If it fails, it has changed nothing.
+        """Run one Redis command for a Lua script. A command that fails changes nothing.
+
+        `texts` is the command's name, followed by its arguments.
 
         Raises:
             RedisError: the command fails, or is not allowed in scripts.

@@ -83,9 +83,13 @@ def _pieces(pattern: bytes) -> list[re.Pattern[bytes]]:
 
 
 def _set_at(pattern: bytes, at: int) -> tuple[bytes, int]:
-    """Translate the character class at `at` to a regex. Return it with the index after it.
+    """Translate a glob's character class, such as ``[a-c]``, to a regex.
 
-    An unclosed class extends to the end of the pattern. A range may be given in either order.
+    `at` is the index after the ``[`` in `pattern`. An unclosed class extends to the end of the
+    pattern. The two ends of a range can be in either order.
+
+    Returns:
+        The regex, and the index after the class.
     """
     negated = pattern[at : at + 1] == b"^"
     if negated:

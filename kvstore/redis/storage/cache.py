@@ -43,7 +43,7 @@ CACHED_VALUE_BYTES_MAX: Final = 8_192
 
 
 class Fetch(NamedTuple):
-    """The key versions that one read request has returned."""
+    """The result of one read request to the cluster: the version of each Redis key that it read."""
 
     versions: dict[bytes, bytes]
     """By key name; `ABSENT` for an absent key."""
@@ -188,7 +188,8 @@ def keep_page(
     """Put a B+ tree page into the cache `pages`, as its newest entry.
 
     `page` is the page's id, and `stored` is its revision and content, or None if the page was
-    deleted. A deleted or oversized page is removed from the cache instead.
+    deleted. A deleted page is removed from the cache instead, and so is one that is larger than
+    `CACHED_VALUE_BYTES_MAX`.
     """
     pages.pop(page, None)
     if stored is not None and stored[1].long_bytes <= CACHED_VALUE_BYTES_MAX:
@@ -196,10 +197,10 @@ def keep_page(
 
 
 def forget_oldest(records: dict[Any, Any], most: int) -> None:
-    """Evict the oldest entries of a cache if it has more than `most` entries.
+    """Evict the oldest entries of the cache `records` if it has more than `most` entries.
 
-    It evicts an extra sixteenth of `most`, because a dict is slow to find its first key after
-    deletions.
+    This evicts ``most // 16`` more entries than necessary, so that evictions are rare. Each is
+    slow, because a dict takes long to find its first key after deletions.
     """
     if len(records) > most:
         for key in [*islice(records, len(records) - most + most // 16)]:

@@ -58,8 +58,8 @@ class Clock:
         Callers wait only for the very first measurement. Later ones run in the background.
 
         Args:
-            tag: Key prefix for the temporary record that is written to measure the time. The
-                client's access token must allow writes under this prefix.
+            tag: The key prefix for the temporary record that is written to measure the time. If the
+                client's access token cannot write under this prefix, the estimate stays unchanged.
         """
         if time.monotonic() < self._fresh_until:
             return

@@ -60,7 +60,8 @@ class BoundedCache(Generic[T]):
 class Cursors:
     """Maps the cursor numbers that clients get from SCAN to scan positions.
 
-    Only the latest cursor of a scan counts as open, however long the scan is.
+    Once a client has sent a cursor back, the cursor moves to a separate, smaller cache, where it is
+    kept for retries. So even a long scan takes only one of the `OPEN_CURSORS_MAX` places.
     """
 
     def __init__(self) -> None:

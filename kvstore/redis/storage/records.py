@@ -83,10 +83,10 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The size in bytes of this B+ tree node if it could be oversized, and otherwise 0.
+        """The node's `size_bytes` if this B+ tree node can exceed the page size, and otherwise 0.
 
-        Only an inner node or a leaf with exactly one entry can be oversized. The size is that of
-        all keys and values.
+        An inner node can exceed it, and so can a leaf with a single entry. A leaf with several
+        entries cannot, because it would have been split.
         """
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 
@@ -119,7 +119,15 @@ class Head(NamedTuple):
 
 
 class Overflow(NamedTuple):
-    """Reference to extra records that hold published messages too long for a notification."""
+    """A reference to Pub/Sub messages that did not fit into a notification to other gateways.
+
+    The messages are stored in separate records instead.
+
+    Attributes:
+        gateway: The id of the gateway that published the messages.
+        id: The random id in the keys of those records.
+        parts: The number of those records.
+    """
 
     gateway: bytes
     id: bytes

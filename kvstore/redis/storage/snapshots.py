@@ -39,9 +39,10 @@ REPAIRS_MAX: Final = 3
 
 
 class Repair(Enum):
-    """Which records `repair` rereads atomically to turn an earlier read into a snapshot.
+    """How `repair` treats absent keys when it rereads records to get a consistent snapshot.
 
-    Recently written records are always reread. The members differ in how they treat absent keys.
+    With `NEW_AND_ABSENT`, one atomic read covers the recently written records and the absent keys.
+    With `NEW`, the absent keys are left out of that read if it would be too large.
     """
 
     NEW_AND_ABSENT = auto()
@@ -53,16 +54,17 @@ class Repair(Enum):
 def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:
     """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
-    A node serves a read request in chunks, and may commit writes between two chunks. So the result
-    is True if all records were read in the first chunk, or if none was written recently.
+    A node serves a read request in slices, and can commit writes between two slices. So several
+    records are a snapshot if all were read in the first slice. They also are if all exist and none
+    is newer than `newest_before`.
 
     Args:
-        records: The first results of one read request, without gaps; None for an absent key.
+        records: The results of one read request, or a prefix of them; None for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
             Versions grow within a slot, so a record with this version or an older one was not
             written during the request.
         direct: Whether the request went straight to the primary (`Store.primary_of`). If not, the
-            chunk boundaries are unknown, because a forwarding node may merge several requests.
+            slice boundaries are unknown, because a forwarding node can merge several requests.
     """
     if len(records) <= 1 or (direct and _fit_one_slice(records)):
         return True
@@ -108,10 +110,10 @@ async def repair(
 
 
 async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
-    """Return whether all keys still have these versions (`ABSENT` for an absent key).
+    """Return whether each store key in `versions` still has the given version.
 
-    If the keys need several requests, True means that all had these versions at the time of the
-    first request.
+    The version `ABSENT` means that the key must not exist. Many keys are checked in several
+    requests. True then means that all keys had their versions at the time of the first request.
     """
     # Absent keys go first: a later batch would not notice a key that was created and deleted again
     # since the first batch.

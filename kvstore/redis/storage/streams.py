@@ -78,7 +78,8 @@ class Stream(Hash):
     def change(self, which: int, changes: Mapping[bytes, bytes | None]) -> None:
         """Apply changes to one of the stream's B+ trees. A value of None removes its key.
 
-        `which` selects the tree: `ENTRIES`, `METADATA` (metadata) or `PENDING`.
+        `which` selects the tree: `ENTRIES`, `METADATA`, or `PENDING` (the unacknowledged
+        deliveries).
         """
         self.roots[which] = tree.update(self, self.roots[which], changes)
         self.save()

@@ -186,7 +186,10 @@ class Transaction:
 
     @property
     def size(self) -> int:
-        """The number of records that this transaction reads or writes in its atomic commit."""
+        """The number of records that this transaction writes or checks when it commits.
+
+        The B+ tree pages of new collections do not count, because they can be stored beforehand.
+        """
         pages = sum([page[0] not in self.created for page in self.pages]) if self.pages else 0
         return len(self.heads.keys() | self.read_set) + pages + len(self.owners)
 
@@ -194,9 +197,9 @@ class Transaction:
         """Estimate how many bytes this transaction writes.
 
         Returns:
-            The bytes that must be part of the atomic commit, and the bytes that can be written
-            ahead of it. Two things can be written ahead: the tree nodes of new collections
-            (`drafts`), and Pub/Sub messages beyond the size of one record (`notifications`).
+            Two sizes: that of the atomic commit itself, and that of the data which can be stored in
+            earlier requests. Such data is the B+ tree nodes of new collections, and the part of the
+            Pub/Sub messages that exceeds the size of one record.
         """
         before: list[Node] = []
         nodes: list[Node] = []
@@ -289,10 +292,13 @@ class Transaction:
         return sorted(names)
 
     def one_by_one(self, names: Sequence[bytes]) -> Iterator[bytes]:
-        """Yield the given key names, adding each to the read set only when it is yielded.
+        """Yield the Redis keys `names`, adding each to the read set just before it is yielded.
 
-        If a key is not cached, `Missing` is raised for it and for all later uncached keys, so that
-        one request can load them all.
+        So a caller that stops early, as BZPOPMIN does, does not depend on the remaining keys.
+
+        Raises:
+            Missing: the next key is not cached. The error also lists all later uncached keys, so
+                that one request can load them all.
         """
         for at, name in enumerate(names):
             try:
@@ -302,7 +308,7 @@ class Transaction:
             yield name
 
     def put(self, name: bytes, head: Head) -> None:
-        """Store a key."""
+        """Set the Redis key `name` to the value and expiry time in `head`, in this transaction."""
         if len(name) > NAME_BYTES_MAX:
             raise RedisError(
                 f"ERR the key has {len(name):,} bytes, the limit is {NAME_BYTES_MAX:,}"
@@ -317,7 +323,8 @@ class Transaction:
         """Allocate and return a storage id for the collection at key `name`.
 
         A collection needs an id once it is large enough to be stored as a tree of separate records.
-        A command that is rerun gets the same ids as in its first run.
+        The ids are deterministic: a command that is rerun with the same `seed` and the same
+        ``cache.salt`` gets the same ids again.
         """
         # Deterministic ids keep the inputs of a later Lua script unchanged when this command is
         # rerun, so the script need not be rerun too.

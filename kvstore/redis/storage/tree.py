@@ -133,7 +133,10 @@ def entries(pages: Pages, node: Node, start: int, stop: int) -> list[Entry]:
 
 
 def numbers(pages: Pages, root: Node) -> list[int]:
-    """Return the numbers of all pages below a node. Leaves are not read."""
+    """Return the numbers of all pages in the B+ tree below `root`.
+
+    The leaf pages are included without being loaded, because their parents have their numbers.
+    """
     found: list[int] = []
     refs = root.values if root.level else []
     for level in range(root.level, 0, -1):
@@ -294,7 +297,7 @@ def _splice(pages: Pages, node: Node, at: int, gone: int, new: Sequence[Entry]) 
 
 
 def _drop(pages: Pages, ref: Ref, level: int) -> None:
-    """Drop a page, and all pages below it."""
+    """Drop the B+ tree page `ref`, and all pages below it. `level` is that of the page's parent."""
     if level > 1:
         (node,) = pages.read([ref])
         each(lambda child: _drop(pages, child, level - 1), node.values)
@@ -307,11 +310,11 @@ def _ends(node: Node) -> list[int]:
 
 
 def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
-    """Split a B-tree node into nodes that each fit a page. An empty node gives an empty list.
+    """Split a B+ tree node into nodes that each fit a page. An empty node gives an empty list.
 
     `new` is the number of entries that were just inserted at index `at`. If they were inserted at
-    the start or the end of the node, as in a queue, the old page stays full and only the overflow
-    goes to a new page.
+    the start or the end of the node, as in a queue, the old entries stay together in a full page,
+    and only the excess goes to another page.
     """
     if not node.keys:
         return []
@@ -335,10 +338,10 @@ def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
 
 
 def _fewest_children(separator_bytes: int) -> int:
-    """Return the minimum number of children that an inner B-tree node has after a split.
+    """Return the minimum number of children that an inner B+ tree node has after a split.
 
-    `separator_bytes` is the length of the node's longest separator key. The result is 2, or more if
-    the keys are very long.
+    `separator_bytes` is the length of the node's longest separator key. The result is normally 2.
+    It is higher if two such keys do not fit into a page, which keeps the tree shallow.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2
@@ -349,7 +352,7 @@ def _fewest_children(separator_bytes: int) -> int:
 
 
 def _cuts(sizes: list[int], most: int, fewest: int) -> list[int]:
-    """Return the indices at which to split entries with these sizes.
+    """Return the indices at which to split a B+ tree node whose entries have these byte `sizes`.
 
     Each part has at least `fewest` entries and, if possible, at most `most` bytes.
     """
