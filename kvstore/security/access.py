@@ -79,7 +79,8 @@ class Access(msgspec.Struct, frozen=True):
     def may_read(self, keys: Sequence[bytes]) -> bool:
         """Return whether the caller has permission to read all these keys.
 
-        Do not pass the cluster's internal keys: this method does not apply their rules.
+        Do not pass the cluster's internal keys, such as the parts of large values. They have their
+        own access rules, which only `refusal` applies.
         """
         return b"" in self.read or all(
             key.startswith(self.read) or model_access.covers(self.read, key) for key in keys
@@ -228,8 +229,8 @@ class Gate:
     def answer(self, response: Response) -> Response:
         """Build the response for the caller, with one result for each operation that it sent.
 
-        ``response`` answers only the operations that passed the access check (`self.admitted`).
-        Each of the others gets its permission error.
+        ``response`` answers only the operations in `admitted`. Each forbidden or malformed
+        operation gets its error as its result.
         """
         rest = iter(response.results)
         results: list[Result] = []
@@ -251,7 +252,10 @@ def _is_part(op: Operation | Check) -> bool:
 
 
 def _written_once(op: Operation) -> Operation:
-    """Make a put of a large value's part conditional, so that it never overwrites a part."""
+    """Return `op`, with the condition "key is absent" added if it puts a part of a large value.
+
+    Large values are stored in parts (chunks). The condition keeps a part from being overwritten.
+    """
     return replace(op, expect=ABSENT) if _is_part(op) else op
 
 
@@ -268,9 +272,10 @@ def _restricted(access: Access, op: Operation) -> list[Operation]:
 
 
 def _join_pages(pages: list[Result], limit: int) -> Result:
-    """Join the scan results of several prefixes into one page of at most `limit` keys.
+    """Concatenate the results of several prefix scans into one result of at most `limit` keys.
 
-    Joining stops at the first result that is incomplete or has failed.
+    Nothing is appended after a scan that has more keys to return, or that has failed. A failure is
+    returned only if no keys precede it.
     """
     if len(pages) == 1:
         return pages[0]

@@ -81,12 +81,13 @@ def create_authority(folder: Path) -> None:
 
 
 def add_authority(folder: Path) -> None:
-    """Create a new certificate authority that signs from now on; the old one stays trusted.
+    """Create a new certificate authority (CA) in `folder`, as the first step in replacing a CA.
 
-    The old key is not needed. If it is there, it is kept as ``ca.key.old``.
+    The new CA signs all further certificates, and the old CA stays trusted. This works even if the
+    old CA's private key is lost. If that key exists, it is kept as ``ca.key.old``.
 
     Raises:
-        SetupError: this is no authority's folder, another change of the authority is not finished,
+        SetupError: `folder` is not a CA's folder, an earlier replacement of the CA is unfinished,
             or a file cannot be read or written.
     """
     trusted = _load_certificates(folder / "ca.crt")
@@ -110,10 +111,11 @@ def add_authority(folder: Path) -> None:
 
 
 def drop_old_authorities(folder: Path) -> None:
-    """Remove the old certificate authorities from ``ca.crt``, keeping the one that signs.
+    """Remove the old certificate authorities from ``ca.crt``, keeping only the current one.
 
     Raises:
-        SetupError: a certificate here needs an old authority, or a file cannot be read or written.
+        SetupError: a certificate in `folder` or in its node folders is still signed by an old
+            authority, or a file cannot be read or written.
     """
     signer, _ = _load_authority(folder)
     for each in (folder, *folders_of_nodes(folder)):
@@ -152,16 +154,16 @@ def _new_authority(common_name: str) -> tuple[x509.Certificate, ec.EllipticCurve
 
 
 def create_node_certificate(authority: Path, folder: Path, hosts: Iterable[str]) -> None:
-    """Create a node's certificate and key, and copy ``ca.crt`` into the same folder.
+    """Create a node's certificate and private key, and copy ``ca.crt`` into the same folder.
 
     Args:
-        authority: The folder with ``ca.crt`` and ``ca.key``.
-        folder: Where the node's files go; this folder is what the node is given.
-        hosts: Names and addresses under which clients and nodes reach the node.
+        authority: The folder of the certificate authority, with ``ca.crt`` and ``ca.key``.
+        folder: The folder to write to. The node is later started with this folder.
+        hosts: The host names and addresses under which clients and other nodes reach the node.
 
     Raises:
-        SetupError: there is no authority, a file cannot be read or written, or no client could use
-            one of the hosts.
+        SetupError: there is no authority, a file cannot be read or written, or one of `hosts` is
+            not a valid host name or address.
     """
     hosts = tuple(hosts)
     for host in hosts:
@@ -276,10 +278,12 @@ def read_expiry(file: Path) -> Expiry:
 
 
 def read_trust(file: Path) -> Trust:
-    """Read the authorities in a certificate's chain, and those in the folder's ``ca.crt``.
+    """Return the fingerprints of a node's trusted authorities, and of its certificate's signers.
+
+    `file` is the node's certificate. The trusted authorities are those in the ``ca.crt`` beside it.
 
     Raises:
-        SetupError: the file cannot be read, or is no certificate.
+        SetupError: the file cannot be read, or is not a certificate.
     """
     trusted = _trusted_beside(file)
     chain = _chain(file, trusted)

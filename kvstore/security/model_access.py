@@ -38,11 +38,12 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether `key` is a file list or lease of a model that `prefixes` give access to.
+    """Return whether `key` is a file list or lease of a model that a token has access to.
 
     In the model registry, a file list names a revision's files, and a lease protects them from
-    deletion. Their keys contain only a hash of the model's name, so a prefix match cannot decide
-    this.
+    deletion. Their keys contain only a hash of the model's name, so they cannot be matched against
+    the token's key prefixes (`prefixes`). Instead, the token must have the model's own prefix,
+    ``model-files:parts/NAME:``.
     """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners

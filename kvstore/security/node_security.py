@@ -65,7 +65,7 @@ class NodeSecurity:
         return Trust([], []) if self.credentials is None else self.credentials.trust
 
     def problems(self) -> list[str]:
-        """List the problems that an operator should solve."""
+        """List the urgent TLS problems: failed connections to other nodes, and expiry warnings."""
         if self.credentials is None:
             return []
         refused = self.credentials.refused.by_address().items()
@@ -86,7 +86,7 @@ class NodeSecurity:
         ]
 
     def refused_addresses(self) -> list[str]:
-        """Return the addresses of the nodes whose certificates this node refuses."""
+        """Return the addresses of the nodes that this node cannot reach due to a certificate."""
         return [] if self.credentials is None else [*self.credentials.refused.by_address()]
 
     def close(self) -> None:

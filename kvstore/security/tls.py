@@ -203,13 +203,21 @@ def client_context(folder: Path | None, *, as_admin: bool = True) -> ssl.SSLCont
 class ReloadingContext(ssl.SSLContext):
     """A client TLS context that reloads its certificate files when they change.
 
-    So a long-running program gets a new authority without a restart. While the files are unusable,
-    the last usable ones stay in effect. Whether the administrator's certificate is used is decided
-    once, at construction. This is an `ssl.SSLContext` because asyncio, aiohttp and urllib accept
-    nothing else; of its own settings only ``sslsocket_class`` has an effect.
+    So a long-running program trusts a new certificate authority without a restart. If the changed
+    files are unusable, the last usable ones stay in effect.
+
+    The class derives from `ssl.SSLContext` only because asyncio, aiohttp and urllib accept no other
+    type. Connections use an inner context, so options set on this object have no effect, except for
+    ``sslsocket_class``.
+
+    Args:
+        folder: The folder with ``ca.crt``, and for an administrator also ``admin.crt`` and
+            ``admin.key``.
+        as_admin: Whether to present the administrator's certificate, provided that the folder has
+            one when this object is created.
 
     Raises:
-        BadRequest: as for `client_context`.
+        BadRequest: a file is missing, cannot be read, or does not match the other files.
     """
 
     def __new__(cls, *_: object, **__: object) -> Self:

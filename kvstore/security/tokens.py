@@ -80,10 +80,10 @@ def encode_tokens(tokens: TokenList) -> bytes:
 
 
 def decode_tokens(data: bytes | memoryview | msgspec.Raw) -> TokenList:
-    """Decode a token list from MessagePack.
+    """Decode a list of access tokens from MessagePack.
 
     Raises:
-        ValueError: these bytes are no list of tokens, or one of a later release.
+        ValueError: the data is not a token list, or has the format of a later release.
     """
     tokens = _DECODER.decode(data)
     if tokens.format != _FORMAT:
@@ -103,15 +103,25 @@ def create_token(
     expires: int = 0,
     now_s: int,
 ) -> tuple[TokenList, str]:
-    """Create an access token; return the extended list, and the token's secret text.
+    """Create an access token; return the updated list, and the token's text, ``ID.SECRET``.
 
-    The list does not contain the secret.
+    The list stores only a hash of the secret. Expired tokens are removed from it.
 
-    With ``backup`` the token may read all keys, also in a snapshot. With ``metrics`` the token
-    needs no prefixes: every token may read the status and the metrics.
+    Args:
+        tokens: The cluster's current tokens.
+        name: A unique name for the new token.
+        read: The key prefixes that the token can read.
+        write: The key prefixes that the token can write.
+        admin: Whether the token has all permissions.
+        backup: Whether the token can read all keys, also in a snapshot.
+        metrics: Whether to allow a token without any key prefix. Like every token, it can read the
+            cluster's status and metrics.
+        expires: The expiry as Unix time in seconds; 0 for no expiry.
+        now_s: The current Unix time.
 
     Raises:
-        BadRequest: the name is taken or invalid, or the token would allow nothing.
+        BadRequest: the name is taken or invalid, the token would allow nothing or would already
+            have expired, or there are too many tokens or prefixes.
     """
     readable = _minimal_prefixes([*read, b""] if backup else read)
     writable = _minimal_prefixes(write)
@@ -177,7 +187,7 @@ class TokenTable:
         return iter(self._by_id.values())
 
     def find(self, text: str, now_s: float) -> Token | None:
-        """Return the entry of a valid token, or None."""
+        """Return the stored entry for the token `text`; None if the token is wrong or expired."""
         token = self.recognise(text)
         return None if token is None or token.is_expired(now_s) else token
 
@@ -194,7 +204,7 @@ class TokenTable:
         return token if is_right else None
 
     def name_of(self, text: str) -> str:
-        """Return the name of the token whose id ``text`` starts with, ignoring the secret.
+        """Return the name of the token `text` (``ID.SECRET``), without checking its secret.
 
         The result is empty if no token has that id.
         """

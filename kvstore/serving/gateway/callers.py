@@ -318,9 +318,9 @@ def _record_of(model: str) -> str | None:
 
 
 def _probe_of(record: str) -> str:
-    """Return a nonexistent store key for testing whether a token may read the key ``record``.
+    """Return a nonexistent store key with the same hash slot and access rights as `record`.
 
-    Both keys have the same hash slot and the same access rights.
+    Reading it tests whether an access token can read `record`, without fetching a value.
     """
     return f"{record}?"
 

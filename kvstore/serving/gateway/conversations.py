@@ -55,7 +55,8 @@ class Conversation(NamedTuple):
         opening: The text that all requests of the conversation share: a session id if the client
             sent one, and otherwise the start of the prompt.
         steps: Hashes of ever longer prefixes of the prompt. The first covers the opening, and each
-            further one covers one more message.
+            further one covers one more message (or line, in a plain prompt). Empty if the opening
+            is a session id, or is the whole of a plain prompt.
         document: A hash of a long text at the start of the prompt, such as a document that the
             client asks about; empty if there is none.
     """
@@ -202,7 +203,10 @@ class Conversations:
 
 
 def _add_and_count(seen: OrderedDict[str, tuple[str, ...]], key: str, value: str) -> int:
-    """Add ``value`` to the set ``seen[key]``; return its size, capped at `SHARED_PREFIX_MIN`."""
+    """Add `value` to the distinct values in ``seen[key]``, and return how many there are.
+
+    At most `SHARED_PREFIX_MIN` values are kept for each key, so the result is never higher.
+    """
     values = seen.get(key, ())
     if len(values) < SHARED_PREFIX_MIN and value not in values:
         values = (*values, value)

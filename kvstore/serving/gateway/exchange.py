@@ -97,7 +97,7 @@ class Exchange:
 
     @property
     def next_sequence_number(self) -> int:
-        """The number of the next event in a stream of ``/v1/responses``."""
+        """The sequence number of the next event, if this is a streamed ``/v1/responses`` answer."""
         return 0 if self._attempt is None else self._attempt.transcript.next_sequence_number
 
     @property

@@ -169,7 +169,10 @@ async def _read(context: grpc.aio.ServicerContext, is_stream: bool, seconds: flo
 
 
 def _credentials(certs: Path) -> grpc.ServerCredentials:
-    """Return credentials that read the certificate again for each connection: it may be renewed."""
+    """Return TLS credentials for the gRPC server, from the certificate folder `certs`.
+
+    They reread the files for each connection, so that a renewed certificate takes effect.
+    """
 
     def read() -> Any:
         key, certificate = ((certs / name).read_bytes() for name in ("node.key", "node.crt"))
