@@ -35,10 +35,14 @@ CORS: Final = cross_site.Cors(
 
 
 def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Access:
-    """Authenticate a request, and check that the caller has the access level in ``needs``.
+    """Authenticate a request by its bearer token, and return the caller's permissions.
+
+    ``needs`` is what the route requires: "nothing", any valid "token", or an "admin" token. With
+    "nothing", the token is not checked, and the result allows everything.
 
     Raises:
-        ProblemError: 401 or 403.
+        ProblemError: the token is missing or invalid (401), is not the required admin token (403),
+            or cannot be checked right now (503).
     """
     if needs == "nothing":
         return EVERYTHING
@@ -86,10 +90,11 @@ def is_still_admitted(node: Node) -> bool:
 def check_site(
     request: web.BaseRequest, origins: Collection[str], members: Iterable[Member]
 ) -> None:
-    """Refuse a request that a browser sends for a page of another site.
+    """Refuse a browser's request that may be a cross-site attack.
 
-    Pages from `origins` are allowed. The host names of `members`, the cluster's nodes, count as
-    this server's own names. Clients that are not browsers are not affected.
+    A request from a page of one of the allowed `origins` always passes. Any other request must come
+    from this server's own pages, or be a navigation, such as a click on a link. Its `Host` header
+    must also name this server. The host names of `members`, the cluster's nodes, count as such.
 
     Raises:
         ProblemError: status 403, if the request is refused.

@@ -43,7 +43,7 @@ async def cluster(call: Call) -> Answer:
 
 
 async def slots(call: Call) -> Answer:
-    """Show which nodes hold the slot of a key, or a range of slots."""
+    """Report the nodes that hold one slot (`?key=` or `?slot=`), or a range of slots (`?from=`)."""
     query = call.query
     selectors = [name for name in ("key", "slot", "from") if name in query]
     is_range = selectors in ([], ["from"])
@@ -78,8 +78,9 @@ async def live(call: Call) -> Answer:
 async def ready(call: Call) -> Answer:
     """Answer the readiness probe: 200 if this node can serve requests, and otherwise 503.
 
-    To be ready, the node must be a member of the cluster, and know the primaries of its slots.
-    Slots that have lost their quorum are ignored.
+    A ready node is a cluster member, and its data directory is not outdated. It reaches enough
+    other nodes to serve at least one slot. It also knows the primary of each of its slots, except
+    of those that have lost their quorum.
     """
     reason = call.context.node.board.not_ready_reason()
     if reason:

@@ -69,10 +69,12 @@ KEY_SUFFIX_ROUTES: Final[Mapping[str, Route]] = {
 
 
 def resolve(method: str, path: str) -> tuple[Route, str]:
-    """Return the route of a request, and the key in its path, still encoded.
+    """Return the route that handles a request, and the still percent-encoded key in its path.
+
+    The key is "" if the path contains none.
 
     Raises:
-        ProblemError: 404 or 405.
+        ProblemError: the path is unknown (404), or does not support the method (405).
     """
     if method == "HEAD":
         method = "GET"
@@ -235,10 +237,10 @@ class App:
             context.bodies.pop(id(request), None)
 
     def _admit(self, request: Request, route: Route) -> None:
-        """Validate the headers, authenticate the caller and set `CALLER`.
+        """Validate the headers, authenticate the caller, and store its permissions in `CALLER`.
 
         Raises:
-            ProblemError: the first check that fails.
+            ProblemError: a check has failed; the remaining checks are skipped.
         """
         headers = request.head.headers
         settings = self.settings

@@ -85,10 +85,10 @@ def etag_of(version: bytes, *, as_msgpack: bool = False) -> str:
 
 
 def parse_tags(name: str, text: str) -> EntityTags:
-    """Parse the entity tags of a conditional header, such as `If-Match`.
+    """Parse the value `text` of the conditional header `name`, such as `If-Match`.
 
     Raises:
-        ProblemError: it is neither ``*`` nor a list of entity tags.
+        ProblemError: the value is neither ``*`` nor a list of at most `TAGS_MAX` ETags.
     """
     if text.strip() == "*":
         return EntityTags(anything=True, tags=frozenset(), weak=frozenset())
@@ -116,10 +116,10 @@ def parse_tags(name: str, text: str) -> EntityTags:
 
 
 def refuse_unsupported(headers: Mapping[str, str], supported: Collection[str]) -> None:
-    """Refuse a write with a condition that its resource does not support.
+    """Refuse a write that has a conditional header, such as `If-Match`, not listed in `supported`.
 
     Raises:
-        ProblemError: 501, naming the header.
+        ProblemError: status 501. The message names the header.
     """
     for name in WRITE_CONDITIONS:
         if name in headers and name not in supported:

@@ -199,7 +199,10 @@ class HttpConnection(BaseProtocol):
         return bool(self._waiting)
 
     def _resume_parsing(self) -> None:
-        """Resume parsing and reading, and pause again if that fills the request queue."""
+        """Continue reading pipelined requests, which was paused because too many were queued.
+
+        Pause again if the input that was already buffered fills the queue.
+        """
         self.resume_reading()
         if len(self._waiting) >= PIPELINED_MAX and self.transport is not None:
             self.transport.pause_reading()

@@ -239,7 +239,9 @@ def _conditions_of_put(call: Call) -> tuple[EntityTags | None, bool]:
 
 
 def put_answer(outcome: Outcome, key: bytes, primary: dict[str, str]) -> Answer:
-    """Return the answer to a PUT.
+    """Convert the outcome of a PUT's write to the HTTP response: 201 for a new key, or else 200.
+
+    `primary` has the response header that names the key's primary node.
 
     Raises:
         ProblemError: nothing was written, or the outcome is unknown.
@@ -312,7 +314,10 @@ async def incr(call: Call) -> Answer:
 
 
 async def touch(call: Call) -> Answer:
-    """Answer POST of `/v1/kv/{key}/touch`: set the time to live, or remove it without `ttl`."""
+    """Handle `POST /v1/kv/{key}/touch`: set the key's time to live to `?ttl=` seconds.
+
+    Without that parameter, the key's expiry is removed.
+    """
     key = check_key(call.key)
     await refuse_arguments(call)
     ttl = ttl_ms(call)
@@ -356,7 +361,7 @@ def open_record(record: bytes, record_format: int = RECORD_FORMAT) -> Record:
 
 
 def ttl_ms(call: Call) -> int:
-    """Return `?ttl=` in milliseconds, 0 without one."""
+    """Return the request's time to live (`?ttl=`) in milliseconds; 0 if the request has none."""
     seconds = call.query.seconds("ttl", 0.0, most=TTL_MS_MAX / 1000)
     return max(round(seconds * 1000), 1) if seconds else 0
 

@@ -41,7 +41,10 @@ _SHA256: Final = re.compile(r"(?:^|,)\s*sha-256=:([A-Za-z0-9+/=]+):")
 
 
 def content_of(call: Call, record: bytes) -> Content:
-    """Return a reader for the large value whose manifest is in `record`."""
+    """Return a reader for the request's large value, given the stored `record` of its key.
+
+    The record holds only the value's manifest, which describes the stored parts (chunks).
+    """
     try:
         return Content(call.context.client.core, call.key, record)
     except CorruptValue as error:
@@ -49,7 +52,7 @@ def content_of(call: Call, record: bytes) -> Content:
 
 
 def digest_header(content: Content) -> dict[str, str]:
-    """Return the header with the SHA-256 of a value, if it has one."""
+    """Return the `Repr-Digest` header for a large value; empty if its SHA-256 was not stored."""
     digest = content.sha256
     return {DIGEST: f"sha-256=:{b64encode(digest).decode()}:"} if digest else {}
 

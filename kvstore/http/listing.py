@@ -128,10 +128,12 @@ ROUTES: Final = (
 
 
 def described(stored: bytes) -> dict[str, Any]:
-    """Convert a stored record to a response entry. For a large value, only its size is given.
+    """Convert a stored record to the JSON fields that show it in a listing or batch response.
+
+    The fields are the value and its metadata. A large value is represented by its size.
 
     Raises:
-        ProblemError: 500, the value cannot be decoded.
+        ProblemError: status 500, if the value cannot be decoded.
     """
     is_large = is_manifest(stored)
     record = open_record(stored, MANIFEST_FORMAT if is_large else RECORD_FORMAT)

@@ -70,10 +70,11 @@ class Overview:
             return self._report
 
     async def snapshot(self, since_s: int) -> dict[str, Any]:
-        """Return the dashboard's data: the cluster report and each node's last hour of history.
+        """Return the dashboard's data: the cluster report, recent events, and each node's metrics.
 
         Args:
-            since_s: The history up to this time is left out; seconds since 1970.
+            since_s: A Unix time in seconds. Only later metric samples are included. Samples are
+                kept for an hour.
         """
         report = await self.report(INTERVAL_S / 2)
         return {

@@ -314,7 +314,7 @@ class Reader:
         return self._shared.end
 
     def close(self) -> None:
-        """Leave the watch."""
+        """Stop reading. The shared watch ends if this was its last reader."""
         self._shared.leave()
 
 

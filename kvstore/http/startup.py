@@ -64,7 +64,7 @@ class StartupContext(NamedTuple):
                 return None
 
     def unavailable(self) -> ProblemError:
-        """Return the 503 error for a request that cannot be served until there is a cluster."""
+        """Return the 503 error that says that this node has not yet founded or joined a cluster."""
         return ProblemError("unavailable", f"There is no cluster yet: {self.startup.waits_for()}.")
 
     def _report(self) -> ClusterReport:

@@ -52,8 +52,13 @@ def split_target(target: str) -> tuple[str, str]:
 def decode_percent(text: str, what: str, slug: str) -> bytes:
     """Decode percent-encoded text to bytes. Unescaped characters are kept, even if not ASCII.
 
+    Args:
+        text: The text to decode.
+        what: What the error message calls the text, such as "The key".
+        slug: The type of the error to raise, such as "bad-key".
+
     Raises:
-        ProblemError: an escape is not two hexadecimal digits. The error has the type ``slug``.
+        ProblemError: a ``%`` is not followed by two hexadecimal digits.
     """
     if "%" not in text:
         return text.encode("utf-8", "surrogateescape")
@@ -124,10 +129,10 @@ class Query(dict[str, bytes]):
         )
 
     def seconds(self, name: str, default: float, *, most: float) -> float:
-        """Return a parameter as a time in seconds, over 0, decimals allowed.
+        """Return the parameter `name` as a number of seconds, or `default` if it is absent.
 
         Raises:
-            ProblemError: it is not a number, or out of bounds.
+            ProblemError: the value is not a number, is zero or negative, or exceeds `most`.
         """
         if name not in self:
             return default

@@ -39,7 +39,7 @@ async def topology(call: Call) -> Answer:
 
 
 async def change(call: Call) -> Answer:
-    """Change the topology; answers when the change is committed."""
+    """Apply the topology change in the request's body, and respond once it is committed."""
     wanted = await _body(call, _changes)
     timeout_ms = int(1_000 * call.timeout_s)
     by = CALLER.get().name or call.request.remote or "?"
@@ -61,13 +61,16 @@ async def plan(call: Call) -> Answer:
 
 
 async def moves(call: Call) -> Answer:
-    """Return the slots that this node is moving."""
+    """Report the progress of the slots that this node is moving to other nodes."""
     with _refusals():
         return json_answer(await call.context.node.operator.moves())
 
 
 async def quorums(call: Call) -> Answer:
-    """Report which nodes replicate this node's slots, and which failures would cost a quorum."""
+    """Report which nodes replicate this node's slots, and which failures would stop the slots.
+
+    A slot stops when it loses its quorum.
+    """
     with _refusals():
         return json_answer(call.context.node.operator.quorums())
 
