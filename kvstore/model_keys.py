@@ -32,18 +32,22 @@ def replica_key(model: str, replica: str) -> str:
 
 
 def owner_of_name(name: bytes) -> str:
-    """Return the hash of a model's name, which is the suffix of all its revision ids."""
+    """Return a hash of a model's name, as 16 hex digits.
+
+    The id of each new revision of the model ends with this hash (`new_files_id`). So the id shows
+    which model owns the revision.
+    """
     return hashlib.sha256(name).hexdigest()[:16]
 
 
 def new_files_id(name: str) -> str:
-    """Make the id of a new revision of a model."""
+    """Generate the id for a new revision of a model: random digits plus the hash of `name`."""
     random = secrets.token_hex(8)
     return f"{random[:12]}8{random[13:]}{owner_of_name(name.encode())}"
 
 
 def owner_of_id(files_id: str) -> str | None:
-    """Return the hash of the model's name that ends the id of a model revision (`files_id`).
+    """Return the last 16 hex digits of a revision's id, which are a hash of its model's name.
 
     Returns None for an id that an earlier ringkv release made: such an id contains no hash.
     """

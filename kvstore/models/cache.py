@@ -92,9 +92,9 @@ class CachedCopy(NamedTuple):
         return size
 
     def remove(self) -> bool:
-        """Delete this cached revision, unless a process uses it or writes to it.
+        """Delete this cached revision, and return whether that succeeded.
 
-        Return whether it is gone.
+        The revision is kept while a process holds it (`HeldCopy`) or is downloading into it.
         """
         with suppress(OSError), ExitStack() as stack:  # includes lock timeouts and permissions
             folder = Folder(self.folder)

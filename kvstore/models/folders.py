@@ -99,7 +99,10 @@ class Folder:
         return self._manifest.with_name(f"{self._manifest.name}.{suffix}")
 
     def remove_lock(self) -> None:
-        """Delete the lock file while holding the lock, if the operating system allows that."""
+        """Delete the folder's lock file. Call this while still holding the lock.
+
+        Does nothing on Windows, which cannot delete an open file.
+        """
         if MOVES_OPEN_FILES:
             with suppress(OSError):
                 self.lock.unlink()
@@ -127,7 +130,7 @@ class Folder:
         )
 
     def restore_modes(self, infos: Sequence[FileInfo]) -> None:
-        """Restore the executable bit of the files that were published with it, ignoring errors."""
+        """Make each file executable that was executable when it was published. Ignore errors."""
         for info in infos:
             Copy(info, self._path).set_mode()
 
@@ -319,11 +322,11 @@ class Copy:
         return self._path.stat().st_size if self._is_file() else 0
 
     def has_size(self) -> bool:
-        """Return whether the file exists and has the published size."""
+        """Return whether the local file exists, and has the same size as the published file."""
         return self._is_file() and self.size() == self._info.size
 
     def is_complete(self) -> bool:
-        """Return whether the file has the bytes that were published."""
+        """Return whether the local file exists, and has the same SHA-256 as the published file."""
         if not self._is_file():
             return False
         with self._path.open("rb") as file:
@@ -361,7 +364,7 @@ class Copy:
         return self.is_complete()
 
     def set_mode(self) -> None:
-        """Set the executable bit if the file was published with it, ignoring errors."""
+        """Make the local file executable if the published file was executable. Ignore errors."""
         if not self._info.executable:
             return
         with suppress(OSError):

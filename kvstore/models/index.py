@@ -121,8 +121,7 @@ class Index(msgspec.Struct, kw_only=True):
     def served(self) -> list[Revision]:
         """Return the model's current revision and every revision that has an alias.
 
-        A model server is configured to serve the current revision or an alias, so it runs one of
-        these.
+        These are the revisions that an inference replica can be configured to serve.
         """
         return [r for r in self.revisions if r.number in (self.current, *self.aliases.values())]
 
@@ -135,7 +134,7 @@ class Index(msgspec.Struct, kw_only=True):
         return {*self.uploads, *(revision.files_id for revision in self.revisions)}
 
     def lenders(self) -> list[str]:
-        """Return the ids (`files_id`) of the revisions that a new upload is deduplicated against.
+        """Return the ids (`files_id`) of the revisions whose stored chunks a new upload can reuse.
 
         These are the model's current revision and its `LENDERS_MAX` newest revisions.
         """
@@ -181,7 +180,10 @@ class Index(msgspec.Struct, kw_only=True):
         return revision
 
     def promote(self, number: int | str | None, alias: str | None = None) -> Revision:
-        """Make a revision current, or move an alias to it."""
+        """Make the revision `number` current, and return it.
+
+        If `alias` is given, point that alias at the revision instead of making it current.
+        """
         revision = self.find(number)
         self._cancel_deletion(revision.number)
         if alias is not None:

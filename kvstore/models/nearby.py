@@ -36,7 +36,7 @@ class Nearby:
 
     @cached_property
     def _unseen(self) -> dict[int, deque[Place]]:
-        """The byte ranges of the local files that have not been read yet, grouped by size."""
+        """The chunks of the local files whose digests have not been computed yet, by chunk size."""
         found: dict[int, deque[Place]] = defaultdict(deque)
         for path in self._files:
             with suppress(OSError):

@@ -51,7 +51,7 @@ class TensorPlace(msgspec.Struct, frozen=True):
 
 
 class ShardIndex(msgspec.Struct, frozen=True):
-    """The index of a sharded model, which maps each tensor to its file."""
+    """The JSON index of a model whose weights are split into files: each tensor's file name."""
 
     weight_map: dict[str, str]
 
@@ -105,7 +105,10 @@ def find_tensor(header: bytes, name: str) -> TensorPlace:
 
 
 def find_shard(index: bytes, name: str) -> str:
-    """Look up a tensor's file in a shard index. The name is relative to the index's folder.
+    """Return the path of the file (shard) that contains the tensor `name`.
+
+    `index` is the content of a shard index, such as ``model.safetensors.index.json``. The path is
+    relative to the folder of that index.
 
     Raises:
         BadRequest: the model has no such tensor, or the data is not a shard index.
@@ -114,7 +117,7 @@ def find_shard(index: bytes, name: str) -> str:
 
 
 def shard_names(index: bytes) -> set[str]:
-    """Return the file names that a shard index lists.
+    """Return the names of a model's weights files (shards), given the content of its shard index.
 
     Raises:
         BadRequest: the data is not a shard index.

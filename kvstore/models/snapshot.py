@@ -80,14 +80,15 @@ class Snapshot:
             raise changed(name) from None
 
     def is_executable(self, name: str) -> bool:
-        """Return whether the owner of a file may run it."""
+        """Return whether the file `name` had its owner's execute permission bit set."""
         return name in self._stats and bool(self._stats[name].st_mode & 0o100)
 
     def check(self, name: str, source: BinaryIO, sha256: str) -> None:
-        """Raise `BadRequest` if the file `name` has changed since publishing began.
+        """Raise `BadRequest` if the file `name`, which was just read, differs from the snapshot.
 
-        Call this after reading the file. `source` is the open file, and `sha256` is the digest of
-        the bytes that were read.
+        `source` is the open file, and `sha256` is the digest of the bytes that were read. A weights
+        file must still have its size and modification time. Any other file must have the digest
+        that it had in the snapshot, unless it was read from a copy in memory.
         """
         if name in self._digests:
             is_same = sha256 == self._digests[name]

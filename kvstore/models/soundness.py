@@ -70,7 +70,8 @@ def check_files(snapshot: Snapshot) -> None:
     """Check that a model's files are complete and undamaged before they are published.
 
     A missing shard, or a Git LFS pointer in place of a file, causes only a warning if the model has
-    other complete weights to use instead.
+    other complete weights to use instead. Minor faults, such as an invalid ``checks.jsonl``, always
+    cause only a warning.
 
     Raises:
         BadRequest: a file is broken or missing. The message names the first such file, and the
@@ -94,7 +95,10 @@ def check_files(snapshot: Snapshot) -> None:
 
 
 def _has_substitute(gap: _Gap, complete: set[str], snapshot: Snapshot) -> bool:
-    """Return whether one of the ``complete`` weights files can replace a missing file."""
+    """Return whether the model can be loaded without the missing file that `gap` describes.
+
+    That requires a suitable alternative in `complete`, the names of the intact weights files.
+    """
     others = [PurePosixPath(name) for name in complete if has_weights_suffix(name)]
     if not gap.useless:  # an index that is left over
         return bool(others)
