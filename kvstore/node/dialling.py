@@ -56,7 +56,8 @@ class Dialler:
         """Connect to ``host:port``, and return the asyncio protocol that ``make`` creates.
 
         Raises:
-            OSError: no connection, or the other side is no node of this cluster.
+            OSError: the connection fails, or the other side's certificate is not that of a node of
+                this cluster.
         """
         if self._credentials is not None:
             refused = self._credentials.refused

@@ -236,9 +236,9 @@ class GarbageCollection:
     async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> bool:
         """Delete the large values in ``rows`` that are no longer in use.
 
-        Each row is an upload record, which tracks the chunks of one large value. Return True if the
-        rows need no further check: nothing had to be deleted, and no value is unreferenced and
-        awaiting deletion.
+        Each row is an upload record, which tracks the parts (chunks) of one large value. An unused
+        value is deleted only after a grace period. Return True if no value in ``rows`` was found to
+        be unused, so that the rows need no further check.
         """
         garbage = self._find_garbage(slot, rows)
         for key, upload, version in garbage:
@@ -320,7 +320,10 @@ class GarbageCollection:
         )
 
     async def _left_over_files(self) -> set[bytes]:
-        """Return the content files of earlier runs of the node that no database row refers to."""
+        """Return the numbers of the large-value files that earlier runs of this node left unused.
+
+        A file is unused if no database row refers to it.
+        """
         files: set[bytes] = await self._offload(self._engine.files.earlier)
         begin = PART_ROW
         end = prefix_end(PART_ROW)

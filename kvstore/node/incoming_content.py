@@ -135,11 +135,11 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Release the files that were written for parts (chunks) of large values but never used.
+        """Queue for deletion the files of received large-value parts that were not stored.
 
-        Each incoming part is written to a file before the replication layer decides whether to
-        store it. A file is kept if its part belongs to a state transfer that this node is still
-        receiving.
+        Each incoming part is written to a file before the replication core decides whether to store
+        the part. A file is kept if its part belongs to a catch-up from a peer that is still in
+        progress.
         """
         for key, slot in list(self._offered.items()):
             if slot is None or not self._has_gathered(slot, key):

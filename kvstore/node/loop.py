@@ -57,7 +57,7 @@ class SlotLinks(Protocol):
         """Send each peer the replication messages that one batch of input (a tick) produced."""
 
     def acknowledge(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
-        """Send the messages that had to wait for an fsync."""
+        """Send each peer the acknowledgements and promises that had to wait for a local fsync."""
 
 
 class DiskHealth(Protocol):
@@ -204,9 +204,10 @@ class CoreLoop:
         return bool(self._router.pending) or self._table.is_busy
 
     def longest_ms(self) -> int:
-        """Return the longest time that a batch of input (a tick) has taken since the last call.
+        """Return the duration of the slowest tick since the previous call of this method.
 
-        The time runs from the batch's first input until the batch is fully processed.
+        A tick processes one batch of input. It lasts from its first input until all its outputs
+        have been handled.
         """
         longest = self._longest_ms
         self._longest_ms = 0

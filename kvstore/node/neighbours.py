@@ -53,7 +53,7 @@ class PeerLinks(Protocol):
         """Return the id of each peer, mapped to whether its data link is up."""
 
     def redirect(self, node: NodeId, address: str) -> None:
-        """Connect to a node at another address than the topology lists."""
+        """Use `address` for future connections to a peer, even if the topology lists another."""
 
     def hello(self, role: str) -> Hello:
         """Build this node's handshake message for a new connection."""
@@ -122,7 +122,7 @@ class Neighbours:
         return node in self.members
 
     def name_of(self, node: NodeId, unlisted: str = "") -> str:
-        """Return a node's name; for an unknown node, ``unlisted`` or else its id in hex."""
+        """Return a node's name. If it is unknown, return ``unlisted``, by default the id in hex."""
         return self._names.get(node) or unlisted or f"{node:012x}"
 
     def gossip_members(self) -> Mapping[NodeId, GossipMember]:

@@ -81,10 +81,10 @@ class Arrival:
         """The id of the cluster that removed this node, if its data is still on the disk."""
 
     def stored(self) -> Topology | None:
-        """Return the topology on the disk; None if this node has never been in a cluster.
+        """Return the topology on the disk; None if this node must first found or join a cluster.
 
         Raises:
-            NoMember: the cluster has removed this node.
+            NoMember: the cluster has removed this node, and it was not started with ``--rejoin``.
             SetupError: the disk belongs to another cluster or another member.
         """
         topology = stored_topology(self._engine)
@@ -176,8 +176,9 @@ class Arrival:
     def on_founding(self, topology: Topology | None) -> Founding:
         """Build the reply to a node that wants to create a new cluster together with this node.
 
-        The reply has this node's identity, and the topology with which the cluster was created.
-        That topology is read from disk. If the disk has none, the argument ``topology`` is sent.
+        The reply has this node's identity and the cluster's very first topology, read from disk.
+        If the disk lacks that topology, the reply has ``topology`` instead: this node's current
+        topology, or None while it has no cluster.
         """
         return make_founding(stored_founding(self._engine) or topology, self._me)
 
@@ -187,11 +188,11 @@ class Arrival:
         return self._me.address, self._me.http_address
 
     def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
-        """Return the peer addresses to contact after this node moved or was restored from a backup.
+        """Return the peer addresses at which this node must announce its own address.
 
-        The peers there must be told this node's address. The addresses come from the startup
-        options and from ``topology``. The result is empty if this node has neither a new address
-        nor restored data.
+        The result is empty unless this node has a new address or was started with restored data.
+        The peers may have moved too, so the result has the addresses from the startup options as
+        well as those in ``topology``.
         """
         # The peers may have new addresses too, or may not have answered when this node started.
         listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))

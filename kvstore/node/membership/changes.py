@@ -175,12 +175,13 @@ def check_stopped(
 
 
 def check_understood(topology: Topology, able: Container[NodeId], change: TopologyChange) -> None:
-    """Refuse a change that sets a primary zone, unless all nodes support that setting.
+    """Refuse to set a primary zone (a preferred zone for primaries) unless all nodes support it.
 
-    ``able`` has the nodes whose release is known to support it.
+    ``able`` has the nodes whose release is known to support that setting. Other changes pass, and
+    so does any change if the topology already has a primary zone.
 
     Raises:
-        TopologyError: a node may run an earlier release.
+        TopologyError: a node is not in ``able``, so it might run an earlier release.
     """
     settings = change.changes if isinstance(change, Together) else (change,)
     if topology.primary_zone or not any(isinstance(s, Lead) and s.zone for s in settings):

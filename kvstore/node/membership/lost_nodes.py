@@ -28,10 +28,11 @@ log = get_logger(__name__)
 def answer_loss(
     query: LossQuery, me: NodeId, membership: Membership, table: SlotTable, wake: Callable[[], None]
 ) -> LossReply:
-    """Handle a request of `kvstore accept-loss`, which gives up permanently lost nodes.
+    """Handle a request of `kvstore accept-loss`, which declares nodes permanently lost.
 
-    Either report this node's slot replicas, or record the loss and recover the affected slots. A
-    refusal changes nothing.
+    Without ``query.accept``, only report this node's slot replicas. With it, record the lost nodes,
+    and restart the listed slots from their surviving replicas. If the request is refused, the reply
+    says why, and nothing is changed.
     """
     accept = query.accept
     if accept is None:

@@ -159,7 +159,10 @@ class Membership:
     # -- handshakes ------------------------------------------------------------------------------
 
     def hello(self, role: str) -> Hello:
-        """Make the first frame of a connection to another node."""
+        """Build this node's handshake, which is the first frame on a connection to a peer.
+
+        `role` is the kind of connection: "node" for data, or "gossip".
+        """
         return Hello(
             version=PROTOCOL_VERSION,
             role=role,
@@ -236,7 +239,7 @@ class Membership:
         return None not in self._table.leaders_of(range(self.topology.system_slot + 1))
 
     def epoch(self) -> int:
-        """The epoch of the newest topology."""
+        """The epoch (version number) of the newest topology that this node knows."""
         return self.topology.epoch
 
     def document(self) -> bytes:
@@ -244,10 +247,11 @@ class Membership:
         return encode_topology(self.topology)
 
     def report(self) -> TopologyDocument:
-        """Return the newest topology, and whether this node's slots are placed as it specifies.
+        """Return this node's topology, and whether the slots that it leads have finished moving.
 
-        Only the slots that this node leads are considered. The returned topology also includes
-        address changes that nodes have requested, but that are not committed yet.
+        A slot has finished moving when it is on the nodes that the topology assigns to it. The
+        returned topology also includes address changes that nodes have requested, but that are not
+        committed yet.
         """
         arrived = self.is_surveyed() and not self._table.moves.pending
         topology = self.topology

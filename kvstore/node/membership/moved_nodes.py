@@ -63,10 +63,11 @@ The member learns the address even if it cannot change the topology in time.
 
 
 async def check_moved(former_address: str, me: Member, hello: Hello, dialler: Dialler) -> None:
-    """Check that no other running node has this node's id or its new address.
+    """Check that this node may move from `former_address` to its new address, ``me.address``.
 
     Raises:
-        SetupError: this disk is a copy of that of a running node, or another node has the address.
+        SetupError: a node with the same id still runs at `former_address`, so this node's data
+            directory is a copy. Also raised if a different node runs at the new address.
     """
     there, here = await asyncio.gather(
         greet(former_address, hello, dialler, HANDSHAKE_TIMEOUT_S),
@@ -86,7 +87,7 @@ async def check_moved(former_address: str, me: Member, hello: Hello, dialler: Di
 
 
 async def tell_members(topology: Topology, me: Member, hello: Hello, dialler: Dialler) -> None:
-    """Send this node's new address to the nodes that store the topology and vote on changes."""
+    """Send this node's new address to the peers that hold replicas of the stored topology."""
     deciding = voters(topology)
     others = [node for node in topology.nodes if node.id in deciding and node.id != me.id]
     answers = await asyncio.gather(
@@ -102,10 +103,11 @@ async def tell_members(topology: Topology, me: Member, hello: Hello, dialler: Di
 
 
 def next_readdress(topology: Topology, me: NodeId, addresses: tuple[str, str]) -> Readdress:
-    """Return the next topology change needed to record the new `addresses` of the node `me`.
+    """Return the next topology change needed to record the new addresses of the node `me`.
 
-    If the topology still lists another node at one of these addresses, the returned change gives
-    that other node placeholder addresses. Otherwise it sets the addresses of `me`.
+    `addresses` has the node port address and the HTTP address. If the topology still lists another
+    node at one of them, the returned change first frees that address: it gives the other node
+    placeholder addresses.
     """
     for node in topology.nodes:
         if node.id != me and not {node.address, node.http_address}.isdisjoint(addresses):

@@ -260,11 +260,11 @@ class OldCopies:
         return self._remembered.get(node)
 
     def remember(self, node: NodeId, start: Start | None) -> None:
-        """Record how far a peer has progressed, to detect if it later restarts with older data.
+        """Record a peer's progress, so that its restart with older data can be detected later.
 
-        ``start`` says how often the peer's process has been started (`Start.number`), and has a
-        counter that grows while the process runs. A ``start`` that is not newer than the recorded
-        one is ignored. The numbers are compared first, then the counters.
+        ``start`` is the progress that the peer has announced: the number of times its process has
+        started, and a counter that grows while it runs. It is ignored unless it is newer than the
+        recorded progress. The number of starts is compared first, then the counter.
         """
         known = self._remembered.get(node)
         if start is None or (known and (start.number, start.marks) <= (known.number, known.marks)):
@@ -289,9 +289,10 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Drop the recorded process starts of the nodes that are not in ``members``.
+        """Apply a new list of cluster members: forget the recorded progress of all other nodes.
 
-        Entries of nodes that an operator has declared permanently lost are kept.
+        Entries of nodes that an operator has declared permanently lost are kept. If this node was
+        alone until now, it also begins to record its own progress.
         """
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone

@@ -54,7 +54,7 @@ class TopologyRecord:
         """Return the newest committed topology, using a linearizable read.
 
         Raises:
-            Unavailable: no primary of the system slot can be reached.
+            Unavailable: the primary of the slot that stores the topology cannot be reached.
         """
         result = await self._slot.call(Get(TOPOLOGY_KEY), b"", timeout_ms)
         if isinstance(result, Found):

@@ -143,7 +143,11 @@ class TopologySync:
         self._host.adopt(topology)
 
     async def _check_local_record(self) -> None:
-        """Fetch and adopt the committed topology if this node's replica of it has changed."""
+        """If this node's replica of the stored topology has changed, adopt the committed topology.
+
+        The local replica can hold a change that never commits, so the topology is read from the
+        slot's primary.
+        """
         record = self._host.local_record()
         if record is None or record_version(record) == self._checked_version:
             return
