@@ -113,7 +113,11 @@ def _other_machine_hint(path: str, error: Exception) -> str:
 
 
 def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
-    """Serve this user's processes until the last has disconnected, or a signal arrives."""
+    """Serve the store to all processes of this user, over a Unix socket in the directory `path`.
+
+    Close the store and return soon after the last client has disconnected. A signal such as
+    SIGTERM, or a failure of the store, also ends the serving.
+    """
     from kvstore.log import get_logger
 
     name = socket_path(path, durability)

@@ -109,7 +109,7 @@ class PrivateOwner(LocalAddress):
         self._control.close()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Refuse to be pickled: the store belongs to this process."""
+        """Raise `TypeError` on pickling, because only this process can use the embedded store."""
         raise TypeError(PICKLED)
 
 
@@ -121,7 +121,10 @@ def _close(control: socket.socket, process: int) -> None:
 
 
 class PrivateTransport(SocketTransport):
-    """The blocking transport to a private owner process. Closing it also ends that process."""
+    """A blocking client's transport to the helper process that runs its store (`PrivateOwner`).
+
+    Closing the transport also ends that process.
+    """
 
     def __init__(self, owner: PrivateOwner) -> None:
         super().__init__(connect_timeout=CONNECT_S)
@@ -134,7 +137,10 @@ class PrivateTransport(SocketTransport):
 
 
 class AsyncPrivateTransport(StreamTransport):
-    """The asyncio transport to a private owner process. Closing it also ends that process."""
+    """An asyncio client's transport to the helper process that runs its store (`PrivateOwner`).
+
+    Closing the transport also ends that process.
+    """
 
     def __init__(self, owner: PrivateOwner) -> None:
         super().__init__(connect_timeout=CONNECT_S)

@@ -61,16 +61,20 @@ class KVError(Exception):
     """The root of all errors of this library."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle without the constructor, so that worker processes can pass on their errors."""
+        """Make the error picklable, so that a worker process can send it to its parent.
+
+        Unpickling restores the attributes without calling ``__init__``, whose arguments differ
+        between the subclasses.
+        """
         return __newobj__, (type(self), *self.args), self.__dict__
 
 
 class BadRequest(KVError):
-    """The call can never succeed like this: an empty key, or an unsupported value."""
+    """The call is invalid, so a retry cannot succeed. For example, the key is empty."""
 
 
 class ValueTooLarge(BadRequest):
-    """A value, or an atomic batch of writes, exceeds its size limit. The message has the limit."""
+    """A value, or an atomic batch of writes, exceeds its size limit."""
 
 
 class WrongType(BadRequest):
@@ -153,7 +157,7 @@ class DiskFull(Unavailable):
 
 
 class DeadlineExceeded(Unavailable):
-    """The call timed out before anything was sent or done."""
+    """The call timed out, and is known to have written nothing. Retry with a longer timeout."""
 
 
 class OutcomeUnknown(KVError):
@@ -208,6 +212,8 @@ class ValueReplaced(KVError):
 
     The bytes that were read before this error are correct. The store keeps the old content for 30
     seconds, so only reads that take longer than that can get this error.
+
+    Reading a file of a model also raises this error if the file's revision was deleted meanwhile.
     """
 
 
@@ -228,7 +234,7 @@ _UNTRUSTED = "CERTIFICATE_VERIFY_FAILED"
 
 
 def is_certificate_error(error: Exception) -> bool:
-    """Whether a connection failed because a certificate is refused, or one side has none."""
+    """Whether a TLS connection failed because the server is not trusted or does not use TLS."""
     return getattr(error, "reason", None) in (*_NO_TLS, _UNTRUSTED)
 
 

@@ -208,7 +208,10 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         on_error: str = "return",
         **_: Any,
     ) -> list[Any]:
-        """Return slices of files. Each file is opened once, so its slices are of one version."""
+        """Return the bytes from ``starts[i]`` to ``ends[i]`` of each file ``paths[i]``.
+
+        Each file is opened only once, so all its ranges come from the same version of the file.
+        """
         if not isinstance(paths, list):
             raise TypeError(f"paths is a list, not a {type(paths).__name__}")
         starts = starts if isinstance(starts, list) else [starts] * len(paths)

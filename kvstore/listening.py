@@ -9,12 +9,12 @@ from kvstore.system import reuse_address
 
 
 def open_sockets(host: str, port: int) -> list[socket.socket]:
-    """Bind a port on every address of a host, without listening yet.
+    """Return a socket bound to `port` for each address of `host`. The sockets do not listen yet.
 
-    ``::`` includes IPv4.
+    With the host ``::``, the IPv6 socket also accepts IPv4 connections.
 
     Raises:
-        OSError: no address of the host can be bound.
+        OSError: the host cannot be resolved, or one of its addresses cannot be bound.
     """
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     opened: list[socket.socket] = []

@@ -52,7 +52,7 @@ def _ignore(*_arguments: object, **_fields: object) -> None:
 
 
 def get_logger(name: str) -> Any:
-    """Make a structlog logger that hands its events to ``logging.getLogger(name)``."""
+    """Return a structlog logger that writes through the standard logger called `name`."""
     return _LazyLogger(name)
 
 

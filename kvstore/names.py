@@ -32,7 +32,7 @@ def plain_name(name: T) -> str | T:
 
 
 def name_text(name: object) -> str:
-    """Return the text form of a name that is used in keys."""
+    """Convert the name of a lock, queue, model or similar to the string used in its store keys."""
     return f"{plain_name(name)}"
 
 
