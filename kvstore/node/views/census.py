@@ -2,8 +2,8 @@
 
 Only a slot's primary knows its members for certain, so each node reports the slots that it leads,
 grouped by their members. A slot can be served while one of its members reaches a majority of each
-of its member sets (rule 9). It has two member sets while its members change. A member whose copy
-is behind (`views.lag`) cannot take the place of one that stops.
+of its member sets (rule 9 of `protocol.md`). It has two member sets while its members change. A
+member whose copy is behind (`views.lag`) cannot take the place of one that stops.
 """
 
 from __future__ import annotations
@@ -67,9 +67,10 @@ class Census(NamedTuple):
         return lost
 
     def dependent_on_one(self, group_of: Mapping[NodeId, str]) -> int:
-        """Count the slots that the failure of one group of nodes (such as a machine) would stop.
+        """Count the slots for which a node group (such as a machine) is a single point of failure.
 
-        All other nodes are assumed to run.
+        A slot counts if there is any group whose failure alone would leave it without a quorum,
+        even with all other nodes running. ``group_of`` maps each node to the name of its group.
         """
         return sum(
             slots
@@ -79,9 +80,11 @@ class Census(NamedTuple):
         )
 
     def worst_pairs(self, group_of: Mapping[NodeId, str]) -> list[tuple[str, int]]:
-        """List pairs of node groups, each with the number of slots that stop only if both fail.
+        """List the pairs of node groups (such as zones) whose joint failure would stop some slots.
 
-        The pair with the most slots comes first.
+        Each entry is a name such as "a+b", and the number of slots that survive the failure of
+        either group but not of both. The highest number comes first. ``group_of`` maps each node to
+        the name of its group.
         """
         lost = self.losses(group_of)
         return [("+".join(each), slots) for each, slots in lost.most_common() if len(each) == 2]

@@ -43,11 +43,11 @@ SILENT = "silent"
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
-    """A problem of the cluster, or a piece of advice, in sentences for people.
+    """A problem of the cluster, or a piece of advice, as text for an operator.
 
-    ``level`` is "problem" if it costs availability or safety now, and "warning" if it will do so
-    when something else fails. In the advice of a report it is "advice". ``nodes`` are the names of
-    the nodes concerned. ``since_ms`` is how long it has lasted, if that is known.
+    ``level`` is "problem" if availability or safety is reduced now, "warning" if one more failure
+    would reduce them, and "advice" for an entry of `ClusterReport.advice`. ``nodes`` has the names
+    of the affected nodes. ``since_ms`` is how long the problem has lasted, if that is known.
     """
 
     kind: str
@@ -108,8 +108,9 @@ class DamagedSlot(msgspec.Struct, frozen=True):
 class StoppedSlots(msgspec.Struct, frozen=True):
     """A group of unavailable slots that are replicated on the same nodes.
 
-    ``slots`` is their number. ``sets`` has the names of those nodes: one set, or two while the
-    slots change nodes. The slots are available again once a majority of each set is back.
+    ``slots`` is their number. ``sets`` has the names of those nodes: one set, or the old and the
+    new set while the slots move to other nodes. The slots are available again once a majority of
+    each set is back.
     """
 
     sets: list[list[str]]
@@ -133,9 +134,9 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the whole cluster, as compiled by the node named ``node``.
 
     ``diagnosis`` lists the problems, the worst first, and ``problems`` has each of them as one line
-    of text. ``advice`` lists what to do before it becomes a problem; it affects neither the overall
-    ``level`` nor the ``headline``. ``keys`` is the number of keys, accurate to 1 % if
-    ``keys_exact`` is true.
+    of text. ``advice`` lists what an operator should do to prevent future problems; it affects
+    neither the overall ``level`` nor the ``headline``. ``keys`` is the number of keys, accurate to
+    1 % if ``keys_exact`` is true.
     """
 
     cluster: str
@@ -293,7 +294,8 @@ def _states(
     """Return each node's state, such as "alive" or "dead", by node name.
 
     A node is alive if it has sent a report, or if node ``asked`` has no link to it but another node
-    reaches it. Any other node gets the state that the most reports give it.
+    reaches it. Any other node gets the state that the most reports give it, except that "alive"
+    becomes `SILENT`, because the node did not answer.
     """
     states = {}
     for member in members:
@@ -320,7 +322,11 @@ def _leaders(
     reports: Mapping[str, NodeReport],
     leader_of: Callable[[int], NodeId | None],
 ) -> tuple[Counter[str], list[int]]:
-    """Return the number of slots that each node serves, and the slots that no node serves."""
+    """Return how many slots each node serves as primary, and the slots without a serving primary.
+
+    The counts are by node name. ``leader_of`` is used only for nodes that run an older release,
+    because their reports do not list their slots.
+    """
     led: Counter[str] = Counter()
     left = (1 << topology.slot_count) - 1
     for name, report in reports.items():
@@ -416,8 +422,11 @@ def _census(
 ) -> Census:
     """Collect the data for computing which node failures would make which slots unavailable.
 
-    ``reports`` covers the slots that have a primary. ``changing`` covers those that have a quorum
-    but are still electing one: it maps the nodes that replicate such slots to the number of slots.
+    Args:
+        members: The cluster's nodes.
+        reports: Each node's report, by node name. A report describes the slots that its node leads.
+        changing: The slots that are in no report because they are still electing a primary. It maps
+            each group of replica nodes to the number of such slots on that group.
     """
     ids = {member.name: member.id for member in members}
     configs = [config for report in reports.values() for config in report.members or ()]

@@ -117,9 +117,10 @@ def diagnosed(report: ClusterReport) -> ClusterReport:
 
 
 def with_advice_apart(report: ClusterReport) -> ClusterReport:
-    """Return the report with advice separated from problems.
+    """Return the cluster report with its advice in ``advice``, and not in ``problems``.
 
-    Older releases list advice among the problems, so such a report is diagnosed again.
+    Release 0.5 lists advice, such as a token that expires soon, among the problems. Such a report
+    is diagnosed again. Any other report is returned unchanged.
     """
     return diagnosed(report) if any(map(_ADVICE_OF_0_5.search, report.problems)) else report
 
@@ -145,7 +146,16 @@ def must_stay(
     report: ClusterReport,
     diagnosis: Sequence[Diagnosis],
 ) -> str:
-    """Say why a node, or the nodes of a machine, must not be stopped now; empty if they may."""
+    """Return why a node or a machine must not be stopped now, or "" if stopping it is safe.
+
+    Args:
+        name: The name of the node or machine, for the message.
+        nodes: The nodes that would stop.
+        stops_slots: How many slots would become unavailable without these nodes; None if unknown.
+        report: The cluster report.
+        diagnosis: The cluster's problems. Those that reduce the number of usable copies are quoted
+            in the message.
+    """
     causes = [problem.cause for problem in diagnosis if problem.kind in FEWER_COPIES]
     if report.slots.stopped:
         return ". ".join([*causes, _unusable(report)])
@@ -352,7 +362,11 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _catching_up(report: ClusterReport) -> list[Diagnosis]:
-    """Report nodes whose replicas lag behind their primaries, and do not count for quorums yet."""
+    """Report nodes whose replicas lag behind their primaries.
+
+    Such a replica cannot acknowledge new writes until it has caught up, so it cannot stand in for a
+    node that fails.
+    """
     return [
         Diagnosis(
             "catching-up",
@@ -652,7 +666,8 @@ def _not_ready(report: ClusterReport) -> list[Diagnosis]:
 def _stopped(report: ClusterReport) -> list[Diagnosis]:
     """Report slots that have no quorum, and name the nodes that hold their replicas.
 
-    The replicas that are missing are on nodes that have left the cluster or are still restarting.
+    This check runs only if no node is known to be down. So the missing replicas are on nodes that
+    have left the cluster or are still restarting.
     """
     if not report.slots.stopped:
         return []
@@ -854,7 +869,7 @@ def _share_of_keys(slots: int, slot_count: int) -> str:
 
 
 def _states(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
-    """Say which nodes are down."""
+    """Return a sentence for a diagnosis, such as "n2 is dead", saying that ``nodes`` are down."""
     if len(nodes) == 1:
         return f"{nodes[0].name} is {nodes[0].state}"
     down = {node.name for node in nodes}

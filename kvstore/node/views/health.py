@@ -146,7 +146,8 @@ class Health:
 
         Args:
             offered_bytes: Size of the files of large values that this node has received but not yet
-                added to its store, such as while a replica catches up. They count as free space.
+                added to its store, such as while a replica catches up. It is added to the measured
+                free space, because the replication core accounts for these files itself.
         """
         space = self._space
         assert space is not None, "without a data directory no check is due"
@@ -180,7 +181,7 @@ class Health:
             log.info("damaged copies replaced", total=self._repaired)
 
     def on_alarms(self, alarms: Iterable[Finding]) -> None:
-        """Log damage that the replication core has found."""
+        """Log an error for each damaged copy of a slot that the replication core has found."""
         for finding in alarms:
             log.error("damaged copy", slot=finding.slot, found=self._describe(finding))
 

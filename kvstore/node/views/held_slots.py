@@ -20,7 +20,7 @@ class WaitingSlots(msgspec.Struct, frozen=True):
     """Slots of which a node has a replica, but for which it knows no serving primary.
 
     ``slots`` is a bitmap of these slots (`slot_bits`). ``sets`` has the ids of the nodes that
-    replicate them: one set, or two while the slots change nodes.
+    replicate them: one set, or the old and the new set while the slots move to other nodes.
     """
 
     sets: list[list[int]]

@@ -115,8 +115,8 @@ class KeyCount:
         """Continue counting the keys of the slots that have changed, within a CPU time budget.
 
         Args:
-            is_idle: Whether no client is using this node. Counting is faster then, unless the node
-                is storing writes that other nodes replicate to it.
+            is_idle: Whether no client is using this node. Counting gets a larger budget if the node
+                is idle and has stored no writes, including replicated ones, since the last call.
         """
         now_ms = self._now_ms()
         elapsed_ms = now_ms - self._ticked_ms
@@ -130,10 +130,10 @@ class KeyCount:
             self._budget_us -= self._count(self._budget_us)
 
     async def catch_up(self) -> None:
-        """Count keys faster than usual, because a status report is waiting for the key count.
+        """Count keys faster than usual for up to `REPORT_MS_MAX`, because a status report waits.
 
-        This makes the count exact right after a bulk import. Counting stops as soon as the store is
-        written to, because an exact count is impossible during writes.
+        The aim is to report an exact count right after a bulk import. This returns early if the
+        store is written to meanwhile, because an exact count is impossible during writes.
         """
         written_total = self._store.written_total
         until_ms = self._now_ms() + REPORT_MS_MAX
@@ -191,7 +191,7 @@ class KeyCount:
         return used_us
 
     def _count_page(self) -> int:
-        """Count the next page of keys in a queued slot; return the estimated microseconds used."""
+        """Count the next batch of a queued slot's keys; return the estimated microseconds used."""
         number = self._queue[-1]
         used_us = PAGE_US
         slot = self._slots[number]

@@ -60,7 +60,10 @@ class MovePace:
     def estimate(
         self, now: MovedSoFar, bytes_left: int, slots_left: int
     ) -> tuple[float, float | None]:
-        """Return the bytes per second, and the seconds left (None without recent progress)."""
+        """Return the recent copy rate in bytes per second, and the seconds until all moves end.
+
+        ``now`` is the progress so far. The seconds are None if no recent progress was measured.
+        """
         if not slots_left:
             return 0.0, 0.0
         if not self._samples or now.at_ms - self._samples[0].at_ms < SPAN_MS_MIN:

@@ -127,7 +127,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     disk_state: str = ""
     """`FULL`, `SPENT`, or empty while there is room."""
     scrub_bytes_total: int = 0
-    """Data compared with other copies (rule 18)."""
+    """Data compared with other copies (rule 18 of `protocol.md`)."""
     scrub_passes_total: int = 0
     damage_found_total: int = 0
     damaged_copies: int = 0
@@ -135,7 +135,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     slots_moving: int = 0
     """Slots led by this node that are not where the topology wants them."""
     copied_bytes_total: int = 0
-    """Data sent to new members of slots (rule 13)."""
+    """Data sent to new members of slots (rule 13 of `protocol.md`)."""
     slots_short: int = 0
     """Slots led by this node with fewer reachable copies than there should be."""
     peer_sent_bytes_total: int = 0
@@ -167,4 +167,5 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Fingerprints of the authorities above the node's own certificate."""
     transactions: TransactionStatus = msgspec.field(default_factory=TransactionStatus)
     refused_releases: list[str] = []
-    """The names of the nodes that this one refuses because of their release (rule 31)."""
+    """The names of the nodes that this one refuses because of their release (rule 31 of
+    `protocol.md`)."""

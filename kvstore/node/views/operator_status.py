@@ -98,7 +98,7 @@ class MovesStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         copies: The number of slot copies still to make.
-        copies_bytes: The estimated size of those copies.
+        copies_bytes: The estimated number of bytes still to send for those copies.
         copied_bytes_total: The bytes copied since the node started.
         done_total: The moves completed since the node started.
         moves: Some of the pending moves, those in progress first.
@@ -152,7 +152,8 @@ class ConfigStatus(msgspec.Struct, frozen=True):
     Nodes are given by id, because a node that replaces a lost one takes over its name.
 
     Attributes:
-        sets: The nodes that count for a quorum: one set, or two while the slots change nodes.
+        sets: The nodes that count for a quorum: one set, or the old and the new set while the slots
+            move to other nodes.
         learners: The nodes that receive a copy, but do not count for a quorum yet.
         slots: The number of slots in the group.
         wanted: Whether the slots are already on the nodes that the topology assigns them to.
@@ -179,13 +180,14 @@ class LossStatus(msgspec.Struct, frozen=True):
 
 
 class QuorumsStatus(msgspec.Struct, frozen=True):
-    """One node's report on which other nodes its slots need for a quorum.
+    """One node's report on the replicas of its slots, and on the failures that would stop them.
 
     It covers the slots that this node leads, including the system slot (cluster metadata).
 
     Attributes:
         unled: The number of slots for which this node knows no primary.
-        unled_configs: The replicas of those unled slots of which this node has a copy.
+        unled_configs: The slots that have no known primary but have a copy on this node, grouped by
+            the nodes that replicate them.
         losses: The failures that would make slots led by this node unavailable. Adding up the
             counts of all nodes gives the counts for the cluster.
         full: Whether this node's disk is full, so that it takes part in no writes.

@@ -28,11 +28,12 @@ class NodeReport(msgspec.Struct, frozen=True):
 
     Attributes:
         stops: For each node, by name, how many of the slots led by this node would become
-            unavailable if that node failed. Only older releases send this, in place of ``members``.
+            unavailable if that node failed. It is read only if ``members`` is None, as in the
+            reports of older releases.
         members: The slots that this node leads, grouped by the nodes that replicate them.
         is_full: Whether this node's disk is full, so that it takes part in no writes.
-        slots: The slots of which this node has a copy. None before the cluster is founded, and from
-            older releases.
+        slots: The slots of which this node has a copy. None if the node is not in a cluster yet,
+            has left its cluster, or runs an older release.
         down: The state of each node that is not alive according to gossip, by name.
         unlinked: The names of the nodes to which this node has no connection.
     """

@@ -225,11 +225,11 @@ class StatusBoard:
     def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve, or "" if it is ready.
 
-        An unavailable slot does not make the node unready if the slot has lost its quorum, or if
-        this node has no copy of it. Taking nodes out of a load balancer would not help such a slot,
-        and could take out all of them.
+        The node stays ready if an unavailable slot has lost its quorum, or has no copy on this
+        node. Taking nodes out of a load balancer would not help such a slot, and could take out all
+        of them.
 
-        A broken connection to a primary does not make the node unready either, as long as requests
+        The node also stays ready if its connection to a primary is broken, as long as requests
         reach that primary through another node.
         """
         reason = self._reason()
@@ -251,10 +251,10 @@ class StatusBoard:
         return ""
 
     def _count_unled(self, topology: Topology) -> Unled:
-        """Count this node's slots that have a reachable quorum, but no reachable primary.
+        """Return a summary of the slots for which this node knows no primary.
 
-        If all slots have a primary, the result is always current. Otherwise it may be cached for up
-        to `COUNT_CACHE_MS`.
+        While some slot has no primary, the summary may be up to `COUNT_CACHE_MS` old. Once all
+        slots have a primary, `ALL_LED` is returned without that delay.
         """
         table = self._table
         last = self._unled
