@@ -2,11 +2,11 @@
 
 The order matters. The directory is locked before anything is opened, and the ports are bound before
 the node contacts the cluster. After a failed sync nothing on the disk is reliable, so the process
-ends at once (rule 12).
+ends at once (rule 12 of `protocol.md`).
 
 A damaged table file makes the store refuse all writes. The process then executes its own command
 again, which is as safe as a kill and needs no supervisor, and rebuilds the store before it opens it
-(rule 21).
+(rule 21 of `protocol.md`).
 """
 
 from __future__ import annotations
@@ -267,15 +267,17 @@ async def _unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T | None:
 
 
 def _check_founding(settings: NodeSettings) -> None:
-    """Refuse to found a cluster by accident: with an empty disk, and without founders or ``join``.
+    """Refuse to start a node that would found a new cluster by accident.
 
-    The disk may belong to a member, and may have been wiped or not be mounted. The node would then
-    found a new cluster. Clients of the old cluster would find no data there, and write to it. So a
-    node that other machines can reach founds a cluster only if its settings say so, like etcd with
-    ``--initial-cluster``.
+    Called when the data directory has no data. The node might be a cluster member whose disk was
+    wiped or is not mounted. If it founded a new cluster, clients of the old one would find no data
+    there, and write to it. So a node that other machines can reach founds a cluster only if its
+    settings say so, like etcd with ``--initial-cluster``. A node with a loopback address only logs
+    a warning.
 
     Raises:
-        SetupError: the settings name neither founders nor a cluster to join.
+        SetupError: other machines can reach the node, and the settings name neither founders nor a
+            cluster to join.
     """
     if settings.founders or settings.join:
         return

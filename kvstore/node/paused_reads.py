@@ -1,8 +1,9 @@
-"""Reads many keys at one moment for a client, while their writers are paused (rule 29).
+"""Reads many keys at one moment for a client, while their writers are paused.
 
 The node does what the client would do: it reads the keys, and validates them by a second read or by
 a batch of conditions. Only that validation makes the result correct. The pause makes it succeed
-beside steady writers. The node runs the read itself, so that no pause depends on a client.
+beside steady writers. The node runs the read itself, so that no pause depends on a client. See rule
+29 of `protocol.md`.
 
 A node runs one such read at a time, and then waits as long as the read took. So its reads pause
 writers for at most half of the time.
@@ -63,8 +64,8 @@ class PausedReads:
     Args:
         node: Carries out the reads.
         transactions: Pauses the writers.
-        enable: Returns an error if the cluster cannot use transactions across slots yet (rule 31
-            of `protocol.md`), and otherwise None.
+        enable: Returns None if cross-slot transactions are enabled in the cluster. Otherwise it
+            starts enabling them, and returns an error (rule 31 of `protocol.md`).
         tasks: Runs each read as a background task.
         wake: Schedules the replication core to process its new input.
         rng: Randomness for the id and the jitter of the internal client that sends the reads.
@@ -162,7 +163,7 @@ class PausedReads:
 
 
 class _TooLarge(Exception):
-    """A read has exceeded `_LimitedTransport.bytes_left`."""
+    """The records of a paused read exceed the size limit, `_LimitedTransport.bytes_left`."""
 
 
 class _LimitedTransport(InProcessTransport):
@@ -183,7 +184,7 @@ class _LimitedTransport(InProcessTransport):
 
 
 def _refusal_of(caller: Caller, question: PausedRead) -> Failed | None:
-    """Return the error for a paused read that is invalid or that the caller may not do, or None."""
+    """Return the error for a paused read that is invalid or forbidden to the caller, else None."""
     keys = question.keys
     if not 0 < question.timeout_ms <= REQUEST_TIMEOUT_MS_MAX:
         detail = f"a timeout of {question.timeout_ms} ms; it must be 1 to {REQUEST_TIMEOUT_MS_MAX}"

@@ -1,7 +1,7 @@
-"""What a node reads from its disk at the start, and what founding writes there (rules 12, 16, 17).
+"""What a node reads from its disk at the start, and what founding writes there.
 
 The topology on the disk is the newest that the node had. If there is one, this disk has founded or
-joined a cluster, and never founds another.
+joined a cluster, and never founds another. See rules 12, 16 and 17 of `protocol.md`.
 """
 
 from __future__ import annotations

@@ -19,12 +19,14 @@ tries again. The same happens if a node became the primary of a slot meanwhile, 
 primary may have accepted writes.
 
 A primary may have been deposed without knowing it, and its successor may not answer. So the
-coordinator also looks at the ballots of the other copies (rule 6, `_merge_reports`).
+coordinator also looks at the ballots of the other copies (rule 6 of `protocol.md`,
+`_merge_reports`).
 
 A snapshot has no hidden records, so it must not have the decision of a transaction whose other
-writes are still in an intent (rule 30). Each node reports such *unfinished* participants, and the
-coordinator then discards the snapshot. Its next attempt begins with a *drain*, in which the nodes
-decide no transaction and finish the decided ones. Only the report matters for correctness.
+writes are still in an intent (rule 30 of `protocol.md`). Each node reports such *unfinished*
+participants, and the coordinator then discards the snapshot. Its next attempt begins with a
+*drain*, in which the nodes decide no transaction and finish the decided ones. Only the report
+matters for correctness.
 
 Keeping a state costs nothing: a cursor sees the table as it was when the cursor was created.
 Replicas keep their state too. Those at the same position as the primary have the same records, so a
@@ -116,7 +118,7 @@ DRAIN_POLL_S: Final = 0.005
 
 
 class _Hold(NamedTuple):
-    """The state of a node while it holds back writes for a snapshot."""
+    """The state of this node's brief pause of writes while a backup snapshot is taken."""
 
     snapshot: int
     roles: list[Primary | Candidate | None]
@@ -132,10 +134,11 @@ class _Hold(NamedTuple):
 
 
 class _MergedReports(NamedTuple):
-    """The merged snapshot reports of all nodes.
+    """The reports of all nodes on their parts of a backup snapshot, merged into one.
 
-    ``positions`` has each slot's log position, and ``holders`` the nodes that keep the slot at that
-    position, both as in `Snapshot`.
+    ``positions`` has the log position of each slot in the snapshot, concatenated. ``holders``
+    lists, for each slot, the nodes that have its data at that position, as indexes into
+    `Snapshot.nodes`.
     """
 
     positions: bytes
@@ -152,10 +155,11 @@ class _MergedReports(NamedTuple):
         return {slot for slot, nodes in enumerate(self.holders) if not nodes}
 
     def needs_drain(self, *, has_drained: bool) -> bool:
-        """Return whether to let cross-slot transactions finish, and then retry the snapshot (R30).
+        """Return whether to retry the snapshot after waiting for cross-slot transactions to finish.
 
-        This step, a drain, helps if the snapshot has only some of a transaction's writes.
-        ``has_drained`` says whether an earlier attempt has already done it.
+        That wait is called a drain. It is needed if the snapshot might contain only some of a
+        transaction's writes (rule 30 of `protocol.md`). ``has_drained`` says whether the attempt
+        that produced these reports already began with a drain.
         """
         # A transaction may never finish if one of its slots is missing from the snapshot, or has a
         # primary that no quorum has confirmed. The nodes do not report which slot coordinates a
@@ -165,7 +169,11 @@ class _MergedReports(NamedTuple):
 
 
 class _KeptSnapshot:
-    """This node's part of a backup snapshot: a cursor over its records, and slots' key prefixes."""
+    """This node's part of a backup snapshot.
+
+    ``cursor`` sees the records as they were when the snapshot was taken. ``prefixes`` maps each
+    slot in the snapshot to the prefix of its keys in the storage engine.
+    """
 
     def __init__(self, cursor: Cursor, prefixes: dict[int, bytes]) -> None:
         self.cursor = cursor
@@ -271,9 +279,10 @@ class Snapshots:
     # -- what one node does --------------------------------------------------------------------
 
     async def _drain(self, snapshot: int) -> None:
-        """Pause new commit decisions of cross-slot transactions, to prepare for a snapshot.
+        """Prepare for a snapshot, so that it does not contain only a part of a transaction.
 
-        Wait up to `DRAIN_WAIT_S` for the transactions that are already decided to finish.
+        This node stops deciding new cross-slot transactions for up to `DRAIN_S` seconds. The call
+        waits up to `DRAIN_WAIT_S` seconds for those that are already decided to finish.
         """
         transactions = self._table.transactions
         if snapshot not in self._drains:
@@ -490,11 +499,11 @@ class Snapshots:
         )
 
     def _refuses_unconfirmed(self) -> bool:
-        """Return whether to refuse, for now, a snapshot that may be stale.
+        """Return whether to refuse, for now, a snapshot that might lack recent writes.
 
-        A snapshot may be stale if too few replicas answered to prove that each primary is current.
-        After `UNCONFIRMED_S` of such refusals, one snapshot is accepted. The next backup has to
-        wait that long again.
+        That risk exists if too few replicas answered to prove that each primary is still current.
+        Such snapshots are refused for `UNCONFIRMED_S` seconds, so that the backup can try other
+        nodes. Then one is accepted, and the period starts anew for the next backup.
         """
         now = self._loop.time()
         if now - self._last_refusal > UNCONFIRMED_S:
@@ -522,9 +531,9 @@ class Snapshots:
 
 
 def _copies_needed(config: SlotConfig, me: NodeId) -> int:
-    """Return how many replicas of a slot must answer so that any such set is a quorum.
+    """Return how many replicas of a slot must answer to be sure that they form a quorum.
 
-    The number includes the primary, ``me``.
+    The number is enough whichever replicas answer, and it includes the primary, ``me``.
     """
     may_be_missing = min((len(members) - 1) // 2 for members in config.sets)
     return len({me, *config.members}) - may_be_missing

@@ -116,7 +116,10 @@ class Startup:
 
     @property
     def is_founded(self) -> bool:
-        """Whether the disk already belongs to a cluster, so that the node can start alone."""
+        """Whether this node has founded or joined a cluster before, according to its disk.
+
+        Such a node can start without waiting for other nodes.
+        """
         return self.arrival.stored() is not None
 
     async def arrive(self) -> tuple[Topology, bool]:

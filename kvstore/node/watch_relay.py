@@ -88,7 +88,10 @@ class WatchRelay:
         await self._transport.close()
 
     async def _relay(self, client: Connection, requests: dict[str, Watch]) -> None:
-        """Forward events to the client until no upstream node serves any of the slots."""
+        """Open watches on other nodes and forward their events to ``client``, until all have ended.
+
+        ``requests`` maps the address of each node to the watch to open there.
+        """
         now = asyncio.get_running_loop().time
         slots = {address: set(watch.slots) for address, watch in requests.items()}
         prefixes = visible(client.access, next(iter(requests.values())).prefix)
@@ -131,7 +134,7 @@ class WatchRelay:
 
 
 def _ended_slots(frame: Watched) -> set[int]:
-    """Return the slots whose watch has ended at the node that sent this frame."""
+    """Return the slots for which ``frame`` reports that its sender no longer serves the watch."""
     notices = (item for item in frame.items if isinstance(item, SlotTold))
     return {item.slot for item in notices if item.state is not WatchState.STARTED}
 

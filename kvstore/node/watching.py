@@ -79,7 +79,7 @@ class Listener(Protocol):
         """Number of bytes sent to the listener that are still buffered in this process."""
 
     def send(self, frame: Frame) -> None:
-        """Queue a frame."""
+        """Queue a frame to be sent to the listener."""
 
     def refuse(self, reason: str, detail: str, *, kind: str = "") -> None:
         """Send the listener an error with this reason, then close the connection."""

@@ -82,8 +82,8 @@ class Dispatcher:
         """Start the requests that one caller has sent together. Some may be answered at once.
 
         Returns:
-            The get requests that were not started because their responses may be large. The caller
-            must submit them again one at a time.
+            The get requests that could not be served as one batch, and so were not started.
+            Dispatch each of them again on its own, because their responses may be large.
         """
         first = requests[0]
         if len(requests) == 1:

@@ -6,7 +6,7 @@ acknowledgements of writes. So they also carry TCP's ACKs, which would otherwise
 their own. Gossip has a separate connection so that a probe does not wait behind megabytes of data.
 A link that is refused or broken is reopened with exponential backoff and jitter, or as soon as the
 peer connects to this node. Messages for a peer without a link are dropped. The protocol brings the
-peer up to date later (rule 11), which costs less than unlimited memory.
+peer up to date later (rule 11 of `protocol.md`), which costs less than unlimited memory.
 
 A peer that does not read, because it is frozen, cut off or slow, *falls behind*: beyond
 `PEER_UNSENT_BYTES_MAX` unsent bytes it gets no slot messages and no requests until it has read
@@ -468,10 +468,10 @@ class Peers:
         return True
 
     def answer_over(self, connection: Connection) -> None:
-        """Use a connection that a peer has opened for all further replies to that peer.
+        """Send all further replies to a peer over ``connection``, which that peer has opened.
 
-        While its send buffer is over the limit, replies use this node's outgoing connection
-        instead.
+        While the send buffer of ``connection`` is over its limit, replies use this node's own link
+        to the peer instead.
         """
         node = connection.node
 
@@ -496,7 +496,10 @@ class Peers:
         return True
 
     def acknowledge(self, out: Mapping[NodeId, list[SlotMessage]]) -> None:
-        """Send to each peer its replication messages that were held back until an fsync ended."""
+        """Send the replication messages, such as acknowledgements, that had to wait for an fsync.
+
+        ``out`` has the messages for each peer.
+        """
         for node, messages in out.items():
             if len(messages) == 1 and type(messages[0]) in (Ack, Acks):
                 self.answer(node, encode_slots(messages))

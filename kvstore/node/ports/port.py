@@ -94,7 +94,8 @@ class Port:
         host: Serves the connections until `hand_over` names another host.
         security: Recognises callers, and knows what each may do.
         on_refusal: Called with the kind of each refusal.
-        release_refusal: Says why the release of another node is not accepted, if it is not (R31).
+        release_refusal: Returns why another node's software version is not accepted, or "" if it is
+            (rule 31 of `protocol.md`).
     """
 
     def __init__(
@@ -136,7 +137,8 @@ class Port:
         """Bind the listening socket; connections are refused until `serve` is called.
 
         Raises:
-            SetupError: the port cannot be taken; the message names `flag`, which changes it.
+            SetupError: the port cannot be bound. If it is in use, the message suggests ``flag``,
+                the command-line option that sets the port.
         """
         credentials = self._security.credentials
         self._port = port

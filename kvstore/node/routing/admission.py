@@ -139,13 +139,13 @@ class Admission:
     def admits_small(self, ahead: int, timeout_ms: int) -> bool:
         """Return whether a batch of small requests can be admitted without checking each one.
 
-        True if the node is not overloaded now, even if the batch will take it over the limit on
-        concurrent requests.
+        The answer is True if the node is not overloaded now. The size of the batch is ignored, so
+        the batch can take the node over its limit on concurrent requests.
 
         Args:
             ahead: Number of requests that were admitted, but are not yet counted as in progress.
-            timeout_ms: The requests' timeout. A busy node does not admit requests that would time
-                out while they wait in its queue.
+            timeout_ms: The shortest timeout in the batch. A busy node does not admit requests that
+                would time out while they wait in its queue.
         """
         # Exceeding the limit is deliberate: later requests are then refused before they are decoded
         # (`ports.load_shedding`), which is the cheapest way to refuse them.

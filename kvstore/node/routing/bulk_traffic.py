@@ -135,9 +135,9 @@ class WriteWindow:
             self._bytes += size
 
     def cancel(self, ticket: Ticket) -> int:
-        """Remove a large write that was not carried out from the total of bytes in flight.
+        """Stop tracking a large write that was not carried out, and free its share of the limit.
 
-        Returns the write's size, or 0 if the write was not part of the total.
+        Returns the write's size in bytes, or 0 if it was not registered with `begin`.
         """
         _, size = self._writes.pop(ticket, (0, 0))
         self._bytes -= size

@@ -4,7 +4,7 @@ While other nodes take over the slots of a dead one, all requests for these slot
 load they would soon fill the node's limit of requests, and it would refuse requests for slots that
 do have a primary. So only a part of the admitted requests may wait. Others are refused and can be
 repeated safely, because no primary has received them. An operation that may have been started
-already (rule 4) always waits.
+already (rule 4 of `protocol.md`) always waits.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class ParkedOperations:
     def is_full_for(self, ticket: Ticket, limit: int) -> bool:
         """Return whether to refuse an operation because too many requests wait for a primary.
 
-        ``limit`` is the node's limit on admitted requests, of which only a fraction may wait. An
-        operation is never refused if its request has already waited, or if a primary may have
-        received the operation.
+        ``limit`` is the node's limit on requests in progress. At most 1/`LIMIT_DIVISOR` of that
+        number can wait. Two kinds of operation are never refused: one whose request has waited
+        before, and one that might already have reached a primary.
         """
         pending, index = ticket
         full = len(self.requests) * LIMIT_DIVISOR >= limit

@@ -123,7 +123,10 @@ class PendingRequest(msgspec.Struct, eq=False):
         self.causes[index] = cause
 
     def is_started(self, index: int) -> bool:
-        """Whether the operation at `index` may have reached a primary that never answered."""
+        """Whether operation ``index`` was sent to a primary before, with an unknown outcome.
+
+        Sending such an operation again counts as a retry.
+        """
         return self.started is not None and index in self.started
 
 

@@ -12,7 +12,7 @@ So `refresh` compares only the slots that peers have announced since the last re
 (`Leaders.changed`), and at most once every `CACHE_MS`; clients can cope with old entries. No
 announcement covers the slots that this node leads itself; `check_positions` checks their positions,
 a few slots at a time. A new position alone counts as a change only once the old one may soon be
-older than the slot's key log (rule 5), not after each write.
+older than the slot's key log (rule 5 of `protocol.md`), not after each write.
 """
 
 from __future__ import annotations
@@ -167,10 +167,11 @@ class RouteTable:
             self._differences.clear()
 
     def check_positions(self, batches: int) -> None:
-        """Mark slots for the next `refresh` if their log has advanced well past the routing table.
+        """Mark slots whose position in the routing table is far out of date, for `refresh`.
 
-        The routing table lists each slot's latest log position for clients. Each call checks the
-        next few slots, and of those only the ones that this node leads.
+        The routing table tells clients each slot's log position. Each call compares that position
+        with the current one for the next `POSITION_CHECK_SLOTS` slots, skipping those that this
+        node does not lead.
 
         Args:
             batches: The number of write batches that this node has stored so far. A new pass over
@@ -189,9 +190,11 @@ class RouteTable:
         self._check_from = part.stop if part.stop < count else 0
 
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
-        """Return the slots whose leader is in ``nodes``, according to announcements or this table.
+        """Return the slots that any of ``nodes`` leads, so that their entries can be rechecked.
 
-        If ``nodes`` includes this node, all slots are returned.
+        A slot is included if either its last announced leader or its leader in this table is in
+        ``nodes``. If ``nodes`` includes this node, all slots are returned, because a node gets no
+        announcements of its own slots.
         """
         if self._me in nodes:
             return set(range(len(self._leaders)))
@@ -199,7 +202,7 @@ class RouteTable:
         return led.union(n for n, leader in enumerate(self._leaders) if leader in nodes)
 
     def _update(self, slots: Sequence[int]) -> list[int]:
-        """Update the leader and log position of each of ``slots``; return the changed slots."""
+        """Refresh the table's leader and log position for ``slots``; return those that changed."""
         others = self._others
         usable = self._usable
         me = self._me

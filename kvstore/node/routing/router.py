@@ -6,8 +6,8 @@ it, the operation is forwarded there, together with all others of this tick for 
 leader is known, the operation waits for one.
 
 If a leader is lost before it answers, the operation is sent again as a retry with its own id (rules
-4 and 5) until the caller's time runs out. The result is then "unavailable" if no primary ever
-received the operation, and "outcome unknown" if one may have.
+4 and 5 of `protocol.md`) until the caller's time runs out. The result is then "unavailable" if no
+primary ever received the operation, and "outcome unknown" if one may have.
 """
 
 from __future__ import annotations
@@ -228,11 +228,11 @@ class Router:
             self._begin(others)
 
     def _begin(self, requests: Sequence[PendingRequest]) -> None:
-        """Start executing requests, except single small puts, which `submit` handles itself.
+        """Start executing requests; `submit` passes all of them here except single small puts.
 
-        To avoid blocking the event loop, some requests are executed in small batches: large
-        requests, requests with several operations, and all further reads once this call has read
-        `SLICE_BYTES`.
+        So that the event loop is not blocked, a request is executed in small batches (`BulkQueue`)
+        if it is large or has several operations. Once this call has read `SLICE_BYTES` from the
+        store, the remaining reads go to that queue too.
         """
         reads = self._table.reads
         writes = []
@@ -263,8 +263,9 @@ class Router:
     def _read(self, pending: PendingRequest) -> None:
         """Route a request that consists of one read, or queue it behind other updates of its key.
 
-        Only a get that starts a read-modify-write (it sets `Get.turn_ms`) is queued. The key's
-        primary lets clients do such updates one at a time, so that they do not conflict.
+        A get with `Get.turn_ms` set is the first step of a read-modify-write. If this node leads
+        the key's slot, such a get waits while another client updates the key, so that the updates
+        do not conflict. All other reads are routed at once.
         """
         op = pending.request.ops[0]
         ticket = (pending, 0)
@@ -628,9 +629,10 @@ class Router:
     def answer(self, ticket: Ticket, result: Result) -> None:
         """Set the result of one operation, and answer its request if that is now complete.
 
-        A write may be refused although an earlier attempt of it has succeeded (R5). If that is
-        possible, the refusal is not passed on: the write is retried later if the refusal is
-        temporary, and is otherwise reported as having an unknown outcome.
+        A retried write is special, because its earlier attempt might have succeeded (rule 5 of
+        `protocol.md`). So a refusal of the retry is not passed on to the caller. After a temporary
+        refusal the write is retried again later. After any other, it fails with an unknown outcome.
+        The exception is a wrong-type error, which is passed on.
         """
         pending, index = ticket
         if pending.is_large:
@@ -699,10 +701,11 @@ class Router:
             pending.has_waited = True
 
     def on_finished(self, keys: Iterable[bytes]) -> None:
-        """Let the next client that waits to update each of these keys proceed (R26).
+        """Unblock the next client that waits to update each of ``keys``, which were just written.
 
-        Clients queue for a read-modify-write of a contended key. This method is called when a
-        transaction across slots, coordinated by another slot, has written the keys.
+        Clients take turns for a read-modify-write of a contended key (`UpdateTurns`). This is
+        called when a cross-slot transaction has written the keys in a slot other than its
+        coordinating slot (rule 26 of `protocol.md`).
         """
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))

@@ -61,10 +61,10 @@ class UpdateTurns:
         """The current turn of each contended key."""
 
     def must_wait(self, ticket: Ticket, read: Get) -> bool:
-        """Return whether a `Client.update` read must wait while another caller updates its key.
+        """Queue the read of a `Client.update` call if another caller is updating the same key.
 
-        If so, the read is queued. If not, its caller is recorded as updating the key, and later
-        callers wait for it. ``ticket`` identifies the read within its client request.
+        Return True if the read was queued. Return False if it can run now: its caller then has the
+        turn for the key, and later callers wait. ``ticket`` identifies the read within its request.
         """
         turn = self.open.get(read.key)
         caller = _caller(ticket)
@@ -96,7 +96,10 @@ class UpdateTurns:
         return following
 
     def _keys_of_home(self, op: Atomic) -> list[bytes]:
-        """Return the keys that a transaction writes in its lowest slot, which coordinates it."""
+        """Return those keys of a cross-slot transaction that are in its coordinating (home) slot.
+
+        That is the slot with the lowest number.
+        """
         # Callers queued on these keys may proceed once the transaction commits. Callers queued on
         # its other keys proceed when the slots of those keys finish the transaction.
         keys = [write.key for write in op.writes]
@@ -112,10 +115,10 @@ class UpdateTurns:
         return [ticket for key in keys if key in self.open for ticket in self._pass_turn(key)]
 
     def overdue(self) -> list[Ticket]:
-        """Stop waiting for `Client.update` callers that read a key but did not write it in time.
+        """End the turns of `Client.update` callers that read a key but did not write it in time.
 
-        This unblocks the next caller that waits to read each such key. Return the tickets (request
-        handles) of the reads that may now run.
+        The next waiting caller of each such key gets its turn. Return the tickets (request handles)
+        of those callers' reads, which can now run.
         """
         now_ms = self._now_ms()
         over = [key for key, turn in self.open.items() if turn.until_ms <= now_ms]
