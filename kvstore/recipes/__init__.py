@@ -122,13 +122,13 @@ def lease(
     ttl: Seconds = 10.0,
     on_lost: Callable[[], object] | None = None,
 ) -> Lease | AsyncLease:
-    """Create a lease: a key that this process owns and renews, and that expires if it dies.
+    """Create a lease: a key that this process owns and renews. It expires if the process dies.
 
     While `is_held` is true, the key is in the store with this owner's value, and no other lease on
-    it is held. If the network is cut, `is_held` becomes false before the key expires. The clock of
-    this process may show any time. The clocks of the nodes must agree within a tenth of ``ttl``,
-    because keys expire by them. If something must not happen twice even when they disagree, send
-    ``fence`` along: see `lock`.
+    it is held. If the network is cut, `is_held` becomes false before the key expires. The wall
+    clock of this process does not have to be correct. But the clocks of the nodes must agree within
+    a tenth of ``ttl``, because they decide when keys expire. To stay safe even if those clocks
+    disagree, use the fencing token ``fence``, as described for `lock`.
 
     Waiters get the key in the order of their arrival. The next waiter is notified as soon as the
     key is released or, if the owner has died, as soon as the key has expired.
@@ -162,8 +162,8 @@ def lock(client: Client | AsyncClient, name: Name, *, ttl: Seconds = 10.0) -> Le
     with each request, and let that system refuse a number that is lower than one that it has seen.
     The number grows with each owner and fits into 63 bits.
 
-    A lock is a `lease` on ``lock:NAME`` whose value says which process has it. All that is said
-    there holds for locks.
+    A lock is a `lease` on ``lock:NAME`` whose value says which process has it. It has all the
+    guarantees of a lease.
 
     Args:
         client: Any client of the cluster.
@@ -202,8 +202,8 @@ def election(
     """Choose one leader among many candidates.
 
     ``with`` waits until this candidate leads. Leadership ends with the block, or when `is_held`
-    becomes false. ``leader()`` tells everybody who leads. An election is a `lease`, and all that is
-    said there holds for leaders.
+    becomes false. Any process can call ``leader()`` to learn who the leader is. The leader holds a
+    `lease`, with all the guarantees of a lease.
 
     Args:
         client: Any client of the cluster.
@@ -273,12 +273,12 @@ def queue(
 ) -> Queue[V] | AsyncQueue[V]:
     """Create a job queue for many workers, with at-least-once delivery.
 
-    A job stays in the queue until a worker has called ``done``, and one call of ``done`` succeeds.
-    Jobs are taken in the order in which they were put, except that workers competing at the same
-    moment each pick one of the first jobs at random. A failed job is retried after a delay that
-    grows fourfold each time, up to an hour; other jobs are taken meanwhile. After the last attempt
-    it goes to a dead-letter list: ``failed()`` lists such jobs, and each can be tried again or
-    deleted.
+    A job stays in the queue until a worker has called ``done``. If several workers call ``done``
+    for the same job, only one call succeeds. Jobs are taken in the order in which they were put,
+    except that workers competing at the same moment each pick one of the first jobs at random. A
+    failed job is retried after a delay that grows fourfold each time, up to an hour; other jobs are
+    taken meanwhile. After the last attempt it goes to a dead-letter list: ``failed()`` lists such
+    jobs, and each can be tried again or deleted.
 
     A worker that dies, is frozen or is cut off loses its job to another one after ``ttl`` seconds.
     So a job can be *begun* more than once: make its effects repeatable, or check ``job.is_held``
@@ -355,8 +355,8 @@ def announce(
     """Register a key for service discovery, and keep it alive until a ``with`` block ends.
 
     This is for services that others must find. The key is a `lease`. If it is lost, for example
-    because the cluster was away for longer than ``ttl``, it is taken again as soon as possible.
-    ``with`` does not wait for the cluster. ``change(value)`` changes what others read.
+    because the cluster was unreachable for longer than ``ttl``, it is taken again as soon as
+    possible. ``with`` does not wait for the cluster. ``change(value)`` changes what others read.
 
     Args:
         client: Any client of the cluster.

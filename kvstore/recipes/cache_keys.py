@@ -40,14 +40,15 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return an alternative cache key for this call of a cached function.
+        """Return a second cache key for this call, for when the entry at `self.key` cannot be used.
 
-        Use it if the entry at `self.key` was stored by a call that passed the same arguments in a
-        different way, such as by name instead of by position (see `spelling`).
+        That entry cannot be used if it was stored by a call that passed the same arguments in a
+        different way, such as by name instead of by position. Another decorator on the function
+        might treat the two calls differently (see `spelling`).
 
         Args:
-            version: The version of the entry at `self.key`. It is hashed into the alternative key,
-                so that invalidation or expiry of that entry also invalidates the alternative.
+            version: The version of the entry at `self.key`. It is hashed into the second key, so
+                that invalidation or expiry of that entry also invalidates the second one.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")
@@ -81,11 +82,13 @@ class Keys:
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the cache key for a call with these arguments: a hash of their contents.
 
+        An object whose state cannot be read, such as a connection, cannot be hashed.
+
         Raises:
-            BadRequest: the contents of an argument, or of a field that its class declares, cannot
-                be inspected.
-            NoExactKeyError: the contents of any other attribute of an argument cannot be
-                inspected, the arguments are nested too deeply, or inspecting them raises.
+            BadRequest: such an object is an argument, or is in an argument's items or declared
+                fields (as of a dataclass).
+            NoExactKeyError: such an object is only in an attribute that is not a declared field.
+                Also raised if the arguments are nested too deeply, or if reading them raises.
         """
         if self._key is not None:
             return Call(self.key(self._key(*args, **kwargs)), "")

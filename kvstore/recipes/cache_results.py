@@ -103,10 +103,11 @@ def _copied(stored: dict[str, Any]) -> Any:
 
 
 def _lost_detail(part: Any, copy: Any) -> list[Any] | None:
-    """Return the detail of the value ``part`` that serialization has dropped, or None.
+    """Return what serialization has dropped from ``part``, such as a time zone, or None.
 
-    ``copy`` is ``part`` after serializing and decoding. The result is a tag followed by data, such
-    as ``["zone", "Europe/Paris"]`` for a time zone.
+    ``part`` is a value within a cached function's result, and ``copy`` is the same value after
+    encoding and decoding. The returned list has a tag followed by data, such as
+    ``["zone", "Europe/Paris"]``.
     """
     if type(part) is int and type(copy) in (float, Decimal):
         return ["int"]

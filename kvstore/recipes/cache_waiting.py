@@ -67,10 +67,10 @@ class Caller:
 
     @property
     def attempt(self) -> str:
-        """The id shared by all calls of the cached function that may store the pending result.
+        """The id of this attempt to compute the result. Only runs with this id can store it.
 
-        The first caller creates the id. A caller that gives up waiting for that call runs the
-        function itself under the same id, so either of them may store the result.
+        The first caller that runs the cached function creates the id. A caller that has waited too
+        long starts a second run with the same id, and the first run to finish stores its result.
         """
         return str(self._claim["attempt"])
 
@@ -101,9 +101,10 @@ class Caller:
         return Step.WAIT if now - self._awaited_since < self._wait_s else Step.CLAIM
 
     def begin_run(self, replaced: dict[str, Any]) -> None:
-        """Prepare the value that marks the cache key as being computed by this caller.
+        """Prepare the marker that tells other callers that this caller is computing the result.
 
-        ``replaced`` is the key's current value, which the marker will overwrite.
+        `claim` returns the marker, which is then written to the cache key. ``replaced`` is the
+        key's current value; the marker inherits its attempt id, if it has one.
         """
         run = uuid4().hex
         # Two ids are inherited. `attempt` is shared by all runs that may store this result.

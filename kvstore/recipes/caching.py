@@ -69,18 +69,19 @@ def cached(
 
     If a result is missing, one caller in the whole cluster runs the function, and the others wait
     for it (no cache stampede). If the function raises, all who wait run it themselves at once.
-    Errors are not cached. If the caller is cancelled or its process dies, the next caller runs it.
-    If the store fails, the function runs without it, and a warning is logged. The keys begin with
-    ``cache:NAME:`` and expire; deleting them clears the cache.
+    Errors are not cached. If the caller that runs the function is cancelled or its process dies,
+    the next caller runs it. If the store fails, the function runs without it, and a warning is
+    logged. The keys begin with ``cache:NAME:`` and expire; deleting them clears the cache.
 
     Cached results are converted back to the type in the return annotation. A result that cannot be
     stored, or would not come back exactly as the function returned it, is returned uncached, with
     a warning.
 
     Args:
-        client: Any client of the cluster; for a blocking function, a blocking one. Or a function
-            that returns an open client, such as ``lambda: app.state.db``, and is asked at each
-            call. While it raises or returns None, calls run uncached, with a warning.
+        client: A client of the cluster. To cache a blocking function, it must be a blocking client.
+            You can also pass a function that returns an open client, such as
+            ``lambda: app.state.db``. It is called at each call of the cached function. While it
+            raises or returns None, calls run uncached, with a warning.
         ttl: Seconds for which a result is used.
         name: Functions of the same name share their results. By default it is the module and the
             name of the function, and results are shared only if the code and the captured

@@ -25,8 +25,8 @@ log = logging.getLogger("kvstore.recipes")
 class Renewal:
     """Calls ``renew`` in a thread of its own, until it returns False or `stop` is called.
 
-    When Python is ending, as in a last ``__del__``, threads neither start nor end: nothing is
-    renewed then.
+    ``pause`` returns the seconds to wait before each call. During interpreter shutdown, for example
+    in a late ``__del__``, threads cannot be started or joined, so ``renew`` is not called.
     """
 
     def __init__(self, renew: Callable[[], bool], pause: Callable[[], float]) -> None:
@@ -54,7 +54,10 @@ class Renewal:
 
 
 class AsyncRenewal:
-    """Calls ``renew`` in a task of its own, until it returns False or `stop` is called."""
+    """Calls ``renew`` in a task of its own, until it returns False or `stop` is called.
+
+    ``pause`` returns the seconds to wait before each call.
+    """
 
     def __init__(self, renew: Callable[[], Awaitable[bool]], pause: Callable[[], float]) -> None:
         self._renew = renew

@@ -10,8 +10,8 @@ class LeaseLost(KVError):
 
 
 class NotAcquired(KVError):
-    """The key had another owner for the whole time that the caller was ready to wait."""
+    """A lease, lock, semaphore or job did not become available within the timeout."""
 
 
 class JobLost(KVError):
-    """The job was finished by another worker: this one took longer than its lease."""
+    """This worker's lease on a job expired, and another worker has finished the job."""

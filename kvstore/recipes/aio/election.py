@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class AsyncElection(AsyncLease):
-    """A lease whose value says who leads. `kvstore.recipes.election` makes it, and describes it."""
+    """One candidate in a leader election. The leader holds a lease whose value identifies it.
+
+    Create one with `kvstore.recipes.election`, which describes the guarantees.
+    """
 
     def __init__(
         self,

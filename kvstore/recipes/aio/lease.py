@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 class AsyncLease:
     """A key that exists while its owner renews it.
 
-    `kvstore.recipes.lease` and `kvstore.recipes.lock` make it, and say what it promises.
+    Create one with `kvstore.recipes.lease` or `kvstore.recipes.lock`, which describe the
+    guarantees.
     """
 
     def __init__(
@@ -168,10 +169,10 @@ class AsyncLease:
         return hold if await hold.acquire(partial(self._write, hold, places)) else None
 
     async def _write(self, hold: AsyncHold, places: str) -> str | None:
-        """Create the lease's key, and store its fencing token in ``hold.fence``.
+        """Create the lease's key and return its version; store the fencing token in ``hold.fence``.
 
-        ``places`` is the key prefix under which clients queue up for the lease. Return the key's
-        version, or None if the key exists or other clients are queued for it.
+        Return None if the key exists, or if other clients are waiting for the lease. ``places`` is
+        the prefix of the keys that those waiters write; "" skips the check for waiters.
         """
         now_us = time.time_ns() // 1_000
         put = put_operation(

@@ -21,7 +21,10 @@ Call = tuple[Command, list[bytes]]
 
 
 class LastRun(NamedTuple):
-    """The time at which a command last ran, and the records that its keys had at that time."""
+    """The timestamp that a command used in its last run, and the state of its keys at that time.
+
+    ``heads`` has the main record of each of the command's keys; None for an absent key.
+    """
 
     now_ms: int
     heads: list[Head | None]
@@ -30,18 +33,19 @@ class LastRun(NamedTuple):
 class Calls:
     """Runs a sequence of Redis commands, such as the body of a MULTI, in one transaction.
 
-    A command that fails changes nothing. After a cache miss the remaining commands still run, so
-    that one request can read all the records that they need. `Transaction.carry_out` raises the
-    collected misses at the end.
+    A command that fails changes nothing. If a command needs a record that is not cached, the
+    remaining commands still run, so that one request can fetch all missing records.
+    `Transaction.carry_out` raises the collected misses at the end.
 
-    The whole sequence can run several times. A Lua script in it can reuse its earlier result only
-    if the commands before it write the same data again. So, given the same data, each run makes the
-    same random choices and writes the same B+ tree pages.
+    The whole sequence can run several times, for example after waiting for a Lua script in it. The
+    script's result can be reused only if the commands before it write the same data again. So
+    reruns are made repeatable: given the same data, each run makes the same random choices and
+    writes the same revisions of B+ tree pages.
 
-    Expiry times and ids of stream entries also depend on the clock. Therefore a command reuses its
-    previous timestamp while its keys are unchanged. Timestamps are saved from the second time that
-    an unfinished script suspends the sequence. (The first time, the script might only be waiting
-    for a Lua process to start.)
+    Expiry times and ids of stream entries also depend on the clock. Therefore a rerun of a command
+    reuses its previous timestamp if its keys are unchanged. Timestamps are first saved when the
+    sequence has to wait for a script for the second time, because the first wait might only be for
+    a Lua process to start.
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:
