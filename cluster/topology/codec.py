@@ -52,8 +52,9 @@ def found_topology(
 def encode_topology(topology: Topology) -> bytes:
     """Encode a topology as MessagePack; equal topologies give equal bytes.
 
-    Earlier releases refuse a document with `Topology.primary_zone` or `Topology.transactions`, so
-    these last two fields are left out while they are not set.
+    Earlier releases refuse a document that has one of the last two fields, `Topology.primary_zone`
+    and `Topology.transactions`. So these fields are cut off the end of the encoding as far as they
+    are unset.
     """
     fields = msgspec.structs.astuple(topology)
     if not topology.transactions:

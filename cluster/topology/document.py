@@ -143,27 +143,27 @@ class Topology(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 def with_node(topology: Topology, node: Node) -> Topology:
-    """Return the next epoch of the topology, with this node added.
+    """Return the next version (epoch) of the topology, with this node added.
 
     Raises:
-        TopologyError: its id, name or address is taken, or a value is out of range.
+        TopologyError: the node's id, name or address is taken, or a value is out of range.
     """
     joining = msgspec.structs.replace(node, joined=topology.epoch + 1)
     return _next(topology, (*topology.nodes, joining))
 
 
 def without_node(topology: Topology, node_id: NodeId) -> Topology:
-    """Return the next epoch of the topology, with this node removed.
+    """Return the next version (epoch) of the topology, with this node removed.
 
     Raises:
-        TopologyError: it is not a member, or it is the last active node.
+        TopologyError: the node is not a member, or is the last active node.
     """
     _member(topology, node_id)
     return _next(topology, (node for node in topology.nodes if node.id != node_id))
 
 
 def with_changed_node(topology: Topology, node_id: NodeId, **changes: object) -> Topology:
-    """Return the next epoch of the topology, with the given fields of a node changed.
+    """Return the next version (epoch) of the topology, with the given fields of a node changed.
 
     Raises:
         TopologyError: the node is unknown, or a value is invalid or taken.
@@ -174,7 +174,7 @@ def with_changed_node(topology: Topology, node_id: NodeId, **changes: object) ->
 
 
 def with_settings(topology: Topology, **settings: object) -> Topology:
-    """Return the next epoch of the topology, with the given cluster settings changed.
+    """Return the next version (epoch) of the topology, with the given cluster settings changed.
 
     Raises:
         TopologyError: a value is out of range.

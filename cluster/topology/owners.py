@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 
 
 def assign_owners(topology: Topology, *, by_machine: bool = True) -> Topology:
-    """Return the topology with nodes assigned to every slot, changing as few as possible."""
+    """Return the topology with nodes assigned to every slot, changing as few owners as possible.
+
+    With ``by_machine``, the replicas of a slot are put on different machines where possible.
+    """
     topology = msgspec.structs.replace(topology, nodes=_with_seats(topology.nodes))
     known = {node.seat for node in topology.nodes if node.seat}
     active = [node for node in topology.nodes if node.is_active]

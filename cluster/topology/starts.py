@@ -72,11 +72,12 @@ def next_starts(
 
 
 def is_old_copy(starts: tuple[Start, ...], remembered: Start) -> bool:
-    """Return whether this node's data directory was rolled back, such as to a snapshot.
+    """Return whether this node's data directory was rolled back, for example to a snapshot.
 
     ``starts`` is the history of process starts on this node's disk, and ``remembered`` is the
     latest start of this node that a peer knows. The directory was rolled back if the history lacks
-    that start, or has a lower progress counter (`Start.marks`) for it.
+    that start, or has a lower progress counter (`Start.marks`) for it. The history has a limited
+    length, so a start from before its first entry is no sign of a rollback.
 
     >>> starts = (Start(4, 77, 9), Start(5, 88))
     >>> is_old_copy(starts, Start(4, 77, 9)), is_old_copy(starts, Start(5, 88))

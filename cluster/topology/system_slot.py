@@ -41,12 +41,13 @@ FOUNDING_VERSION: Final = pack_version(NO_BALLOT, 0)
 def voters(topology: Topology) -> tuple[NodeId, ...]:
     """Return the nodes that should replicate the topology (voters), the preferred primary first.
 
-    The oldest node of each zone is chosen, then the second oldest of each, and so on. Nodes on
-    machines with fewer voters are preferred. So once the cluster has enough nodes, a new node
+    The longest-serving node of each zone is chosen, then the second of each zone, and so on. Nodes
+    on machines with fewer voters are preferred. So once the cluster has enough nodes, a new node
     changes the voters only if it is in a new zone or on a new machine.
 
-    The number of voters is odd, because one more voter would tolerate no more failures. A cluster
-    of two nodes is the exception: both are voters, so that a copy is left if one dies.
+    The number of voters is odd, because an even number tolerates no more failures than the odd
+    number below it. A cluster of two nodes is the exception: both are voters, so that a copy is
+    left if one dies.
     """
     # If the placement of data slots ignores machines, the choice of voters does too.
     if not is_spread_by_machine(topology):

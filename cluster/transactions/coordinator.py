@@ -232,9 +232,9 @@ class Coordinator:
     def decide(self, coordination: Coordination) -> None:
         """Make the commit decision for a transaction whose participants all voted yes.
 
-        The decision is postponed during a backup, or while the coordinating slot is being handed
-        over to another primary. The transaction is aborted if that slot has no quorum or is
-        damaged. See rule 25 of `protocol.md`.
+        The decision is postponed while a backup takes its snapshot, or while the coordinating slot
+        is being handed over to another primary. The transaction is aborted if that slot has no
+        quorum or is damaged. See rule 25 of `protocol.md`.
         """
         ctx = self._ctx
         home = coordination.home
@@ -260,11 +260,11 @@ class Coordinator:
         return self.is_draining or self._ctx.holds_writes or home.slot.serving is None  # R30, R10
 
     def _write(self, coordination: Coordination, call: Call) -> None:
-        """Replicate the commit decision together with the writes to the coordinating slot.
+        """Replicate the commit decision, together with the coordinating slot's share of the writes.
 
-        These writes first pass the usual checks: for a duplicate request, disk space, locked keys
-        and failed conditions. So the transaction may still have to wait, or be aborted. See rule 25
-        of `protocol.md`.
+        That share is first checked like any write: for a duplicate request, disk space, locked keys
+        and failed conditions. So the transaction might still have to wait, or be aborted. See rule
+        25 of `protocol.md`.
         """
         ctx = self._ctx
         home = coordination.home
@@ -386,11 +386,15 @@ class Coordinator:
     # -- the home's part, and answers ------------------------------------------------------------
 
     def _answer_or_hold(self, home: Home, call: Call, own: Atomic) -> bool:
-        """Answer or queue a client's call that must not be executed now; return True if so.
+        """Answer or queue a client's call that must not be executed now.
 
-        A call is not executed if it duplicates an earlier call (rule 5 of `protocol.md`), or if it
-        cannot run now. ``own`` is the part of the transaction whose keys are in the coordinating
-        slot.
+        A duplicate gets the result of its earlier attempt (rule 5 of `protocol.md`). A call is
+        refused if the slot is overloaded or a disk is full, and is queued if the check for
+        duplicates has to wait. ``own`` is the part of the transaction whose keys are in the
+        coordinating slot.
+
+        Returns:
+            True if the call was answered or queued, and False if it can be executed.
         """
         retried = is_retried(home.primary, call)
         return answer_or_hold(home.slot, home.primary, call, own, self._ctx, retried=retried)
@@ -404,17 +408,23 @@ class Coordinator:
     ) -> None:
         """Tell a client that a condition of its transaction, such as a key's version, has failed.
 
-        The answer may be delayed. For a retried call, the conflict is first recorded in the slot's
-        replicated log of recent operations and their results (rule 5 of `protocol.md`). For a first
-        attempt, a quorum first confirms that this node is still the primary, as for a read (rule 3
-        of `protocol.md`).
+        The answer is sent only when it is certain. For a retried call, the conflict is first
+        replicated as the call's result, so that no other attempt can still succeed (rule 5 of
+        `protocol.md`). For a first attempt, a quorum first confirms that this node is still the
+        primary (rule 3 of `protocol.md`).
+
+        ``expired`` are expired keys that the check came across. They are deleted.
         """
         self.conflicts_total += 1
         if reject(home.slot, home.primary, call, conflict, expired, self._ctx) is not None:
             self._host.reads.join(home.slot, home.primary, call.ticket, conflict)
 
     def why_waiting(self, home: Home, ticket: Ticket) -> Failed | None:
-        """Return an error that explains why an undecided transaction still waits, if known."""
+        """Return an error that says what the client's call ``ticket`` is waiting for.
+
+        The call waits either for a participant's vote, or for a backup's snapshot. Return None if
+        neither is the case, or if the coordinating slot ``home`` has no such undecided call.
+        """
         for call in (*home.queued, *(each.call for each in home.open.values())):
             if call is not None and call.ticket == ticket:
                 coordination = home.open.get((call.client, call.number))

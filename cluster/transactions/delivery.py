@@ -53,8 +53,8 @@ class Delivery:
     def primary_of(self, slot: int) -> NodeId | None:
         """Return the primary of a slot, or None if no reachable primary is known.
 
-        In the second case, this also prompts a replica to take over as primary sooner (rule 10 of
-        `protocol.md`).
+        If none is known and this node is the next candidate, this node also starts the slot's
+        election at once (rule 10 of `protocol.md`).
         """
         node = self._host.leader_of(slot)
         if node is None:

@@ -26,7 +26,7 @@ DRAINING: Final = Failed(
 
 
 def blocked(obstacle: Obstacle, host: Host, now_ms: int) -> Failed:
-    """Return the error for a client's call that has to stop waiting for a key.
+    """Return the error for a request that cannot wait any longer for a key.
 
     ``obstacle`` names the key. Either a transaction has locked it, or writes to it are paused while
     a transaction reads it.

@@ -139,8 +139,8 @@ class Participant:
         vote no, reporting the conflict.
 
         Returns:
-            None if a vote will be sent. An error, and no vote is sent, if the pending writes of all
-            transactions on this node would exceed their size limit.
+            Normally None. If the pending writes of all transactions on this node would exceed their
+            size limit, an error is returned instead, and the caller must send the no vote.
         """
         ctx = self._ctx
         slot = locks.slot
@@ -202,7 +202,11 @@ class Participant:
             locks.replies.setdefault(step, needs)
 
     def send_committed(self, locks: SlotLocks) -> None:
-        """Send the votes and `Finished` replies that were waiting for a write to commit."""
+        """Send the replies to coordinators that had to wait for a write of this slot to commit.
+
+        These are the votes of two-phase commit, and the acknowledgements (`Finished`) of its second
+        phase.
+        """
         committed = locks.primary.committed
         for step in [step for step, needs in locks.replies.items() if needs <= committed]:
             del locks.replies[step]

@@ -24,15 +24,18 @@ if TYPE_CHECKING:
 
 
 class Pauses:
-    """Briefly delays the writes to keys that a transaction reads, so that its reads validate.
+    """Briefly delays writes to the keys that a transaction reads, so that they stay unchanged.
 
-    Handles both sides: the pauses that this node requests, and those in the slots that it leads.
+    Otherwise frequent writes could make the transaction's validation of its reads fail every time.
+    This class both requests pauses for this node, and enforces them in the slots that this node
+    leads.
 
     Args:
         ctx: The node's context.
         delivery: Sends the transaction messages.
         slot_count: The number of data slots.
-        first_number: A random number, so that a `Resume` from before a restart matches nothing.
+        first_number: The ids of pauses are counted from this number. It is random, so that a
+            `Resume` message from before a restart matches no new pause.
     """
 
     def __init__(
@@ -57,7 +60,7 @@ class Pauses:
         return self._number
 
     def resume(self, number: int) -> None:
-        """Tell the primaries to allow the writes again that were delayed by this `pause`."""
+        """Tell the primaries to end a write pause; ``number`` is the id that `pause` returned."""
         for slot in self._paused_slots.pop(number, ()):
             self._delivery.send(slot, Resume(self._ctx.me, number))
 

@@ -78,7 +78,7 @@ class Transactions:
     Args:
         host: The node's slots.
         ctx: The node's context.
-        first_number: A random number from which the ids of write pauses are counted.
+        first_number: The random start of the ids that `pause` returns.
     """
 
     def __init__(self, host: Host, ctx: Context, first_number: int) -> None:
@@ -180,7 +180,11 @@ class Transactions:
                 self.coordinator.fail(coordination, failed)
 
     def why_waiting(self, slot: int, ticket: Ticket) -> Failed | None:
-        """Return an error that explains why a call waits for a transaction, or else None."""
+        """Return an error that names the lock or transaction for which a client's call is waiting.
+
+        ``ticket`` identifies the call. The error explains a timeout to the client. Return None if
+        no such cause is known in this slot.
+        """
         ctx = self._ctx
         waiters = ctx.locks[slot].waiters if slot in ctx.locks else ()
         for waiter in waiters:
@@ -190,10 +194,10 @@ class Transactions:
         return None if home is None else self.coordinator.why_waiting(home, ticket)
 
     def withdraw(self, slot: int, is_over: Callable[[Ticket], bool]) -> list[Ticket]:
-        """Cancel a slot's waiting client requests whose callers have stopped waiting.
+        """Cancel the client requests that are pending in a slot, if their clients have given up.
 
-        A ticket identifies the caller of a request. ``is_over`` tells from a ticket whether the
-        caller has stopped waiting. Return the tickets of the cancelled requests.
+        A ticket identifies a request, and ``is_over(ticket)`` tells whether its client has given
+        up. Return the tickets of the cancelled requests.
         """
         withdrawn: list[Ticket] = []
         if (locks := self._ctx.locks.get(slot)) is not None:
@@ -212,18 +216,18 @@ class Transactions:
         return self.pauses.pause(keys)
 
     def resume(self, number: int) -> None:
-        """Allow the writes again that were delayed by the `pause` with this id."""
+        """End a delay of writes; ``number`` is the id that `pause` returned."""
         self.pauses.resume(number)
 
     def peer_down(self, node: NodeId) -> None:
-        """Unblock the writes that ``node`` had paused for its reads, because it is unreachable."""
+        """End the write pauses that ``node`` requested for its reads; it is now unreachable."""
         for locks in self._ctx.locks.values():
             self.pauses.peer_down(locks, node)
 
     # -- the tick --------------------------------------------------------------------------------
 
     def on_leading(self, slot: Slot) -> None:
-        """Complete the two-phase commits that the slot's previous primary left committed but open.
+        """Finish the transactions that the slot's previous primary committed but did not complete.
 
         Called when this node starts serving the slot as its primary. If the slot's transaction
         records could not be loaded, report them as damaged instead (rule 32 of `protocol.md`).
@@ -259,7 +263,7 @@ class Transactions:
                 self.on_leading(locks.slot)
 
     def end_tick(self) -> None:
-        """Resume the transactions that no longer have to wait, at the end of a batch of events.
+        """Resume the transactions that no longer have to wait. Called after each batch of events.
 
         Also deliver the transaction messages that this node has sent to its own slots.
         """
@@ -297,11 +301,13 @@ class Transactions:
         self.coordinator.is_draining = is_draining
 
     def unfinished(self) -> set[int]:
-        """Return the participant slots that have not acknowledged a commit coordinated here.
+        """Return the slots that still have to confirm that they applied a transaction's writes.
 
-        This covers every two-phase commit whose commit decision has been proposed, even if no
-        quorum has stored the decision yet. It includes the decisions of coordinator slots for which
-        this node is the new primary but does not serve requests yet.
+        This covers the transactions that this node coordinates and has decided to commit. A backup
+        waits for these slots, so that its snapshot does not have only a part of a transaction.
+
+        A decision counts even before a quorum has stored it. Decisions that this node has inherited
+        from a slot's previous primary count too, even before this node serves that slot.
         """
         homes = self._ctx.coordinating.values()
         return {n for home in homes for each in home.decisions.values() for n in each.awaited}
@@ -370,10 +376,11 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return the ballot (election round) that a message proves its destination slot has reached.
+    """Return a ballot (election round) that the receiving slot is known to have reached.
 
-    A primary that receives the message and has a lower ballot has been replaced by a newer primary.
-    Return `NO_BALLOT` if the message says nothing about the destination's ballot.
+    Some transaction messages contain a ballot of the slot to which they are sent. If the receiving
+    primary's own ballot is lower, a newer primary has replaced it. Return `NO_BALLOT` for a message
+    without such a ballot.
     """
     if type(body) is Inquire:
         return body.id.ballot

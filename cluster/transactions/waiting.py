@@ -36,7 +36,11 @@ class Waiting:
         self.waits_total = 0
 
     def add(self, locks: SlotLocks, waiter: Waiter) -> Failed | None:
-        """Add a request to the slot's lock wait queue; return an error if it must not wait."""
+        """Add a request to the slot's queue of requests that wait for keys, and return None.
+
+        Return an error instead if the wait has timed out or could deadlock, or if the queue is
+        full.
+        """
         if (failed := self.refusal(waiter)) is not None:
             return failed
         if len(locks.waiters) >= HELD_CALLS_MAX:
@@ -46,7 +50,7 @@ class Waiting:
         return None
 
     def add_call(self, locks: SlotLocks, call: Call, op: Operation, obstacle: Obstacle) -> None:
-        """Queue a client's call until its keys are free. If it must not wait, answer with an error.
+        """Queue a client's call until its keys are free, or answer it with an error if `add` fails.
 
         ``op`` is the part of the call that concerns this slot. ``obstacle`` names the locked or
         paused key that the call waits for.

@@ -69,10 +69,10 @@ class SlotFile(msgspec.Struct, frozen=True, array_like=True):
     """The files with the content of its large values."""
 
     def with_rows(self, rows: list[Row]) -> SlotFile:
-        """Return a copy of this metadata of a slot's backup file, updated to include ``rows``.
+        """Return a copy of this slot's metadata that also counts ``rows``.
 
-        The copy has higher key and byte counts. For each large value in ``rows``, it also lists the
-        separate file that holds the value's content.
+        The rows are added to the key and byte counts. A large value is stored in a file of its own,
+        whose name is added to ``values``.
 
         Raises:
             RecordError: a record is damaged.
@@ -121,9 +121,10 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
         return self.after + date + (PARTIAL if self.is_partial else ENDING)
 
     def following(self, newest: str) -> Backup:
-        """Return a copy of this backup whose name sorts after the name ``newest``.
+        """Return a copy of this metadata whose file name sorts after the name ``newest``.
 
-        The date in the name does not guarantee this order, because clocks can be wrong.
+        A name normally begins with the backup's date, but clocks can be wrong. If necessary, a
+        prefix is added to the name.
         """
         dates = newest.rpartition(".")[0].split(_AFTER)
         names = (
@@ -196,9 +197,11 @@ def value_file_name(content_id: bytes) -> str:
 def as_in_backup(record: bytes) -> bytes:
     """Convert a record from the cluster to the form that a backup stores.
 
-    Most records stay unchanged. The exception is a large value that was appended to after a forced
-    recovery (`kvstore accept-loss`). Its upload id, which names its file in the backup, might no
-    longer be unique. So the record's version is appended to the id.
+    Only the record of a large value can change. A backup names the value's file after the value's
+    upload id and size. After a forced recovery (`kvstore accept-loss`), an append can replace a
+    lost append of the same size, so two different contents would get the same file name. For a
+    value that was appended to after such a recovery, the record's version is therefore added to the
+    upload id.
     """
     return _with_upload(record, add)
 
@@ -209,11 +212,11 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Rewrite the upload id in a large value's record. The id names the value's backup file.
+    """Return a large value's record with a suffix added to, or removed from, its upload id.
 
-    This applies only to a large value that was appended to after a forced recovery
-    (`kvstore accept-loss`). Its id is replaced by ``change(upload_id, suffix)``, where the suffix
-    is made from the record's version. Any other record is returned unchanged.
+    ``change(upload_id, suffix)`` returns the new id. The suffix is made from the record's version;
+    `as_in_backup` says why it is needed. Only a large value that was appended to after a forced
+    recovery (`kvstore accept-loss`) is affected. Any other record is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:
@@ -249,7 +252,10 @@ def reading(name: str) -> Iterator[None]:
 
 
 def sums_of_parts(parts: Iterable[bytes], sums: bytearray) -> Iterator[bytes]:
-    """Yield the parts of a large value, and append the running CRC-32 after each to ``sums``."""
+    """Yield the chunks of a large value unchanged, while computing their checksums.
+
+    For each chunk, the CRC-32 of all bytes up to the chunk's end is appended to ``sums``.
+    """
     found = 0
     for part in parts:
         found = crc32(part, found)

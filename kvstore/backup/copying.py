@@ -170,11 +170,11 @@ class _Copying:
         self._existing_files = data_files(self._folder)
 
     def _check_eras(self, earlier: Backup) -> None:
-        """Refuse to back up nodes whose data predates a forced recovery in the backup ``earlier``.
+        """Refuse to back up nodes that missed a forced recovery which an earlier backup reflects.
 
         A forced recovery (`kvstore accept-loss`) lets a cluster continue without nodes that were
         declared lost (rule 19 of `protocol.md`). It increases a counter, the era, of each recovered
-        slot.
+        slot. So nodes with a lower era than the backup ``earlier`` have outdated data.
 
         Raises:
             BadRequest: a slot has a lower era on the nodes than in ``earlier``.
@@ -346,12 +346,14 @@ class _Copying:
 
 
 def prune(folder: BackupFolder, keep: int, warn: Callable[[str], None] = lambda _: None) -> int:
-    """Delete old backups and the files that only they need. Return the number of old backups.
+    """Delete old backups and the files that only they need.
 
-    The newest ``keep`` complete backups stay, and partial backups are deleted. A slot's records may
-    be split into several files (pieces), which an index file lists. If the index file of a kept
-    backup cannot be read, no piece is deleted and ``warn`` is called, because the error may be
-    temporary and any piece may be needed.
+    The newest ``keep`` complete backups stay. All partial backups are deleted. Return the number of
+    complete backups that were deleted.
+
+    A slot's records can be split into several files (pieces), which an index file lists. If an
+    index file of a kept backup cannot be read, it is unknown which pieces are needed, and the error
+    might be temporary. Then no piece is deleted, and ``warn`` is called.
 
     The caller must lock the folder. Otherwise the files of a backup in progress would be deleted,
     because no metadata refers to them yet.

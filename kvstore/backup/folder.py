@@ -234,8 +234,8 @@ class ClusterFolder:
 def _begin_to_store(file: IO[bytes]) -> None:
     """Start writing the file's buffered data to disk, and release its page cache.
 
-    Otherwise the final sync would write everything at once, and block the nodes on the same disk:
-    for seconds, measured with 500 MB.
+    Otherwise the final sync would write everything at once, and block nodes that use the same disk.
+    With a file of 500 MB, they were blocked for seconds.
     """
     file.flush()
     release_pages(file.fileno())

@@ -245,9 +245,10 @@ class BackupTransport:
             return Failed(Code.CORRUPT, str(error))
 
     def _check(self, checks: list[Check]) -> Result:
-        """Evaluate a batch of version checks. Return the first conflict or error, or else `Done`.
+        """Check that keys have the expected versions, or are absent as expected.
 
-        A transaction sends such checks to validate its reads of absent keys.
+        Return the first conflict or error, or `Done` if all checks pass. A transaction sends such
+        checks to confirm that the keys which it found absent are still absent.
         """
         results = self._results([Get(check.key) for check in checks])
         for check, result in zip(checks, results, strict=True):
@@ -332,9 +333,10 @@ class BackupTransport:
         return Found(encode_record(bytes(VERSION_BYTES), msgspec.Raw(pack_value(content))))
 
     def _read_sums(self, name: str) -> PartSums:
-        """Return the checksums of the parts of a large value's file.
+        """Return the checksums of the chunks of the large value in the backup file ``name``.
 
-        Earlier releases did not store them. They are then computed by reading the whole file.
+        They are normally in the backup's metadata. A backup from an earlier release lacks them, so
+        they are computed by reading the whole file.
         """
         if name in self._backup.parts:
             return self._backup.parts[name]
@@ -356,10 +358,10 @@ def _memory_of_pieces(pieces: Sequence[Piece]) -> int:
 
 
 def _in_whole_parts(record: bytes) -> bytes:
-    """Remove the information about appends from the record (manifest) of a large value.
+    """Return a large value's record as if the value had been uploaded at once, without appends.
 
-    A backup stores a large value in one file, so the value must be read as if it had been uploaded
-    at once. Any other record is returned unchanged.
+    In the cluster, the record says where appended data is stored. That does not apply to a backup,
+    which has the whole value in one file. Any other record is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

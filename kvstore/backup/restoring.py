@@ -262,10 +262,10 @@ class Restoring:
                     raise
 
     def _store_small(self, wanted: dict[bytes, Put]) -> Counter[str]:
-        """Write a batch of small values, with retries.
+        """Write a batch of small values to the cluster, with retries.
 
-        Return the number of keys that were ``restored``, and that were ``kept`` because they
-        already exist.
+        Return two counts: "restored" for the keys that were written, and "kept" for the keys that
+        were skipped because they already exist.
         """
         puts = Prepared(wanted)
         if self._some_exist:  # check first: a rejected put costs much more than a get
@@ -298,7 +298,7 @@ class Restoring:
         return Counter(restored=len(wanted) - kept, kept=kept)
 
     def _store_large(self, large: _Large) -> _Stored:
-        """Store a large value; any thread may call this."""
+        """Write a large value from the backup to the cluster, with retries. This is thread-safe."""
         tries = count(1)
         while True:
             try:
@@ -329,7 +329,11 @@ class Restoring:
                 file.write(part)
 
     def _wait_for_retry(self, tries: int, errors: Collection[KVError]) -> bool:
-        """Decide whether to retry after ``errors``. If so, pause first and return True."""
+        """Sleep and return True if a failed write should be retried; otherwise return False.
+
+        A write is retried if all its ``errors`` are temporary, the restore is still running, and
+        ``tries``, the number of failed attempts, is below `TRIES_MAX`.
+        """
         are_temporary = all(
             isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, DiskFull)
             for error in errors
@@ -350,9 +354,10 @@ class Restoring:
 def pass_of(key: bytes) -> int:
     """Return in which of a restore's three passes over the backup a key is written: 0, 1 or 2.
 
-    The model registry's garbage collection deletes data that nothing refers to, so references must
-    be restored first. Pass 0 restores all ordinary keys, including the models. Pass 1 restores the
-    models' lists of files, and pass 2 the chunks of those files.
+    Pass 0 restores all ordinary keys, including the main records of the model registry's models.
+    Pass 1 restores the models' lists of files, and pass 2 the chunks of those files. This order is
+    needed because the registry's garbage collection deletes lists and chunks that nothing refers
+    to.
     """
     if not key.startswith(MODEL_FILES):
         return 0

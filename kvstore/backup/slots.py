@@ -31,7 +31,8 @@ class Piece(Protocol):
     def first_key(self) -> bytes:
         """The lower bound of the key range of this chunk of records.
 
-        No key in the chunk is below it, and all keys in the slot's earlier chunks are.
+        Every key in this chunk is at least this key. Every key in the slot's earlier chunks is
+        less.
         """
 
     def read(self, folder: BackupFolder) -> list[Row]:

@@ -101,18 +101,20 @@ class Surplus:
             show((slot + 1) / slot_count)
 
     def _has_expired(self, head: bytes) -> bool:
-        """Return whether a record has expired, given only its header.
+        """Return whether a record has expired, given only the record's header, ``head``.
 
-        `is_expired` cannot be used, because the record's checksum does not match the header alone.
+        `is_expired` cannot be used, because it verifies a checksum that covers the whole record.
         """
         return 0 < expires_at_ms(head) <= self._now_ms
 
     def subtract(self, backup: Backup, show: Callable[[float], None]) -> list[CorruptValue]:
         """Work out which keys to delete: those that `list_cluster` found and the backup lacks.
 
-        Return an error for each damaged file of the backup, even outside the prefix being restored.
-        If there is such an error, `count` (the number of keys to delete) is too high, and nothing
-        may be deleted.
+        This reads the whole backup, and returns an error for each damaged file, even if the file's
+        keys are not being restored. If there is any error, the caller must not call `delete`: the
+        keys in a damaged file would wrongly count as missing from the backup.
+
+        ``show`` is called with the progress, from 0 to 1.
         """
         prefix, into, _ = self._choice
 
