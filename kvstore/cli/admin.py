@@ -299,13 +299,13 @@ async def ask_nodes(
 ) -> tuple[dict[int, _Kind], dict[str, str]]:
     """Send an HTTP GET for the path ``target`` to all nodes, and decode the answers as ``kind``.
 
-    A request that times out is retried once with the full timeout, unless the node is known to be
-    down.
+    The first attempt waits at most `ASK_TIMEOUT_S`. If it times out and ``timeout`` is longer, it
+    is retried once with ``timeout``, unless the node is known to be down.
 
     Returns:
-        The answers by node id, and the errors by node name. Nodes that are known to be down are
-        left out of the errors. So any error means that a total computed from the answers is
-        incomplete.
+        The answers by node id, and the error messages by node name. A node that is known to be down
+        is not reported as an error. So an error means that data of a possibly running node is
+        missing.
     """
     listed = sorted(nodes, key=lambda node: name_order(node.name))
     first = await ask_http([node.http_address for node in listed], target, timeout)
@@ -415,9 +415,10 @@ async def _ask(
 
 
 def ballot_order(found: SlotStatus) -> tuple[bool, int, int]:
-    """Return a sort key that ranks the replicas' reports on a slot, the most reliable highest.
+    """Return a sort key for one replica's report on a slot. A more reliable report sorts higher.
 
-    The primary's report ranks highest, then the report with the newest ballot (election round).
+    The primary's report is highest. Other reports are ordered by their ballot (election round),
+    then by their log sequence number.
     """
     number, _, _ = found.ballot.partition(".")
     rounds = int(number) if number.isdecimal() else -1

@@ -62,9 +62,9 @@ def backup(
 ) -> ExitStatus:
     """Save a point-in-time snapshot of all keys in FOLDER or kv://OTHER-CLUSTER/PREFIX.
 
-    Taking the snapshot delays writes by at most 50 ms. A folder can hold many backups, and each new
-    backup copies only data that the folder does not have yet. To resume an interrupted backup, run
-    the same command again.
+    Taking the snapshot delays writes by at most 50 ms, and transactions across slots by at most two
+    seconds. A folder can hold many backups, and each new backup copies only data that the folder
+    does not have yet. To resume an interrupted backup, run the same command again.
     """
     if sum((lists, check, keep is not None)) > 1:
         raise click.UsageError("--keep, --check and --list go alone")

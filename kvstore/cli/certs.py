@@ -141,7 +141,7 @@ def show(folder: Path, output: str) -> None:
 
 
 def _warn_of_authority(folder: Path) -> None:
-    """Warn if the certificate authority expires before a newly issued certificate does."""
+    """Warn if the certificate authority will expire within the lifetime of a new certificate."""
     from kvstore.security.certificates import CERTIFICATE_DAYS, read_certificate
     from kvstore.security.expiry import NEW_AUTHORITY, days_until
 

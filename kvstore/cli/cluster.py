@@ -82,9 +82,9 @@ _MEMBER_COLUMNS: Final = (
 def status(url: str, timeout: float, output: str, watch: bool, wait: float | None) -> None:
     """Show the cluster on one screen, with its problems and advice.
 
-    KEYS is the number of keys of which the node has a copy, so a key is counted once per copy. The
-    nodes count in the background; until they are done the number is an estimate. FSYNC is the mean
-    time that the node's disk needs to make a write durable.
+    The column KEYS is the number of keys that a node stores. A key with three copies is counted on
+    three nodes. The number is an estimate until the node has finished counting in the background.
+    FSYNC is the mean time that the node's disk needs to make a write durable.
     """
 
     def show() -> None:

@@ -417,8 +417,9 @@ def scan(
     -o json prints one JSON object per line, which `kvstore load` can read. -o name prints only the
     keys. -o wide prints versions and whole values.
 
-    If PREFIX has a whole {tag}, the keys are sorted, and --start, --stop and --reverse can be used.
-    Otherwise the slots are read one after the other, so a scan may show a part of a transaction.
+    If PREFIX contains a complete hash tag ({tag}), the keys are sorted, and --start, --stop and
+    --reverse can be used. Otherwise the slots are read one after the other, so a scan might show
+    only a part of a transaction's writes.
     """
     within = checked_range(key_argument(prefix), key_argument(start), key_argument(stop), reverse)
     with connect(url, timeout) as client:
@@ -480,7 +481,7 @@ def scan_pages(
         within: The key range and the direction of the scan.
         limit: The maximum number of keys in all pages together; None for no limit.
         values: Whether to read the values too.
-        skips: Whether to continue with the other slots if some do not answer in time.
+        skips: Whether to skip the slots that do not answer in time, and report them at the end.
     """
     driver = client._driver
     walk = Walk(driver.core, prefix, values=values, within=within, skips=skips)
@@ -546,7 +547,7 @@ def read_value(text: str | None, *, as_json: bool) -> Any:
 
 
 def key_argument(text: str) -> str | bytes:
-    """Return a key from the command line: text, or bytes if it is not valid text."""
+    """Convert a command-line argument to a key: text, or its raw bytes if they are not text."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -170,7 +170,8 @@ def cluster_checks(report: ClusterReport) -> Iterator[Check]:
 def _reachable(nodes: list[NodeRow], tables: list[Routes | NoRoutes]) -> Iterator[Check]:
     """Check that this machine reaches each node's client port.
 
-    Also report a node that answers here although the other nodes consider it dead.
+    ``tables`` has each node's answer to a request for its routing table, or the failure. Also
+    report a node that answers this machine although the other nodes consider it dead.
     """
     for node, table in zip(nodes, tables, strict=True):
         name = f"{node.name} reachable"
@@ -211,7 +212,10 @@ async def _certificates(
 
 
 def _own_certificates(folder: Path | None) -> Iterator[Check]:
-    """Check the expiry of the local administrator certificate, which no node can check."""
+    """Check the expiry of the administrator certificate in ``folder``.
+
+    The nodes do not have this certificate, so they cannot warn of its expiry.
+    """
     if folder is not None and (folder / "admin.key").exists():
         from kvstore.security.certificates import read_expiry  # takes long to load
 

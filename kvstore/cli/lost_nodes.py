@@ -57,7 +57,11 @@ MAY_SPLIT_TRANSACTIONS: Final = (
 
 
 class Loss(NamedTuple):
-    """The recovery plan after the loss of some nodes. ``damaged`` slots cannot be recovered."""
+    """The plan for recovering from the permanent loss of some nodes.
+
+    ``rescues`` says how each affected slot is recovered. ``damaged`` lists the slots that cannot be
+    recovered, because only damaged copies are left.
+    """
 
     lost: list[NodeId]
     rescues: list[Rescue]
@@ -65,10 +69,10 @@ class Loss(NamedTuple):
 
     @property
     def extent(self) -> tuple[list[NodeId], list[tuple[int, bool]]]:
-        """A summary of this recovery plan, to check that it is unchanged since it was confirmed.
+        """A summary of this recovery plan, used to detect a change after the user confirmed it.
 
-        It has the ids of the lost nodes, and a pair for each slot to recover: the slot's number,
-        and whether it restarts empty because no copy is left.
+        The summary has the ids of the lost nodes, and a pair for each slot to recover: the slot's
+        number, and whether the slot restarts empty because no copy is left.
         """
         return self.lost, [(order.slot, order.copy is None) for order in self.rescues]
 

@@ -20,9 +20,10 @@ ROUTES_TIMEOUT_S: Final = 10.0
 
 
 def leaving_nodes(url: str, host: str, timeout: float, *, check: bool) -> list[str]:
-    """Return the names of the nodes on a machine that is to leave the cluster.
+    """Return the names of the nodes on the machine ``host``, which is to leave the cluster.
 
-    With ``check``, raise `BadRequest` if fewer machines than replicas would remain.
+    With ``check``, raise `BadRequest` if the number of remaining machines would be less than the
+    number of copies of each key.
     """
     report = asyncio.run(ask_newest_report(url, timeout))
     leavers = find_machine(report.nodes, host)
@@ -39,7 +40,10 @@ def leaving_nodes(url: str, host: str, timeout: float, *, check: bool) -> list[s
 def zones_of_nodes(
     nodes: Sequence[RouteNode], hosts: Sequence[str], zones: Sequence[str]
 ) -> list[str]:
-    """Turn pairs of ``--machine HOST --zone ZONE`` into ``NODE=ZONE`` for each of their nodes."""
+    """Expand each ``--machine HOST --zone ZONE`` into ``NODE_ID=ZONE`` for each node on that host.
+
+    ``hosts`` and ``zones`` are paired by position.
+    """
     if len(hosts) != len(zones) or any("=" in zone for zone in zones):
         raise BadRequest("each --machine HOST needs one --zone ZONE, without a node's name")
     return [
@@ -52,8 +56,9 @@ def zones_of_nodes(
 def replacing_settings(host: str, settings: NodeSettings) -> dict[str, str]:
     """Return the extra settings that make this machine's nodes replace those on ``host``.
 
-    A machine runs one process per node, and its nodes are named NAME, NAME.1, NAME.2 and so on. The
-    setting ``replace = NAME`` makes each process here replace the node with the same number.
+    A machine runs one process per node, and its nodes are named NAME, NAME.1, NAME.2 and so on.
+    With the setting ``replace = NAME``, this machine's first process replaces NAME, its second
+    process replaces NAME.1, and so on.
 
     Raises:
         BadRequest: The cluster has no machine ``host``.

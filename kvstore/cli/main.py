@@ -127,9 +127,11 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command, and pass it the options that stand before it.
+        """Find the subcommand that the user has named, and return (name, command, its arguments).
 
-        Suggest a command when the name is misspelt, or is another tool's name for it.
+        Shared options that were typed before the name, such as ``--url``, are added to the
+        arguments. If the name is unknown, the error suggests a command: "get" for the typo "gett",
+        or "put" for "set".
         """
         try:
             name, command, rest = super().resolve_command(ctx, args)

@@ -127,9 +127,10 @@ def leave(
 
     This also works if NODE is dead: its data is then copied from the other nodes.
 
-    The remaining nodes must be able to reach each other. Their number must be at least the number
-    of copies of each key. With --machine, that many machines must remain. --force skips these
-    checks. If too few nodes remain, each key has fewer copies until more nodes join.
+    The command first checks that the remaining nodes can reach each other, and that enough of them
+    remain: one for each copy of a key. With --machine, one machine must remain for each copy.
+    --force skips these checks. If too few nodes remain, each key has fewer copies until more nodes
+    join.
     """
     if node is not None and machine is not None:
         raise click.UsageError(NODE_OR_MACHINE)
@@ -168,11 +169,13 @@ def _name_of(text: str, topology: TopologyStatus) -> str:
 async def _wait_drained(
     url: str, title: str, names: Sequence[str], epoch: int, timeout: float
 ) -> bool:
-    """Wait until the nodes ``names`` have left the cluster; return False if that is cancelled.
+    """Wait until the nodes ``names`` have left the cluster, and return True.
 
-    A running node removes itself when its data has moved; the other nodes remove a dead one.
-    ``epoch`` is the topology version in which the nodes began to leave. ``title`` names them in the
-    progress line.
+    Return False if an operator cancels their leaving. A running node removes itself when its data
+    has moved; the other nodes remove a dead one.
+
+    ``epoch`` is the topology version in which the nodes began to leave. ``title`` is the label for
+    them in the progress line.
     """
     nodes = (await learn_routes(url, timeout)).nodes
     addresses = [node.http_address for node in nodes]
@@ -282,7 +285,7 @@ def _groups(report: ClusterReport, kind: str) -> dict[int, str]:
 
 
 def _losses(report: ClusterReport, census: Census) -> list[list[object]]:
-    """Return a row per node and zone, with the number of slots that lack a quorum if it stops."""
+    """Return a table row for each node and zone: how many slots would lack a quorum without it."""
     rows: list[list[object]] = []
     for kind in ("node", "zone"):
         group_of = _groups(report, kind)
@@ -304,9 +307,10 @@ def _reported_losses(report: ClusterReport) -> list[list[object]]:
 
 
 def _pairs(report: ClusterReport, census: Census, shown: int | None) -> list[list[object]]:
-    """Return table rows for the pairs of zones, and of nodes, whose joint failure is worst.
+    """Return table rows for pairs of zones and pairs of nodes, the most harmful failures first.
 
-    Each row has the number of slots that become unavailable only if both fail.
+    Each row has the number of slots that become unavailable only if both of the pair fail.
+    ``shown`` limits the number of zone pairs, and of node pairs; None is no limit.
     """
     return [
         [pair, f"{kind}s", slots]
@@ -368,10 +372,10 @@ def rebalance(
     machine: Sequence[str],
     **asked: Any,
 ) -> None:
-    """Show which slots are moving, or change where they belong and how fast they move.
+    """Show which slots are moving between nodes, or change their placement or speed of moving.
 
     Slots move automatically when the topology changes. Without options, this shows what is moving.
-    Several options together make one change, so that slots move only once.
+    If you give several options, they are applied as one change, so that slots move only once.
     """
     if machine:
         routes, _ = asyncio.run(learn_newest_routes(url, timeout))
@@ -488,7 +492,7 @@ def show_plan(found: PlanStatus, output: str) -> None:
 
 
 async def ask_plan(url: str, change: PlannedChange, timeout: float) -> PlanStatus:
-    """Ask the cluster which slots a topology change would move, without applying the change."""
+    """Ask the cluster how many slots a topology change would move, without applying it."""
     until = time.monotonic() + max(timeout, PLAN_TIMEOUT_S)
     routes, outdated = await learn_newest_routes(url, timeout)
     # Prefer the nodes with the newest topology, and among them those that lead the most slots: a

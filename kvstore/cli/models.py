@@ -248,9 +248,10 @@ def current(url: str, timeout: float, name: str, alias: str | None) -> None:
 @output_option
 @click.argument("name", required=False)
 def list_(url: str, timeout: float, output: str, name: str | None) -> None:
-    """List the models, or the revisions of one, oldest first.
+    """List all models. With NAME, list the revisions of that model, oldest first.
 
-    If there are replicas, it also shows which revisions they serve, and why a rollout is stuck.
+    If a model has serving replicas, the list also shows which revisions they serve, and why a
+    rollout is stuck.
     """
     from kvstore.models import Registry
 
@@ -314,8 +315,8 @@ def download(
     """Copy a model revision to this machine, by default the current one, and print the folder.
 
     With --to, the given folder switches to the new revision atomically. That is not possible if the
-    folder is a mount point, or also has files of your own. Then the revision's files are replaced
-    one by one, and your files are kept.
+    folder is a mount point, is the working directory, or also has files of your own. Then the
+    revision's files are replaced one by one, and your files are kept.
 
     To resume an interrupted download, run the command again.
     """

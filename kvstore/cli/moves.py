@@ -41,7 +41,10 @@ class Moves(NamedTuple):
 
     @property
     def waits_for_nodes(self) -> bool:
-        """Whether the totals are incomplete: a node has not reported on the newest topology yet."""
+        """Whether the totals of moving slots are incomplete.
+
+        That is the case until every running node has reported its moves for the newest topology.
+        """
         epochs = {node.epoch for node in self.nodes}
         return bool(self.unknown) or len(epochs) != 1 or not all(n.placed for n in self.nodes)
 
@@ -54,7 +57,10 @@ class Moves(NamedTuple):
 
     @property
     def waiting(self) -> str:
-        """A suffix for the summary, such as ", some wait for n2"; empty if no move is waiting."""
+        """Text for the summary that names the nodes which moves wait for: ", some wait for n2".
+
+        Empty if no move is waiting.
+        """
         names = {name for node in self.nodes for move in node.moves for name in move.waits_for}
         return f", some wait for {', '.join(sorted(names))}" if names else ""
 

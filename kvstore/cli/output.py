@@ -251,13 +251,13 @@ def print_rows(
     *,
     wide: Sequence[str] = (),
 ) -> None:
-    """Print rows in the format of ``--output``. The first column holds the names.
+    """Print rows in the format of ``--output``.
 
     Args:
-        output: "table", "wide", "json" or "name".
+        output: "table", "wide", "json" or "name". "name" prints only the first column.
         columns: The column names.
-        rows: A cell for each column.
-        wide: Columns that "table" leaves out.
+        rows: The rows, each with one cell per column.
+        wide: The names of the columns that the format "table" leaves out.
     """
     match output:
         case "json":

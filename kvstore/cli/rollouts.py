@@ -87,11 +87,12 @@ def is_unknown_model(db: Client, name: str) -> bool:
 
 
 class Served(NamedTuple):
-    """A summary of the replicas of a model.
+    """A summary of the replicas (inference servers) of a model.
 
     Attributes:
-        replicas: How many replicas serve each revision.
-        reasons: By revision number, why replicas are failing to serve it, or have refused it.
+        replicas: By revision number, how many replicas serve that revision.
+        reasons: By revision number, why replicas do not serve that revision yet, or have refused
+            it.
     """
 
     replicas: Counter[int]
@@ -99,10 +100,11 @@ class Served(NamedTuple):
 
 
 def served(db: Client, name: str) -> Served | None:
-    """Count the inference replicas that serve each revision of a model.
+    """Count the replicas (inference servers) that serve each revision of a model.
 
-    The result also has the reason for each revision that replicas have refused or do not serve yet.
-    Return None if there are no refused revisions, and no replicas that the caller may see.
+    The result also says why replicas have refused a revision, or do not serve it yet. Return None
+    if there is nothing to report: no replica is visible to the caller's token, and no revision was
+    refused.
     """
     from kvstore.models import Registry
     from kvstore.serving.rollout import replicas_of

@@ -93,7 +93,7 @@ def join(
 
 
 def _show_plan(address: str, settings: NodeSettings) -> int:
-    """Print which slots would move if this node joined the cluster at ``address``.
+    """Print how many slots would move if this node joined the cluster at ``address``.
 
     If ``settings`` asks for several node processes, the plan treats them as one node with their
     combined weight.
@@ -125,7 +125,7 @@ def replace(
     settings_file: Path | None,
     **options: Any,
 ) -> int:
-    """Run one node that takes the place of NODE in the cluster of --join.
+    """Run one node that replaces NODE in an existing cluster. Give that cluster with --join.
 
     This is the same as `kvstore serve --join HOST:PORT --replace NODE`. NODE leaves the cluster
     after its data has moved to the new node. If the new node has the name or an address of NODE,

@@ -61,8 +61,8 @@ def _revision(number: int | None) -> str:
 def canary(url: str, timeout: float, name: str, percent: float) -> None:
     """Send PERCENT of a model's conversations to its canary revision.
 
-    That is the revision with the alias "canary". Some replicas must serve it:
-    kvstore models serve NAME --alias canary -- ENGINE...
+    The canary is the revision with the alias "canary". At least one replica must serve it. Start
+    one with: kvstore models serve NAME --alias canary -- ENGINE...
     """
     from kvstore.models.aio.trials import canary_key
 

@@ -77,7 +77,7 @@ class Bar:
         console: The console.
         what: The label of the bar.
         total: The amount of work, in any unit, or None if it is not known.
-        unit: What is counted: "keys" or "rows".
+        unit: The name of the counted items, such as "keys" or "rows".
     """
 
     def __init__(
@@ -136,10 +136,10 @@ class Pace:
         self._size = BATCH_KEYS_FIRST
 
     def batches(self, rows: Iterable[T]) -> Iterator[list[T]]:
-        """Yield the rows in batches, adapting the size to how long the caller takes for each.
+        """Yield the rows in batches, adapting the size to how long the caller takes to store each.
 
-        The caller must store a batch before it requests the next one, because that time is
-        measured.
+        That time is measured from one batch to the request for the next. So the caller must finish
+        storing a batch before it requests the next one.
         """
         walk = iter(rows)
         while batch := list(islice(walk, self._size)):
@@ -223,10 +223,10 @@ def store_rows(client: Client, rows: Sequence[Row]) -> StoreResult:
 
 
 def _with_lifetime(row: Row, now_ms: int) -> Row:
-    """Convert a row's absolute expiry time to a relative TTL.
+    """Return a row with its absolute expiry time converted to a time to live (TTL).
 
-    Nodes that run kvstore's first release accept only TTLs. A TTL starts when the node gets the
-    write, so the key expires a little later than the row says.
+    This is for nodes that run kvstore's first release, which accepts only TTLs. A TTL starts when
+    the node gets the write, so the key expires a little later than the row says.
     """
     put = row.put
     return Row(row.number, replace(put, ttl_ms=-put.ttl_ms - now_ms)) if put.ttl_ms else row

@@ -36,8 +36,8 @@ Row = tuple[bytes, bytes]
 class CommittedIntents:
     """Applies the pending writes of committed transactions to rows read from stopped nodes.
 
-    An intent holds a transaction's pending writes in one slot, and a decision holds its outcome.
-    Call `add` for all slots before the first `apply`.
+    When the nodes stopped, a transaction might have been committed in one slot, while its writes
+    were still pending in others. Call `add` for all slots before the first `apply`.
     """
 
     def __init__(self) -> None:

@@ -71,10 +71,11 @@ def find_delimiter(
     texts = [text for _, text in sample if text and text.strip()]
 
     def is_in_keys(other: str) -> bool:
-        """Return whether the candidate delimiter ``other`` is in every sample line's first cell.
+        """Return whether the character ``other`` occurs in the first cell of every sample line.
 
-        The first cell is the text before ``chosen``, the best delimiter found. Only the text before
-        the cell's first double quote is searched.
+        The cells are split at ``chosen``, the best delimiter so far. Text from a double quote on is
+        ignored. A key rarely contains a delimiter, so True suggests that ``other`` is the real
+        delimiter.
         """
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 
@@ -108,7 +109,10 @@ def find_delimiter(
 def _fitting_rows(
     sample: list[Line], names: list[str], delimiter: str, *, mysql: bool = False
 ) -> int:
-    """Count the sample's CSV rows that have a cell for each column with this delimiter."""
+    """Split the sample as CSV at ``delimiter``, and count the rows that have one cell per column.
+
+    ``names`` are the column names. With ``mysql``, a backslash is an escape character.
+    """
     texts = (text or "" for _, text in sample)
     rows = csv.reader(texts, delimiter=delimiter, escapechar="\\" if mysql else None, strict=True)
     count = 0

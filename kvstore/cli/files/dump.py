@@ -60,9 +60,9 @@ class Source(Values, Protocol):
 class Position(NamedTuple):
     """The progress of a dump: the bytes and keys written, and the scan cursor of the next page.
 
-    ``left_out`` counts keys whose values cannot be read, or that the format cannot hold. ``large``
-    is set while a large value is partly written. It has the value's version, the number of its
-    bytes written so far, and the file offset at which they end.
+    ``left_out`` counts the keys that were skipped, because their values are unreadable or do not
+    fit the file format. ``large`` is set while a large value is partly written. It is the tuple
+    (the value's version, its bytes written so far, the file offset after them).
     """
 
     bytes: int = 0
@@ -258,10 +258,11 @@ class _Writer:
         self._show = show
 
     def walk(self, position: Position) -> Iterator[Position]:
-        """Dump the keys from ``position`` on, and yield a resume position after each scan page.
+        """Dump the keys from ``position`` on, and yield a resume position after each page of keys.
 
-        A large value is scanned as a page of its own, and is written in chunks of `PIECE_BYTES`. If
-        the output is a regular file, a position is also yielded after each chunk.
+        If a page has a large value, the page is read again with a lower limit, until that value is
+        alone in its page. The value is written in chunks of `PIECE_BYTES`. If the output is a
+        regular file, a position is also yielded after each chunk.
         """
         limit = PAGE_KEYS
         while True:

@@ -52,9 +52,9 @@ def read_json(
         text: The content of the file.
         shape: Says which fields of a row become the key and the value.
         note: Called with a message for the user about content that is not imported.
-        form: With "object", each member of a JSON object is imported as a key with its value.
-            With "json", the same happens if the file is a single object that does not look like
-            a row. With "jsonl", every object is a row, even if it is the only one.
+        form: Says whether an object such as ``{"a": 1, "b": 2}`` is split into one key for each
+            member. "object" always splits, and "jsonl" never does. "json" splits if the file is a
+            single object that does not look like a row, and ``shape`` has no key field.
     """
     number = 1
     try:
@@ -142,14 +142,14 @@ def _is_row(value: Any, shape: Shape) -> bool:
 
 
 def _single_object(values: Values, shape: Shape, note: Callable[[str], None], form: str) -> Values:
-    """If a file is a single JSON object, yield each of its members as a key-value entry.
+    """If a file is one JSON object, such as ``{"a": 1, "b": 2}``, yield an entry for each member.
 
-    `values` are the file's top-level JSON values. They are yielded unchanged if the file has any
-    other content.
+    `values` are the file's top-level JSON values. If the file has any other content, they are
+    yielded unchanged.
 
-    An object that has few members, one of them named "key" or "value", is not split. It is yielded
-    as one entry, or as an error if it is not a valid entry. If `form` is "jsonl", an object that
-    would be split is reported as an error instead.
+    There are two exceptions. An object with few members, one of them named "key" or "value", is
+    taken as a single entry; if that entry is invalid, an error is yielded. Otherwise, if `form` is
+    "jsonl", an error is yielded that asks the user how to read the object.
     """
     first = next(values, None)
     second = next(values, None)
@@ -174,9 +174,9 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 
 
 def _is_no_entry(value: Any) -> bool:
-    """Return whether `value` is a JSON object that is not a key-value entry of a dump.
+    """Return True for a JSON object, unless it looks like one key-value entry of a dump.
 
-    Entries written by `kvstore dump`, etcd and Consul are recognised.
+    The dump can be from `kvstore dump`, etcd or Consul. Return False for any other JSON value.
     """
     if not isinstance(value, dict):
         return False
@@ -196,7 +196,10 @@ def _members(values: Values) -> Values:
 
 
 def _document_values(document: _Document) -> Values:
-    """Yield top-level values and the elements of top-level arrays, until a syntax error."""
+    """Yield the top-level values of a JSON document, each with its line number.
+
+    A top-level array is yielded element by element. At a syntax error, yield the error and stop.
+    """
     try:
         while (char := document.skip_blanks()) != "":
             if char != "[":

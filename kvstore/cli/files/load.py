@@ -418,8 +418,8 @@ class Job:
     def _not_stored(self, stretch: list[AnyRow], good: list[Row], first: int) -> list[Row]:
         """Return the rows of ``good`` that an earlier, interrupted import has not stored yet.
 
-        An import that sorts its rows stores them slot by slot, so a row's slot shows whether the
-        row was stored.
+        An import that sorts its rows by slot saves how many rows of the file it has sorted, and up
+        to which slot it has stored them. So a row's position and slot show whether it was stored.
 
         Args:
             stretch: Consecutive rows of the file, valid or not.
@@ -434,7 +434,10 @@ class Job:
         return [row for row, slot in pairs if slot >= slots_done] + good[len(sorted_rows) :]
 
     def _store(self, rows: Sequence[Row], bar: Bar, begin: float, end: float) -> list[BadRow]:
-        """Store rows, advancing the bar from ``begin`` to ``end``. Return the rejected rows."""
+        """Store rows in the cluster, and return the rows that it rejected.
+
+        The progress bar moves from ``begin`` to ``end``, which are measured in bytes of input.
+        """
         bad: list[BadRow] = []
         stored = 0
         for batch in self._pace.batches(rows):
@@ -485,9 +488,10 @@ class Job:
             yield stretch, source.count_bytes
 
     def _slices(self) -> Iterator[tuple[AnyRow, list[AnyRow]]]:
-        """Split the input into short lists of rows, and yield ``(rows[0], rows)`` for each list.
+        """Split the input into short lists of rows, and yield (first row, list) for each list.
 
-        A row that holds one chunk of a large value (a `Piece`) always gets a list of its own.
+        A row that holds one chunk of a large value (a `Piece`) always gets a list of its own. So
+        the first row shows whether a list is such a chunk.
         """
         for rows in self._rows:
             step = 1 if Piece in set(map(type, rows)) else self._stretch_rows

@@ -99,10 +99,11 @@ class Export:
         )
 
     def fitness(self, sample: list[Line]) -> tuple[int, int]:
-        """Score how well this parser's cell delimiter fits sample lines of a MySQL export.
+        """Score how well this parser's delimiter fits sample lines of a MySQL export.
 
-        Returns two counts: the rows that split into one cell per column, and the rows that have
-        quoted cells.
+        Return two counts, to be compared in this order; higher is better. The first counts the rows
+        that split into one cell per column. The second counts those of them that have quotes around
+        every text cell.
         """
         texts = [record.text for record in _records(sample, self.line_end(sample))]
         return sum(map(self._fits_any_form, texts)), sum(map(self._is_enclosed_row, texts))
@@ -130,9 +131,10 @@ class Export:
     def unenclosed_rows(
         self, lines: Iterator[Line], note: Callable[[str], None], *, is_certain: bool, line_end: str
     ) -> Generator[tuple[int, list[str] | str], None, Iterator[Line]]:
-        """Parse a MySQL export whose cells are not quoted (no ``ENCLOSED BY``).
+        """Parse a MySQL export for as long as its cells appear to be unquoted (no ``ENCLOSED BY``).
 
-        For each row, yield its first line number with either its cells or an error message.
+        For each row, yield its first line number with either its cells or an error message. If the
+        export turns out to quote its text cells, stop at the first row that contains a quote.
 
         Args:
             lines: The lines below the header.
@@ -141,8 +143,7 @@ class Export:
             line_end: The row terminator, or an empty string to detect it.
 
         Returns:
-            The lines left unparsed. If the export turns out to quote its text cells, parsing stops
-            at the first row that contains a quote; otherwise no lines are left.
+            The remaining lines, which the caller must parse as quoted. Empty if all were parsed.
         """
         sample, lines = look_ahead(lines, SAMPLE_LINES)
         line_end = line_end or self.line_end(sample)
@@ -169,8 +170,8 @@ class Export:
     ) -> bool:
         """Guess from sample lines whether a MySQL export quotes its cells (``ENCLOSED BY``).
 
-        ``has_text`` is True if a row before the sample had text without quotes, which suggests that
-        it does not. If the guess is uncertain, ``note`` is called with a message for the user.
+        ``has_text`` says whether an earlier row had a text cell without quotes, which is evidence
+        against quoting. If the guess is uncertain, ``note`` is called with a message for the user.
         """
         number = lines[0][0]
         sample = list(_records(lines, line_end))
@@ -228,9 +229,10 @@ class Export:
         return self._fits(text) or self._is_enclosed_row(text)
 
     def _has_text(self, text: str) -> bool:
-        """Return whether a row of a MySQL export has an unquoted cell that is not a number or NULL.
+        """Return whether a row of a MySQL export has a text cell without quotes.
 
-        Return False for the header row, and for a row that does not have one cell per column.
+        Numbers and NULL are not text cells: MySQL can leave them unquoted even if it quotes all
+        text. The header row, and a row with the wrong number of cells, give False.
         """
         cells = self._split(text)
         is_row = fits(cells, self._names) and cells != self._names

@@ -23,7 +23,9 @@ _OF_CONSULS_API: Final = {"Key", "Flags", "Value", "ModifyIndex"}
 
 
 def entry_of(row: Any) -> Any:
-    """Convert a row of an etcd or Consul dump to an entry. Return any other row unchanged.
+    """Convert a row of an etcd or Consul dump to ``{"key": ..., "value": ...}``, decoding base64.
+
+    Any other row is returned unchanged.
 
     Raises:
         BadRequest: The row is from such a dump, but lacks its value or is not valid base64.

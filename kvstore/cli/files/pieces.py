@@ -53,7 +53,8 @@ def value_rows(
         form: The format of the dump file.
         key: The value's key.
         entry: The key's entry, whose value is a `LargeValue`.
-        begin_again: Called when the value was replaced or deleted, so earlier rows are obsolete.
+        begin_again: Called if the value was replaced or deleted meanwhile, so that the caller can
+            discard the rows that it has written for the old value.
         done: How many bytes of the value are already in the dump file.
 
     Raises:

@@ -80,8 +80,8 @@ def read_rows(
 def _batched_by_read(source: Source, rows: Iterator[AnyRow]) -> Iterator[list[AnyRow]]:
     """Group ``rows`` into batches, about one for each block of bytes read from ``source``.
 
-    ``rows`` parses ``source`` lazily. A batch ends with the first row whose parsing had to read
-    more input.
+    ``rows`` is a lazy parser of ``source``. A batch ends after each row for which the parser had to
+    read another block.
     """
     found: list[AnyRow] = []
     read = source.count_bytes

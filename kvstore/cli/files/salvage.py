@@ -85,9 +85,10 @@ class _Copy(NamedTuple):
     """False if the copy was found damaged."""
 
     def rank(self) -> tuple[bool, Position, bool]:
-        """Return a sort key for the copies of a slot; the copy to read first has the highest.
+        """Return a sort key for the copies of a slot. The copy that is best to read sorts highest.
 
-        Complete copies rank highest. Ties go to the later log position, then to an undamaged disk.
+        Undamaged copies are best. Among equals, the later log position wins, and then the copy on a
+        disk that has not failed.
         """
         return self.is_whole, self.position, self.disk.is_sound
 
@@ -124,7 +125,7 @@ class _Copy(NamedTuple):
 
 
 class StoppedNodes:
-    """Reads the data directories of a cluster's stopped nodes, and scans them like a client.
+    """Reads keys from the data directories of stopped nodes, with methods like a client's.
 
     Args:
         paths: The data directories. For a machine that ran `serve --processes`, the first process's
@@ -221,8 +222,8 @@ class StoppedNodes:
     def _records(self, slot: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a slot's keys and records from the key ``start`` on.
 
-        Read the most complete and up-to-date copy of the slot. After a read error, continue with
-        the next best copy.
+        Read the best copy of the slot, according to `_Copy.rank`: normally the most up-to-date
+        undamaged one. After a read error, continue with the next best copy.
 
         Raises:
             CorruptValue: The last copy has a read error too.
@@ -253,8 +254,9 @@ class StoppedNodes:
     def _key_behind_damage(self, slot: int, above: bytes) -> bytes | None:
         """Return the key at which to resume reading a slot after a damaged block on disk.
 
-        This is the lowest key above ``above`` from which some copy of the slot is readable to its
-        end. Return None if there is no such key.
+        For each copy of the slot, find the first key after its last damaged block. Return the
+        lowest of these keys, or None if there is none. Only keys greater than ``above`` are
+        considered.
         """
         found = [
             first_key_behind_damage(
@@ -270,7 +272,8 @@ class StoppedNodes:
     def get_entry(self, key: Key) -> Entry | None:
         """Return a key's value with its metadata, or None if no disk has a readable record of it.
 
-        If several disks have the key, the most complete and up-to-date copy of its slot is used.
+        If several disks have the key, undamaged copies of its slot are preferred, and among them
+        the most up-to-date.
         """
         record = self._find(Table.RECORDS, check_key(key))
         return None if record is None else entry_of(record, key)
@@ -450,7 +453,7 @@ def _open(path: str, opened: ExitStack, *, is_sound: bool) -> _Disk:
 
 
 def _copies(disks: Sequence[_Disk]) -> list[list[_Copy]]:
-    """Return, for each slot, its copies on these disks, the most complete and up-to-date first.
+    """Return, for each slot, its copies on these disks, the best first (see `_Copy.rank`).
 
     Raises:
         SetupError: The disks belong to several clusters.

@@ -60,11 +60,14 @@ class Part(NamedTuple):
 
 
 class SlotOrder:
-    """An external bucket sort: accepts rows in any order, and returns them by ranges of slots.
+    """Sorts rows by slot with a temporary file (an external bucket sort).
+
+    Each bucket holds a range of slots. Rows are added in any order, and returned bucket by bucket.
 
     Args:
-        file: An unbuffered file, so that a failed write leaves nothing behind for the next one.
-        slot_count: The slots of the cluster.
+        file: The temporary file. It must be unbuffered, so that the data of a failed write is not
+            written later.
+        slot_count: The number of slots in the cluster.
     """
 
     def __init__(self, file: IO[bytes], slot_count: int) -> None:

@@ -91,7 +91,10 @@ class Source(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """Read the available bytes. Waiting for a full buffer would delay a slow pipe's rows."""
+        """Read the bytes that are available now into ``buffer``, and return how many were read.
+
+        This does not wait until the buffer is full, which would delay the rows of a slow pipe.
+        """
         count: int = self._file.readinto1(buffer)
         self.count_bytes += count
         return count
@@ -174,7 +177,7 @@ def _ask_for_encoding(name: str, error: UnknownEncoding) -> str:
 
 
 def numbered_lines(text: io.TextIOWrapper, number: int = 0) -> Iterator[Line]:
-    """Yield the lines with their numbers, or None for a line that is too long.
+    """Yield (line number, text) for each line. The text is None if the line is too long.
 
     Args:
         text: The text.

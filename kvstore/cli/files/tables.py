@@ -176,8 +176,8 @@ def has_header(lines: list[str], shape: Shape) -> bool:
 def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None:
     """Find a table's header: the first row that has a cell named ``wanted``.
 
-    Rows above the header are taken as titles, and must have fewer non-empty cells than the header.
-    Return None if they do not, or if no complete row has that cell.
+    Return None if there is no such row. Also return None if a row above it has at least as many
+    non-empty cells, because only short title lines are expected above a header.
     """
     widest = 0
     begin = 0
@@ -292,7 +292,7 @@ def _is_rule(cells: list[str], header: Header) -> bool:
 
 
 def _is_frame(line: str, header: Header) -> bool:
-    """Return whether a line is a database shell's row count or a horizontal table border."""
+    """Return whether a line is a horizontal table border, or a footer such as "(3 rows)"."""
     is_rule = len(header.names) > 1 and _RULE.fullmatch(line)
     return bool(is_rule or _ROW_COUNT.fullmatch(line))
 
@@ -342,7 +342,7 @@ def _mysql_cells(
 ) -> Iterator[tuple[int, list[str] | str]]:
     """Yield each row of a MySQL export: its line number with its cells or an error message.
 
-    `NULL` becomes empty text unless ``options.keep_null`` is set.
+    MySQL's NULL becomes an empty string unless ``options.keep_null`` is set.
     """
 
     def rows() -> Iterator[tuple[int, list[str] | str]]:
@@ -374,11 +374,12 @@ def _cells(
     is_noted = False
 
     def or_escaped(number: int, line: str | None, found: list[str] | str) -> list[str] | str:
-        """Return the cells of `line`, using MySQL's backslash escapes if plain CSV parsing failed.
+        """Parse a line again with MySQL's backslash escapes, if parsing it as plain CSV has failed.
 
-        ``found`` is the result of plain CSV parsing: cells or an error message. If it is an error
-        or has too many cells, the line is parsed again with the escapes. The new cells are returned
-        if there is one for each column; otherwise ``found`` is.
+        ``found`` is the result of plain CSV parsing: cells or an error message. Too many cells
+        count as a failure too. Only a line with a backslash before a quote is parsed again.
+
+        Return the new cells if there is one for each column, and otherwise ``found``.
         """
         nonlocal is_noted
         if header.is_escaped or line is None or '\\"' not in line:

@@ -23,7 +23,8 @@ class Controls:
 
     Args:
         cluster: The nodes.
-        load: The background load, if any. Each action resets its longest-pause statistic.
+        load: The background writer, if any. Each action resets the writer's record of the longest
+            time without a successful write.
     """
 
     def __init__(self, cluster: LocalCluster, load: SteadyLoad | None) -> None:

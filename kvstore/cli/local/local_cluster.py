@@ -104,7 +104,8 @@ class LocalNode:
         """Start the process. New log lines are appended to the log of earlier runs.
 
         Args:
-            entry: Options that say how the node enters the cluster if its disk is empty.
+            entry: Command-line options such as ``--founders`` or ``--join``, which say how the node
+                enters the cluster if its disk is empty.
             extra: Further options of `kvstore serve`.
 
         Raises:
@@ -401,6 +402,9 @@ def next_free_port(first: int, taken: set[int]) -> int:
 
 def check_port_free(port: int, name: str, flag: str) -> None:
     """Check that a node can listen on a port.
+
+    The error message mentions ``name``, the node's name, and ``flag``, the command-line option that
+    sets the port.
 
     Raises:
         SetupError: The port is in use or not valid. The message names the process that uses it.
