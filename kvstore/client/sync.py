@@ -134,15 +134,15 @@ class Client:
                 `kvstore.values`. Or bytes of any length, an open binary file or an iterator of
                 bytes; see docs/use/large-values.md.
             ttl: When the key expires: after a number of seconds, after a `timedelta`, or at a
-                `datetime`. None: never, whatever the key had. "keep" leaves the time to live that
-                the key has.
+                `datetime`. With None, the key never expires, even if it had a time to live. "keep"
+                leaves the key's time to live unchanged.
             if_version: Write only if the key still has this version.
             if_absent: Write only if the key does not exist.
             content_type: The media type of raw bytes, for HTTP readers.
             operation_id: The id from an `OutcomeUnknown`, to repeat that write without applying it
                 twice.
-            timeout: Seconds for the whole call, or for each step where the value is over 1 MiB;
-                None is the client's timeout.
+            timeout: Seconds for the whole call. For a value over 1 MiB, it applies to each step of
+                the upload instead. None is the client's timeout.
 
         Returns:
             The new version of the key.
@@ -151,7 +151,7 @@ class Client:
             VersionConflict: the condition is not met.
             Unavailable: nothing was written.
             OutcomeUnknown: the write may have happened.
-            BadRequest: the key, the value or an argument can never work.
+            BadRequest: the key, the value or an argument is invalid, so a retry cannot help.
         """
         if is_stream(value):
             return put_stream(
@@ -284,7 +284,9 @@ class Client:
         type: Any = None,
         timeout: float | None = None,
     ) -> Any:
-        """Return the value of a key, or `default` if it does not exist; an outage raises.
+        """Return the value of a key, or `default` if the key does not exist.
+
+        If the cluster cannot be reached, this raises an error instead of returning `default`.
 
         Args:
             key: The key.
@@ -416,7 +418,7 @@ class Client:
             timeout: Seconds for the whole call; None is the client's timeout.
 
         Raises:
-            VersionConflict: the key has another version than `if_version`, or does not exist.
+            VersionConflict: `if_version` is given, and the key is absent or has another version.
         """
         return self._run(
             flows.touch, timeout, key, ttl=ttl, if_version=if_version, operation_id=operation_id
@@ -500,11 +502,11 @@ class Client:
         operation_id: str | None = None,
         timeout: float | None = None,
     ) -> str:
-        """Write several keys, all or nothing; returns their version.
+        """Write several keys atomically, and return their new version.
 
-        A batch is faster, and may be larger, if all its keys have the same hash tag (``{tag}``).
-        Keys with different tags may get different versions; the returned version then matches none
-        of the keys.
+        If all keys have the same hash tag (``{tag}``), the batch is faster and has higher size
+        limits. If the tags differ, the keys can get different versions, and the returned version is
+        only a placeholder. Use `get_entry` to read a key's real version.
 
         Args:
             puts: The keys to store, with their values.
@@ -564,14 +566,15 @@ class Client:
         The function's writes are committed together when it returns, if no key that it read has
         changed. Otherwise the function runs again, so it should have no other effects. If it
         raises, none of its writes is committed. Transactions that compete for a key are served in
-        order. A transaction is faster, and may be larger, if all its keys have the same hash tag
-        (``{tag}``).
+        order. If all keys have the same hash tag (``{tag}``), the transaction is faster and has
+        higher size limits.
 
-        Transactions of one client can be nested. Normally the inner one commits separately. If it
-        writes a key that the outer one has read, it commits as part of the outer one instead. If
-        the outer function then relies on that write being committed, for example by accessing the
-        key through the client, the outer function runs again, and this time the inner transaction
-        commits separately.
+        Transactions of one client can be nested. Normally the inner transaction commits separately.
+        But if it writes a key that the outer transaction has read, its commit would invalidate that
+        read, so it commits as part of the outer transaction instead. Its write is then not
+        committed yet when it returns. If the outer function relies on that write being committed,
+        for example by accessing the key through the client, the outer function runs again. In that
+        run, the inner transaction commits separately.
 
         Args:
             function: Receives the transaction, and reads and writes through it.
@@ -641,10 +644,11 @@ class Client:
         type: Any = None,
         timeout: float | None = None,
     ) -> dict[Any, Any]:
-        """Return the values of the keys that exist, under the keys as they were given.
+        """Read many keys, and return a dict with the values of those that exist.
 
-        The keys are sent in chunks, and `timeout` applies to each chunk. They are not read at one
-        moment, so the result can show a part of a transaction; `transact` avoids that.
+        In the dict, each key is text or bytes, as it was passed in. The keys are sent in chunks,
+        and `timeout` applies to each chunk. The result is not a snapshot, so it can show only some
+        of a transaction's writes; `transact` avoids that.
 
         Raises:
             PartialFailure: some keys could not be read, or do not fit `type`; see `get`.
@@ -669,7 +673,7 @@ class Client:
 
         Raises:
             PartialFailure: some keys failed, and others may not have been tried.
-            SlotsMissing: a slot does not answer; the keys of the slots before it are deleted.
+            SlotsMissing: a slot does not answer. Keys in other slots may already be deleted.
         """
         return self._run(listing.delete_prefix, timeout, prefix)
 
@@ -847,9 +851,12 @@ class Client:
     ) -> ScanPage[Any]:
         """Return one page of a scan, with a cursor that can continue the scan at any later time.
 
-        A page may be assembled from several reads, and is then not a snapshot. It is a snapshot
-        only if the prefix contains a complete hash tag (``{tag}``), the page's keys and values are
-        below 4 MiB, and its key range contains fewer than 32 expired keys.
+        A page can be assembled from several reads, and is then not a snapshot. It is a snapshot
+        only if all of these conditions hold:
+
+        - The prefix contains a complete hash tag (``{tag}``).
+        - The page's keys and values total less than 4 MiB.
+        - The page's key range contains fewer than 32 expired keys.
 
         Args:
             prefix: What the keys begin with; the same for all pages of a scan.

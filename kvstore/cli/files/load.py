@@ -85,7 +85,7 @@ READING_SHARE: Final = 0.2
 PIPE_STRETCH_S: Final = 2.0
 """Maximum time to collect rows from a slow pipe before storing them.
 
-Reading a until_bytes stretch at normal speed takes half this time.
+Reading a full stretch at normal speed takes half this time.
 """
 
 

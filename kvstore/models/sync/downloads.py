@@ -128,7 +128,11 @@ class Downloads:
                 return HeldCopy(folder)
 
     def find_offline(self, name: str, number: int | str | None, file: str | None) -> Path:
-        """Return a complete copy in the cache, or a file of it, without asking the store."""
+        """Return the folder of a completely cached revision, without contacting the cluster.
+
+        If `file` is given, return the path of that file instead. If `number` is None, use the most
+        recently used revision.
+        """
         if not (number is None or str(number).isdecimal()):
             raise BadRequest(f"only the store knows which revision {number!r} is: give its number")
         folder = self._cache.complete_copy(name, number, self._cluster)
@@ -151,9 +155,10 @@ class Downloads:
         return index
 
     def _update(self, target: Path, wanted: _Wanted, progress: Progress | None) -> None:
-        """Download the wanted files into a folder, unless the folder already has them.
+        """Download the wanted files into the folder `target`, unless it already has them.
 
-        A download of a whole revision also removes the files of other revisions.
+        If all files of a revision are wanted, also remove the files that earlier downloads of other
+        revisions left in the folder.
         """
         folder = Folder(target)
         if self._is_complete(folder, wanted):
@@ -211,7 +216,10 @@ class Downloads:
         return Filled(names, self._cluster, wanted.model, wanted.infos if wanted.is_whole else [])
 
     def _other_files(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
-        """Return the names of previously downloaded files in a folder that are not in ``infos``."""
+        """Return the names of the files that earlier downloads left in `folder`, except `infos`.
+
+        If the folder has no manifest, assume that it has the files of every revision in `index`.
+        """
         filled = folder.read_list()
         if filled is not None:
             names = filled.files
@@ -221,7 +229,7 @@ class Downloads:
         return set(filter(can_be_path, names)) - {info.name for info in infos}
 
     def _nearby_files(self, name: str, revision: Revision, target: Path) -> Iterator[Path]:
-        """Yield local files that probably share content with a revision, to save downloading it."""
+        """Yield local files whose content a download of `revision` can probably reuse."""
         folders = [target]
         with suppress(SetupError, OSError):  # a download to a given folder needs no cache
             folders += self._cache.most_alike(name, revision)

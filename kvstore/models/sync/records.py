@@ -187,9 +187,10 @@ class Records:
             self.change(name, forget)
 
     def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
-        """Return the upload ids (`Revision.files_id`) that belong to no model other than ``name``.
+        """Filter `ids`, so that garbage collection of the model `name` spares other models' files.
 
-        An id that does not encode its model is kept only if no model uses it.
+        Each id is a `Revision.files_id`. Return the ids that end with the hash of `name`. Ids from
+        earlier releases have no hash, and are returned only if no model still uses them.
         """
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}
@@ -258,7 +259,7 @@ def index_key(name: str) -> str:
 
 
 def files_key(files_id: str) -> str:
-    """Return the key of the list of a revision's files."""
+    """Return the store key that holds the file list of the model revision with this id."""
     return f"model-files:{{{files_id}}}"
 
 

@@ -105,7 +105,7 @@ class Registry:
             include: Patterns of files and folders to publish even if they would be left out.
             check: Whether to check the files first. Truncated ``.safetensors`` files are refused.
                 Git LFS pointers and missing shards are refused too, but cause only a warning if the
-                model has other complete weights.
+                model has other complete weights. Other faults cause only a warning.
 
         Raises:
             BadRequest: a file or name cannot be published, or a weights file changed during the
@@ -184,7 +184,10 @@ class Registry:
         return {*index.deferred, *(last_good if is_refused else ())}
 
     def _last_good(self, name: str, index: Index) -> set[int]:
-        """Return the last promoted revision that has run on a replica, if one is known."""
+        """Return the most recently promoted revision that has run on an inference replica.
+
+        The result is a set with that revision's number, or an empty set if none is known.
+        """
         promoted = [index.current or 0, *reversed(index.earlier)]
         number = Trials(self._client, name).first_that_has_run(promoted)
         return set() if number is None else {number}
@@ -259,7 +262,7 @@ class Registry:
         self._records.remove_garbage(name)
 
     def delete_model(self, name: Name) -> None:
-        """Delete a model with all its revisions, also the current one.
+        """Delete a model and all its revisions, including the current one.
 
         Raises:
             NoSuchRevision: the model has no revisions.
@@ -287,17 +290,22 @@ class Registry:
         return self._records.change(name, lambda index: index.roll_back(refusals))
 
     def _leave_current(self, name: str, index: Index) -> None:
-        """Delete the canary's traffic share setting if the current revision is also the canary.
+        """Before another revision becomes current, end the traffic split if it is obsolete.
 
-        Called just before another revision becomes current. The canary is the revision with the
-        alias "canary". A failure to delete the setting is ignored.
+        The split sends a share of the traffic to the revision with the alias "canary". It is
+        obsolete if that revision is the current one, which is about to be replaced. A failure to
+        delete the split is ignored.
         """
         if index.aliases.get(CANARY, 0) == index.current:
             with suppress(KVError):  # a failure here must not prevent the change of revision
                 self._client.delete(canary_key(name))
 
     def refusals(self, name: Name) -> dict[int, str]:
-        """Map each revision that inference replicas have refused to run to the reason."""
+        """Return the error message of each refused revision of a model, by revision number.
+
+        A revision is refused if it has failed to start on an inference replica, and has never run
+        on any.
+        """
         return self._refusals(*self._read(name))
 
     def _refusals(self, name: str, index: Index) -> dict[int, str]:
@@ -320,7 +328,7 @@ class Registry:
         return index.revisions
 
     def earlier(self, name: Name) -> list[Revision]:
-        """List the revisions that were current before the present one, the latest first."""
+        """List a model's previously current revisions, the most recently current one first."""
         _, index = self._read(name)
         numbers = dict.fromkeys(reversed(index.earlier))
         return [index.find(number) for number in numbers if number != index.current]
@@ -363,7 +371,10 @@ class Registry:
         return self._records.files(index.find(number))
 
     def open(self, name: Name, path: str, number: int | str | None = None) -> File:
-        """Open a file of a revision. Only the parts that the caller reads are fetched.
+        """Open the file `path` of a model revision for reading, without downloading all of it.
+
+        The file is fetched in chunks, as they are read. `number` is a revision number or an alias;
+        None means the current revision.
 
         Raises:
             FileNotFoundError: the revision has no such file.
@@ -462,9 +473,10 @@ class Registry:
         return self._downloads.find_offline(name_text(name), number, file)
 
     def hold(self, name: Name, number: int | str | None = None) -> HeldCopy:
-        """Download a revision into the cache, and keep the copy there while it is in use.
+        """Download a revision into the cache, and protect that copy from eviction.
 
-        ``with models.hold("digits") as folder:`` ends the hold with the block.
+        The protection lasts until the returned `HeldCopy` is closed or garbage-collected. With
+        ``with models.hold("digits") as folder:``, it lasts until the end of the block.
 
         Raises:
             NoSuchRevision: there is no such revision.
@@ -472,14 +484,14 @@ class Registry:
         return self._downloads.hold(self._stored_name(name), number)
 
     def clean(self, limit: int | None = None) -> list[Path]:
-        """Remove unused files, and return the folders that were removed from the local cache.
+        """Free unused space in the store and in the local cache; return the removed cache folders.
 
-        This removes cached copies of deleted revisions, and the parts of files in the store that no
-        revision uses. A copy that is held or being downloaded stays.
+        In the store, this deletes file data that no revision uses. In the cache, it deletes the
+        copies of deleted revisions. A copy that is held (`hold`) or being downloaded stays.
 
         Args:
-            limit: A size limit in bytes for the remaining copies. Above it, the least recently
-                used ones are removed.
+            limit: A size limit for the cache, in bytes. While the cache is larger, the least
+                recently used copies are removed too.
         """
         for name, _ in self._all_names():
             with suppress(AuthError, BadRequest, CorruptValue):  # skip inaccessible models

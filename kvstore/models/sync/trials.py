@@ -43,7 +43,7 @@ class Trial(NamedTuple):
 
 
 class Trials:
-    """Reads and writes the records of whether each revision of a model has run on a replica.
+    """Records whether each revision of a model has started or failed on an inference replica.
 
     Args:
         client: A client of the cluster.
@@ -87,9 +87,9 @@ class Trials:
         return {number: result for number, result in results.items() if isinstance(result, str)}
 
     def first_that_has_run(self, numbers: Sequence[int]) -> int | None:
-        """Return the first of these revisions that has run on a model server.
+        """Return the first revision in `numbers` that has run on an inference replica.
 
-        Returns None if none has, or if the client's access token may not read the servers' results.
+        Returns None if none has, or if the client's access token may not read these records.
         """
         results = self._results(numbers)
         return next((number for number in numbers if results.get(number) is True), None)
@@ -149,10 +149,13 @@ class Trials:
 
 
 def trial_key(name: str, number: int) -> str:
-    """Return the key that records whether a revision has run on a replica or has failed."""
+    """Return the store key that says whether a revision started or failed on inference replicas."""
     return f"model-trial:{{{name}}}:{number}"
 
 
 def canary_key(name: str) -> str:
-    """Return the store key for the canary's share of the traffic. Gateways watch this key."""
+    """Return the store key that says which share of a model's traffic goes to its canary.
+
+    The canary is the revision with the alias "canary". Gateways watch this key.
+    """
     return f"{SERVICE}canary:{name}"

@@ -159,6 +159,7 @@ class AsyncLease:
         """Change the key's value, immediately if the lease is held.
 
         If the cluster does not answer, other processes see the new value after the next renewal.
+        A value that the store refuses raises no error here: the lease is lost instead.
         """
         self.value = value
         if self._hold is not None:

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Election(Lease):
-    """A lease whose value says who leads. `kvstore.recipes.election` makes it, and describes it."""
+    """One candidate in a leader election. The leader holds a lease whose value identifies it.
+
+    Create one with `kvstore.recipes.election`, which describes the guarantees.
+    """
 
     def __init__(
         self,

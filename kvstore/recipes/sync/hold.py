@@ -90,15 +90,19 @@ class Hold:
         return is_valid and self._process == os.getpid()
 
     def check(self, tx: Transaction | None) -> None:
-        """Raise `LeaseLost` if the key is not held; otherwise make `tx` commit only while it is."""
+        """Raise `LeaseLost` if the key is not held.
+
+        If ``tx`` is given, that transaction then commits only if the key is still held.
+        """
         if not self.is_held:
             raise self._lost()
         if tx is not None:
             attempt_of(self._client, tx).add_guard(self.key, self)
 
     def expected_version(self) -> bytes:
-        """Return the version that the key must have for a guarded transaction to commit.
+        """Return the current version of the held key, for use as a transaction's commit condition.
 
+        A transaction that was passed to `check` commits only if the key still has this version.
         Raises `LeaseLost` if the key is not held. Implements
         `kvstore.client.transactions.attempts.Guard`.
         """
@@ -108,11 +112,11 @@ class Hold:
         return version_from_text(version)
 
     def note_mismatch(self, expected: bytes) -> None:
-        """Handle a transaction that failed because the held key was not at version `expected`.
+        """Raise `LeaseLost` if a transaction's conflict on the held key means ownership is lost.
 
-        Each renewal of the key changes its version. If one of our own renewals may explain the
-        mismatch, nothing happens. Otherwise ownership is lost, and `LeaseLost` is raised.
-        Implements `kvstore.client.transactions.attempts.Guard`.
+        The transaction failed because the key was not at version `expected`. Each renewal changes
+        the key's version too, so nothing is raised if one of this owner's renewals can explain the
+        mismatch. Implements `kvstore.client.transactions.attempts.Guard`.
         """
         # In this order, because a renewal records its result before it clears `_is_renewing`.
         may_be_renewed = self._is_renewing or self._unsettled is not None

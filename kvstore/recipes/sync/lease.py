@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 class Lease:
     """A key that exists while its owner renews it.
 
-    `kvstore.recipes.lease` and `kvstore.recipes.lock` make it, and say what it promises.
+    Create one with `kvstore.recipes.lease` or `kvstore.recipes.lock`, which describe the
+    guarantees.
     """
 
     def __init__(
@@ -159,6 +160,7 @@ class Lease:
         """Change the key's value, immediately if the lease is held.
 
         If the cluster does not answer, other processes see the new value after the next renewal.
+        A value that the store refuses raises no error here: the lease is lost instead.
         """
         self.value = value
         if self._hold is not None:
@@ -169,10 +171,10 @@ class Lease:
         return hold if hold.acquire(partial(self._write, hold, places)) else None
 
     def _write(self, hold: Hold, places: str) -> str | None:
-        """Create the lease's key, and store its fencing token in ``hold.fence``.
+        """Create the lease's key and return its version; store the fencing token in ``hold.fence``.
 
-        ``places`` is the key prefix under which clients queue up for the lease. Return the key's
-        version, or None if the key exists or other clients are queued for it.
+        Return None if the key exists, or if other clients are waiting for the lease. ``places`` is
+        the prefix of the keys that those waiters write; "" skips the check for waiters.
         """
         now_us = time.time_ns() // 1_000
         put = put_operation(

@@ -160,8 +160,9 @@ class Line(Generic[T]):
         added to ``leaving``.
 
         Raises:
-            Overloaded: the node is overloaded, for example by too many watches. Raised only on the
-                first try or at the timeout; in between, the caller stays in the queue and retries.
+            Overloaded: a node refused a request, for example because it has too many watches. This
+                is raised only on the first try or once ``end`` has passed. At other times the
+                request is retried, and the caller keeps its place in the queue.
         """
         stuck: list[Key] = []
         is_new = True
@@ -194,7 +195,8 @@ class Line(Generic[T]):
 
         Args:
             place: This caller's key in the queue of waiters.
-            before: The keys of the waiters ahead, which get a grace period to acquire it first.
+            before: The keys of the waiters ahead of this caller. They get a grace period to acquire
+                the resource first.
             leaving: The keys to delete later. If this caller acquires the resource, the waiters
                 still ahead are presumed dead and are added to this list.
             end: The deadline.
@@ -272,9 +274,10 @@ class Line(Generic[T]):
         return [other for other in self._places(after, limit) if other < place]
 
     def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of at least `WATCHERS` waiters shortly ahead of `place` in the queue.
+        """Return the keys of waiters that are close ahead of the waiter whose key is `place`.
 
-        `place` is the key of a waiter. Return an empty list if the search finds fewer waiters.
+        The search widens towards the front of the queue until it finds at least `WATCHERS` waiters.
+        If it does not find that many, the result is empty.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX
@@ -298,7 +301,8 @@ def line_of(key: str) -> str:
     """Return the key prefix under which the waiters for the resource `key` queue up.
 
     The prefix has a hash tag, so all keys of the waiters share one slot. It does not begin with
-    `key`, so that a program that lists a prefix such as ``service:web:`` does not see the waiters.
+    `key`, so that the waiters' keys do not show up in a scan that finds `key`, such as a scan of
+    ``service:web:``.
     """
     return f"waiting:{{{quote(key, safe=': /')}}}:"
 

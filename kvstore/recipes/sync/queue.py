@@ -76,7 +76,10 @@ class FailedJob:
 
 
 class Queue(Generic[V]):
-    """A queue of jobs. `kvstore.recipes.queue` makes it, and says what it promises."""
+    """A job queue that many workers share.
+
+    Create one with `kvstore.recipes.queue`, which describes the guarantees.
+    """
 
     convert: Callable[[Any, Key], Any] | None = None  # also for pickles of earlier releases
 
@@ -138,7 +141,7 @@ class Queue(Generic[V]):
 
         Args:
             value: Anything that `Client.put` can store.
-            delay: Seconds before the job may be taken. Others pass it meanwhile.
+            delay: Seconds before the job may be taken. Later jobs can be taken meanwhile.
             tx: Add the job with the commit of this transaction, and only then. It counts towards
                 the transaction's limits.
 
@@ -203,9 +206,11 @@ class Queue(Generic[V]):
         self.client.delete_many(keys)
 
     def _allocate_number(self, seconds_left: float) -> int:
-        """Allocate the sequence number for a job that a transaction adds. Gaps are harmless.
+        """Increment the queue's counter, and return the number for a job that a transaction adds.
 
-        The counter is not part of the transaction, because then all producers would conflict.
+        The increment is not part of the transaction, because then all producers would conflict. If
+        the transaction fails, the number stays unused, which is harmless. ``seconds_left`` is the
+        timeout.
         """
         try:
             return self.client.incr(f"{self.prefix}last", timeout=max(seconds_left, 0.001))

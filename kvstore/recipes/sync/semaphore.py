@@ -91,8 +91,8 @@ class Semaphore:
     def release(self) -> None:
         """Release the place (permit) that this thread or task holds.
 
-        If it holds none, release any other place that this process holds through this object. If
-        there is none either, do nothing.
+        If this thread or task holds no place, release one that another thread or task has acquired
+        through this object. If there is no such place either, do nothing.
         """
         hold = self._holds.pop(caller(), None)
         if hold is None and self._holds:
