@@ -181,8 +181,8 @@ class Script:
 
         Args:
             tx: The transaction of the EVAL call.
-            depends: The keys to add to the read set if the script has read none. This ensures that
-                the transaction reaches the nodes, which check the client's access token.
+            depends: Keys to add to the read set if the script itself has read no key. With them,
+                the transaction still reaches the nodes, which check the client's access token.
 
         Raises:
             RedisError: the script has failed. Its writes are discarded.

@@ -273,9 +273,9 @@ class Session(asyncio.Protocol):
 
     @property
     def _must_authenticate(self) -> bool:
-        """Whether the client has exceeded the input buffer limit that applies before it logs in.
+        """Whether a client that has not logged in has sent more input than such a client may.
 
-        An unauthenticated client may have at most `UNAUTHENTICATED_BYTES_MAX` unparsed bytes.
+        The limit is `UNAUTHENTICATED_BYTES_MAX` bytes of unparsed input.
         """
         return self.realm is None and self._reader.unread_bytes > UNAUTHENTICATED_BYTES_MAX
 
@@ -457,10 +457,10 @@ class Session(asyncio.Protocol):
         return (NULL_ARRAY if answer is TIMED_OUT else answer,)
 
     def _next_compatible(self, command: Command, partition: Partition) -> Call | None:
-        """Return the client's next pipelined command if it can be batched with `command`.
+        """Return the next pipelined command if it can be batched with `command`, otherwise None.
 
-        It can if both only read or both write, it does not block, and its keys are in `partition`.
-        Otherwise return None.
+        The next command must be non-blocking, and its keys must be in `partition`. Also, the two
+        commands must both be reads or both be writes.
         """
         name, *arguments = self._requests[0]
         text = lowered(name)

@@ -122,13 +122,14 @@ class Turns:
     async def take_lock(self, attempt_s: float) -> None:
         """Acquire the lock that stops other gateways from writing to this Redis partition.
 
-        This also takes a turn: an advisory lease for which the other gateways queue at the primary.
-        If the store refuses to write the lock record, only the turn is taken.
+        First wait for a turn: an advisory lease that the primary grants to one gateway at a time.
+        If the store refuses to write the lock record, return without the lock, as soon as no other
+        gateway holds it. Otherwise the lock's lease is renewed until the lock is released.
 
         Args:
             attempt_s: The duration of the last commit attempt that ended in a conflict; 0 if there
-                was none. The lock's lease is twice as long, but between `LEASE_S_MIN` and
-                `LEASE_S_MAX`. It is renewed until the lock is released.
+                was none. The lock's lease lasts twice this time, but at least `LEASE_S_MIN` and at
+                most `LEASE_S_MAX`.
         """
         # A slow command blocks the event loop, and the lease cannot be renewed meanwhile.
         lease_s = min(max(2 * attempt_s, LEASE_S_MIN), LEASE_S_MAX)
@@ -147,11 +148,11 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit `writes` atomically, and release this gateway's write locks in the same batch.
+        """Commit `writes` atomically, and release this gateway's turn and lock in the same batch.
 
-        These are its advisory lease (turn) and its lock on the partition, if it holds them. If the
-        access token has no permission for their records, the batch is committed without checking or
-        releasing them.
+        The turn is an advisory write lease, and the lock blocks other gateways' writes to the
+        partition. Each is stored as a record. If the access token has no permission for those
+        records, `writes` are committed without checking or deleting the records.
 
         Returns:
             The version of the written keys. None if a condition of `writes` failed, or if another

@@ -70,7 +70,10 @@ def _add_table(table: dict[Any, Any], parts: list[bytes]) -> None:
 
 
 def _array_of(table: dict[Any, Any]) -> list[Any] | None:
-    """Return a table's items, with None for gaps, or None if it is empty or not an array."""
+    """Convert a Lua table to a list, in which each missing index becomes a None item.
+
+    Return None instead of a list if the table is empty or is not an array.
+    """
     items = items_of(table) if table else None
     if items is None and table and all(type(key) is int and key > 0 for key in table):
         last = max(table)

@@ -84,7 +84,7 @@ def _integer(value: int) -> bytes:
 
 
 def _header(length: int, codes: _Codes) -> bytes:
-    """Return the header of a string, array or map."""
+    """Return the MessagePack header (type code and length) of a string, array or map."""
     if length < codes.fixed_limit:
         return bytes([codes.fixed | length])
     if codes.length8 is not None and length < 256:

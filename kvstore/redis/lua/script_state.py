@@ -112,14 +112,16 @@ class ScriptState:
         self.phase = TRANSITIONS[self.phase][event]
 
     def start(self, inputs: State, *, is_speculative: bool) -> bool:
-        """Record that the Lua script starts a run; return whether it should block on cache misses.
-
-        If True, the script pauses at each uncached record until the gateway has loaded that record.
+        """Record that a run of the Lua script starts.
 
         Args:
             inputs: The data that the script gets at its start.
-            is_speculative: Whether `inputs` may be wrong, because records that were not loaded
-                are presented as absent.
+            is_speculative: Whether `inputs` may be wrong, because they show a record as absent when
+                the gateway has merely not loaded it.
+
+        Returns:
+            Whether the gateway should load each uncached record that this run requests, while the
+            script waits.
         """
         self._apply(Event.START)
         self.inputs = inputs
@@ -133,7 +135,7 @@ class ScriptState:
         return self._waits
 
     def detach(self) -> None:
-        """Record that a background task takes over the running Lua script from its transaction."""
+        """Record that the script's run continues in the background, outside of the transaction."""
         self._apply(Event.DETACH)
 
     def record_request(self, needs: Needs, found: State) -> None:
@@ -154,7 +156,10 @@ class ScriptState:
             self._mixes_snapshots = True  # these keys are from a later snapshot than the job
 
     def record_guess(self, names: set[bytes]) -> None:
-        """Record keys that the Lua script treats as absent, without having requested them."""
+        """Record that the Lua script assumes that the Redis keys `names` do not exist.
+
+        The script has not asked the gateway for these keys, so the assumption is validated later.
+        """
         self.needs.names.update(names)
         self.missed.names.update(names)
 
@@ -174,12 +179,13 @@ class ScriptState:
     def lose_process(self, error: RedisError | None) -> None:
         """Handle the death of the Lua process: either run the script again, or fail with `error`.
 
-        The script runs again in these cases:
+        The script runs again if it had not begun (`error` is None). It also runs again if wrong
+        inputs might have caused the death, for example through an endless loop:
 
-        - The process had not begun to run it (`error` is None).
-        - The run was speculative: data that was not loaded was presented to the script as absent.
-        - The run read keys from different snapshots. But the script fails once `MIXED_RUNS_MAX`
-          such runs have lost their process.
+        - The run was speculative: the script was told that records which the gateway had not loaded
+          do not exist.
+        - The run read keys from different snapshots. The call fails, however, once `MIXED_RUNS_MAX`
+          runs of this kind have died.
         """
         if error is None or self.is_speculative:
             self.discard()
@@ -227,7 +233,7 @@ class ScriptState:
     def record_use(self) -> None:
         """Record that a transaction has used the result of the Lua script.
 
-        This resets the count of the script's runs that had cache misses. (Once that count reaches
-        `INCOMPLETE_RUNS_MAX`, the next run waits for uncached records to be loaded.)
+        This resets the count of runs with cache misses, which `start` compares with
+        `INCOMPLETE_RUNS_MAX`.
         """
         self._incomplete_runs = 0

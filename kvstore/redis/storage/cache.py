@@ -70,15 +70,17 @@ class PageCache:
     async def read(
         self, cache: CacheView, missing: Missing, *, repair: Repair | None = None
     ) -> Fetch:
-        """Load missing records from the store into `cache`, and return the key versions read.
+        """Load missing records from the store into `cache`; return the Redis keys' versions.
 
-        The main record of each Redis key and all B+ tree pages are read in one request.
+        One request reads the main records (`Head`) of all missing Redis keys, together with all
+        missing pages (B+ tree nodes of collections).
 
         Args:
             cache: The caller's view of the cache, which receives the records.
             missing: The records to read.
-            repair: Concurrent writes can make the result inconsistent. This selects which records
-                are then read again to get a snapshot. If None, nothing is read again.
+            repair: What to do if concurrent writes might have made the main records inconsistent
+                with each other. A `Repair` value selects which ones to reread to get a snapshot.
+                With None, nothing is reread.
         """
         for prefix in missing.prefixes:
             keys = await self._store.keys(self._tag + HEAD + prefix)

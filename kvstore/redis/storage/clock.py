@@ -29,9 +29,10 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Clock:
-    """The Redis gateway's estimate of the time on the storage nodes, which decide key expiry.
+    """The Redis gateway's estimate of the current time on the storage nodes.
 
-    The offset from the local clock is measured periodically.
+    The nodes' time matters because they decide when a key expires. Its offset from the gateway's
+    own clock is measured periodically.
 
     Args:
         client: A client of the cluster.

@@ -51,11 +51,14 @@ _decode_time = msgspec.msgpack.Decoder(int).decode
 
 
 class Group:
-    """A consumer group of a stream. `progress` is None if the group does not exist.
+    """A consumer group of a Redis stream. The group need not exist yet.
 
     Args:
         stream: The stream that the group reads.
         name: The group's name.
+
+    Attributes:
+        progress: How far the group has read the stream; None if the group does not exist.
     """
 
     def __init__(self, stream: Stream, name: bytes) -> None:

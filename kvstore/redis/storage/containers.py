@@ -110,10 +110,12 @@ class Container:
         return tree.entries(self, self.roots[which], max(0, start), stop)
 
     def sample(self, number: int) -> list[Entry]:
-        """Return `number` random entries. With a negative number, entries may repeat.
+        """Return up to `number` distinct random entries.
+
+        If `number` is negative, make ``-number`` independent picks instead, so entries can repeat.
 
         Raises:
-            RedisError: this would take too much memory.
+            RedisError: there would be more than `REPEATED_MAX` independent picks.
         """
         if number < -REPEATED_MAX:
             raise RedisError("ERR value is out of range")

@@ -60,8 +60,9 @@ class BoundedCache(Generic[T]):
 class Cursors:
     """Maps the cursor numbers that clients get from SCAN to scan positions.
 
-    Once a client has sent a cursor back, the cursor moves to a separate, smaller cache, where it is
-    kept for retries. So even a long scan takes only one of the `OPEN_CURSORS_MAX` places.
+    At most `OPEN_CURSORS_MAX` unused cursors are kept. Once a client uses a cursor to continue its
+    scan, the cursor moves to a second, smaller cache, in case the client retries. So a scan has
+    only one unused cursor at a time, however long it is.
     """
 
     def __init__(self) -> None:

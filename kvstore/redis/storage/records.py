@@ -83,10 +83,10 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The node's `size_bytes` if this B+ tree node can exceed the page size, and otherwise 0.
+        """The size of this B+ tree node for checks against size limits: `size_bytes`, or 0.
 
-        An inner node can exceed it, and so can a leaf with a single entry. A leaf with several
-        entries cannot, because it would have been split.
+        It is 0 for a leaf with several entries, which needs no check: such a leaf is split before
+        it exceeds the page size. Inner nodes and leaves with a single entry can exceed that size.
         """
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 

@@ -39,10 +39,10 @@ REPAIRS_MAX: Final = 3
 
 
 class Repair(Enum):
-    """How `repair` treats absent keys when it rereads records to get a consistent snapshot.
+    """Which records `repair` rereads in one atomic read, to get a consistent snapshot.
 
-    With `NEW_AND_ABSENT`, one atomic read covers the recently written records and the absent keys.
-    With `NEW`, the absent keys are left out of that read if it would be too large.
+    `NEW_AND_ABSENT` rereads the recently written records, and the keys that were absent. `NEW` does
+    the same, but leaves out the absent keys if the total exceeds `SLICE_RECORDS`.
     """
 
     NEW_AND_ABSENT = auto()
@@ -54,12 +54,14 @@ class Repair(Enum):
 def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:
     """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
-    A node serves a read request in slices, and can commit writes between two slices. So several
-    records are a snapshot if all were read in the first slice. They also are if all exist and none
-    is newer than `newest_before`.
+    A node reads the keys of a request in batches ("slices"), and can commit writes between two
+    slices. So several records are known to be a snapshot in two cases:
+
+    - All of them were read in the first slice.
+    - All of them exist, and none is newer than `newest_before`.
 
     Args:
-        records: The results of one read request, or a prefix of them; None for an absent key.
+        records: The results of one read request, or its first results; None for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
             Versions grow within a slot, so a record with this version or an older one was not
             written during the request.
@@ -112,8 +114,8 @@ async def repair(
 async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
     """Return whether each store key in `versions` still has the given version.
 
-    The version `ABSENT` means that the key must not exist. Many keys are checked in several
-    requests. True then means that all keys had their versions at the time of the first request.
+    The version `ABSENT` means that the key must not exist. If the keys do not fit into one request,
+    several are sent. A result of True then holds for the time of the first request.
     """
     # Absent keys go first: a later batch would not notice a key that was created and deleted again
     # since the first batch.

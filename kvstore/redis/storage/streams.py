@@ -59,10 +59,10 @@ class Stream(Hash):
 
     @property
     def state(self) -> State:
-        """The stream's last id, highest deleted id, and count of entries ever added.
+        """The stream's metadata: last id, highest deleted id, and count of entries ever added.
 
-        Earlier releases added entries without updating this metadata, so it is corrected for those
-        entries.
+        Earlier releases of the gateway add entries without updating the stored metadata. So if the
+        newest entry is after the stored last id, the last id and the count are corrected.
         """
         packed = tree.find(self, self.roots[METADATA], _STATE)[1]
         state = State(added=len(self)) if packed is None else _decode_state(packed)
@@ -106,7 +106,7 @@ class Stream(Hash):
         return len(existing)
 
     def trim(self, number: int) -> int:
-        """Remove the `number` oldest entries, and return that number (0 if it is negative)."""
+        """Remove the `number` oldest entries. Return `number`, or 0 if `number` is negative."""
         if number > 0:
             state = self.state
             self.roots[ENTRIES] = tree.splice(self, self.roots[ENTRIES], 0, number, ())

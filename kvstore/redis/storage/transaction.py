@@ -147,7 +147,10 @@ class Transaction:
         """All cache misses, including those whose exception a command has caught."""
 
     def inner(self, seed: int) -> Transaction:
-        """Begin a nested transaction, whose write set can be discarded."""
+        """Begin a nested transaction, whose writes are discarded unless it is passed to `merge`.
+
+        `seed` is the seed for its random choices, as in SPOP.
+        """
         return Transaction(self.cache, self.now_ms, self, seed)
 
     def merge(self, inner: Transaction | Changes) -> None:

@@ -340,8 +340,9 @@ def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
 def _fewest_children(separator_bytes: int) -> int:
     """Return the minimum number of children that an inner B+ tree node has after a split.
 
-    `separator_bytes` is the length of the node's longest separator key. The result is normally 2.
-    It is higher if two such keys do not fit into a page, which keeps the tree shallow.
+    `separator_bytes` is the length of the node's longest separator key. The minimum is normally 2.
+    If two keys of that length do not fit into a page, nodes are allowed to exceed the page size,
+    and the minimum is higher. Otherwise such long keys would make the tree very deep.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2
