@@ -223,7 +223,10 @@ def create_certificate(
 
 
 def renew_certificates(authority: Path, folder: Path) -> list[Shown]:
-    """Reissue each certificate in a folder, with a new key and the same name and hosts.
+    """Reissue the certificates in `folder`, except the certificate authority's, and return them.
+
+    Each gets a new private key, and keeps its name and hosts. `authority` is the folder of the
+    certificate authority that signs them.
 
     Raises:
         SetupError: there is nothing to renew, no authority, or a file cannot be read or written.

@@ -51,7 +51,10 @@ class Expiry(NamedTuple):
         return [*self.advice(whose), *self.problems(whose)]
 
     def advice(self, whose: str) -> list[str]:
-        """Return a warning if the certificate authority is still valid but expires soon."""
+        """Return a warning if the certificate authority is still valid but expires soon.
+
+        ``whose`` names the certificate's owner in the warning, as in "this node's".
+        """
         if self.authority and 0 < days_until(self.authority) < AUTHORITY_WARNING_DAYS:
             return [_authority_warning(whose, self.authority)]
         return []

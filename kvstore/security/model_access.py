@@ -24,13 +24,13 @@ KEY_PREFIXES: Final = (model_keys.FILES.encode(), _LEASES)
 
 
 class _Models(NamedTuple):
-    """The models in the registry to which an access token's key prefixes grant access.
+    """The models of the model registry that an access token's key prefixes grant access to.
 
     Attributes:
-        owners: The hash of each model name for which the token has the exact prefix,
-            ``model-files:parts/NAME:``.
-        has_broader_prefix: Whether the token also has a prefix that ends before a complete model
-            name, and so can match other models.
+        owners: The hashes of the names of the models that are granted one by one, each by its own
+            prefix, ``model-files:parts/NAME:``.
+        has_broader_prefix: Whether the token has a prefix that can match several models, such as
+            ``model-files:`` or ``model-files:parts/lla``.
     """
 
     owners: frozenset[str]
@@ -38,29 +38,30 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether `key` is a file list or lease of a model that a token has access to.
+    """Return whether `key` is the store key of a file list or lease that a token has access to.
 
-    In the model registry, a file list names a revision's files, and a lease protects them from
-    deletion. Their keys contain only a hash of the model's name, so they cannot be matched against
-    the token's key prefixes (`prefixes`). Instead, the token must have the model's own prefix,
-    ``model-files:parts/NAME:``.
+    In the model registry, a file list names the files of a model's revision, and a lease protects
+    those files from deletion. The keys of both contain a hash of the model's name instead of the
+    name, so the token's key prefixes (`prefixes`) cannot select them by model. The result is True
+    if `prefixes` includes ``model-files:parts/NAME:``, where NAME is the model of `key`.
     """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners
 
 
 def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether an access token may write `key`, a key of the model registry.
+    """Return whether an access token is allowed to write `key`, a key of the model registry.
 
-    `read` and `write` are the key prefixes that the token permits. Normally `key` must be under a
-    write prefix. Other rules apply to file lists (which name a revision's files) and leases (which
-    protect those files from deletion), if the key shows which model it belongs to:
+    `read` and `write` are the token's key prefixes. Normally `key` must be under a write prefix.
 
-    - A token that may write that model may write the key.
-    - A token that may write only other models may not, even if a write prefix matches. (Such a
-      token may have the prefix of all file lists, for revisions made by earlier releases.)
-    - As an exception, a matching write prefix is enough for a lease on a model that the token may
-      download.
+    File lists (which name a revision's files) and leases (which protect those files from deletion)
+    have extra rules, if `key` shows which model it belongs to. The first matching rule holds:
+
+    - The token can write that model by the model's own prefix: allowed.
+    - `key` is a lease, and the token can download that model: the normal rule applies.
+    - The token can write only other models: refused, even if a write prefix matches. (Such a token
+      can have the prefix of all file lists, for revisions made by earlier releases.)
+    - Otherwise the normal rule applies.
     """
     owner = model_keys.owner_of_key(key)
     if owner is None:

@@ -155,7 +155,7 @@ class RefusedCertificates:
         self._by_address.pop(address, None)
 
     def by_address(self) -> dict[str, str]:
-        """Return the recent failures: each node's address, mapped to the reason."""
+        """Return the reason for each recent certificate error, by the other node's address."""
         begin = time.monotonic() - REFUSED_S
         self._by_address = {
             address: (reason, failed_at)
