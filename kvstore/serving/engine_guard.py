@@ -24,7 +24,10 @@ POLL_S = 2.0
 
 
 def main() -> None:
-    """Run the engine's command as a child process, and exit with its exit status."""
+    """Run an inference engine as a child process, and exit with the engine's exit status.
+
+    The engine's command line is given as this program's arguments.
+    """
     try:
         engine = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL)
     except OSError as error:

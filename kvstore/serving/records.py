@@ -53,18 +53,20 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         model: The name of the model.
         url: Where gateways reach the replica.
         secret: The bearer token that gateways send, so that nobody else can use the replica.
-        revision: The model revision that it serves; 0 while it takes no requests.
-        alias: The alias whose revision it serves, such as "canary"; empty for the current revision.
-        wanted: The revision that it should serve; 0 for none. None if the replica does not know
-            yet, or runs a release without this field.
-        index_version: The version of the model's registry entry that it has acted on, if any.
-        reason: Why it does not serve the wanted revision.
+        revision: The model revision that the replica serves; 0 while it takes no requests.
+        alias: The registry alias that the replica follows, such as "canary"; empty if it follows
+            the model's current revision.
+        wanted: The revision that the replica should serve; 0 if it should serve nothing. None if
+            the replica does not know yet, or runs a release without this field.
+        index_version: The version of the model's registry entry that the replica acted on, if any.
+        reason: Why the replica does not serve the wanted revision.
         failures: A count of its failures to serve the wanted revision, since the process started.
         names: Additional model names that its inference engine accepts, such as LoRA adapters.
         continues: Whether its engine can continue a chat answer that another engine began.
         engine_model: The model's name in an external engine (one that the replica did not start).
             Such an engine has no revisions, so gateways compare this name instead.
-        fallback: While it has no engine, the revision that it would return to; otherwise 0.
+        fallback: The revision that the replica served last, and can fall back to if the wanted one
+            fails. 0 while an engine is running, or if there is no such revision.
         halts_rollout: Whether the wanted revision has failed to start here, so that the other
             replicas should not switch to it.
     """
@@ -120,7 +122,10 @@ def gateway_key(gateway: str) -> str:
 
 
 def limits_key(token: str) -> str:
-    """Return the store key for the rate limits of an API key; ``token`` is its public part."""
+    """Return the name of the store record that holds an API key's rate limits.
+
+    ``token`` is the public (non-secret) part of the API key.
+    """
     return f"{PREFIX}limits:{token}"
 
 

@@ -182,7 +182,7 @@ class Callers:
 
         Args:
             key: The API key that the caller has sent.
-            model: The model that is to answer; empty if it does not matter.
+            model: The model that the caller wants to use. If empty, only the API key is validated.
             name: The model name in the request, for the error message.
 
         Raises:
@@ -196,10 +196,10 @@ class Callers:
         return key.partition(".")[0]
 
     async def admit_to_usage(self, key: str) -> None:
-        """Check that an API key may read the usage counters of all keys.
+        """Check that the API key ``key`` may read the usage counters of all callers.
 
         Raises:
-            Problem: the key lacks that right.
+            Problem: the API key lacks that permission.
         """
         if not await self._key_may_read(key, USAGE):
             message = f"this key may not see the metrics: make one with --read {USAGE}"

@@ -44,10 +44,11 @@ _BACKOFF_S_MAX: Final = 2.0
 
 
 class Upstream(NamedTuple):
-    """The model replicas that a gateway forwards requests to, with its HTTP session and timeouts.
+    """What a gateway needs to forward requests: an HTTP session, model replicas and timeouts.
 
     Attributes:
-        wait_s: For how many seconds after its start a request can wait for an available replica.
+        wait_s: How long a request can wait for an available replica, in seconds from the start of
+            the request.
     """
 
     http: aiohttp.ClientSession

@@ -119,14 +119,15 @@ class Failover:
     def assign_blame(self) -> None:
         """Penalize the model replicas that failed this request, unless the request was at fault.
 
-        Call this once, regardless of how the request has ended. Replicas that were unavailable are
-        ignored here, because `on_failure` has already taken them out of rotation. For the others:
+        Call this once, however the request has ended. Unavailable replicas do not count here,
+        because `on_failure` has already taken them out of rotation. The first matching case holds:
 
-        - If another replica then answered, the failed replicas are taken out of rotation.
-        - Otherwise, if an engine rejected the original request or several replicas failed, the
-          request is at fault, and no replica is penalized.
-        - Otherwise only one replica failed. A timeout takes it out of rotation. An interrupted
-          stream is counted, and several in a row take it out of rotation.
+        - Another replica answered: the failed replicas are taken out of rotation.
+        - An engine rejected the original request, or several replicas failed: the request is at
+          fault, so no replica is penalized.
+        - One replica timed out: it is taken out of rotation.
+        - One replica's stream was interrupted: the interruption is counted. Several in a row take
+          the replica out of rotation.
         """
         is_undecided = len(self._suspects) == 1 and self.state is not State.REFUSED
         was_interrupted = self.state in (State.INTERRUPTED, State.CONTINUING, State.ABANDONED)

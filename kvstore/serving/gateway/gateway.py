@@ -136,7 +136,7 @@ class Gateway:
             self._record(caller, model, status, exchange.use())
 
     async def models(self, key: str) -> list[str]:
-        """List the names of the models that a key may use."""
+        """List the models that the API key ``key`` may use, and their additional names."""
         found = []
         for model in self._replicas.models():
             with suppress(Problem):
@@ -148,7 +148,7 @@ class Gateway:
         """Return the metrics in Prometheus's text format.
 
         Raises:
-            Problem: the key may not see them.
+            Problem: the metrics are private, and the API key ``key`` is not allowed to read them.
         """
         if self._private_metrics:
             await self._callers.admit_to_usage(key)

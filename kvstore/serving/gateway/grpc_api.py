@@ -147,7 +147,9 @@ def _code(status: int) -> grpc.StatusCode:
 
 
 async def _read(context: grpc.aio.ServicerContext, is_stream: bool, seconds: float) -> bytes:
-    """Read the request, and return it as JSON.
+    """Read the request message of a gRPC call, and return it as a JSON body.
+
+    The body's ``stream`` field is set to ``is_stream``. ``seconds`` is the timeout for reading.
 
     Raises:
         Problem: the call has no message, or the message is not a JSON object.

@@ -45,12 +45,13 @@ _KEY: Final = web.RequestKey("key", str)
 
 
 class HttpApi:
-    """The HTTP routes of a gateway.
+    """The HTTP routes of the model-serving gateway.
 
     Args:
         gateway: Handles the requests.
         origins: The origins that CORS allows, such as ``https://app.example.com``.
-        has_keys: Whether callers need a key. If so, cross-site requests need no further check.
+        has_keys: Whether callers need an API key. If so, the check for cross-site attacks is
+            skipped, because another site does not know the API key.
     """
 
     def __init__(self, gateway: Gateway, origins: Collection[str], *, has_keys: bool) -> None:

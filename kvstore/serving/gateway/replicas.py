@@ -166,11 +166,11 @@ class Replicas:
         return sorted(name for name in self._names.get(model, ()) if self.model_of(name) == model)
 
     def model_of(self, name: str) -> str:
-        """Return the model that should handle a request which asks for the model ``name``.
+        """Resolve the model name in a request to the model whose replicas should answer.
 
-        ``name`` may be an additional name that a model's inference engines accept, such as a LoRA
-        adapter's. It is returned unchanged if it is itself a served model, or if it belongs to no
-        model or to several.
+        A model can have additional names, such as those of its LoRA adapters. If ``name`` is an
+        additional name of exactly one model, and is not itself a served model, return that model.
+        Otherwise return ``name`` unchanged.
         """
         owners = self._owners.get(name, [])
         if len(owners) > 1:
@@ -178,13 +178,13 @@ class Replicas:
         return owners[0] if len(owners) == 1 and not self.exists(name) else name
 
     def named(self, model: str, replica: str, *, name: str = "") -> KnownReplica | None:
-        """Look up a replica of ``model`` by its name; None if it cannot take the request.
+        """Return the replica called ``replica``; None if it is unknown or cannot take the request.
 
         Args:
-            model: The name of the model.
-            replica: The name of the replica. An unknown name gives None.
-            name: The model name in the request, such as a LoRA adapter's. The replica must accept
-                this name.
+            model: The model that the replica serves.
+            replica: The replica's own name.
+            name: What the client gave as the request's ``model`` field, such as a LoRA adapter. If
+                not empty, the replica must accept this value.
         """
         known = self._by_model.get(model, {}).get(replica)
         return known if known is not None and self._takes_requests(known.record, name) else None

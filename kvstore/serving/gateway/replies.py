@@ -61,12 +61,15 @@ _STREAM_HEADERS: Final = {
 class TimeLimits(NamedTuple):
     """The model gateway's timeouts, in seconds.
 
+    A replica is silent while it sends no output for any request.
+
     Attributes:
         connect: For connecting to a replica.
         first_text: How long a replica can be silent before the first token of a stream.
-        silence: How long a replica can be silent after that, or a client can stop reading.
-        whole: For a non-streamed answer. It also limits how long a stream waits for its next token
-            while the replica is busy but not silent.
+        silence: How long a replica can be silent after the first token. Also how long a client can
+            stop reading a stream.
+        whole: For a non-streamed answer. Also how long a stream waits for its next token while the
+            replica is busy answering other requests.
         health_check: The silence after which a replica is probed, and the timeout of that probe.
     """
 

@@ -56,7 +56,8 @@ async def run_gateway(
         times: The timeouts for model replicas and clients.
         grpc_port: The port for gRPC; None to serve only HTTP.
         origins: The allowed CORS origins.
-        wait_s: For how many seconds after its start a request can wait for an available replica.
+        wait_s: How long a request can wait for an available replica, in seconds from the start of
+            the request.
         require_tls: Send no requests to replicas that listen without TLS.
         private_metrics: Show ``/metrics`` only to API keys with read access to the usage counters.
     """
@@ -113,9 +114,12 @@ async def _wait_for_store(db: kvstore.AsyncClient) -> None:
 def _grpc_api(
     gateway: Gateway, port: Port, number: int | None
 ) -> AbstractAsyncContextManager[str | None]:
-    """Return a context manager that serves gRPC on the port ``number``, and yields its address.
+    """Return a context manager that runs the gRPC server, and yields the server's address.
 
-    The other settings come from ``port``. If ``number`` is None, the context manager does nothing.
+    Args:
+        gateway: Handles the requests.
+        port: The HTTP port's settings. gRPC uses the same host, certificates and grace period.
+        number: The port number for gRPC. If None, no server runs, and None is yielded.
 
     Raises:
         SetupError: gRPC is not installed.
