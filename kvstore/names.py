@@ -37,9 +37,10 @@ def name_text(name: object) -> str:
 
 
 def former_text(name: object) -> str | None:
-    """Return the text that earlier releases used for this name in keys, if it differs from today's.
+    """Return the string that earlier releases put into store keys for ``name``.
 
-    Returns None if that text is the same as `name_text`.
+    ``name`` is the name of a lock, queue, model or similar. Returns None if the current release
+    uses the same string (`name_text`).
 
     >>> former_text(b"report"), former_text("report")
     ("b'report'", None)

@@ -110,8 +110,8 @@ class Folder:
     def read_list(self) -> Filled | None:
         """Read the folder's manifest, which lists the files that were downloaded into it.
 
-        If there is no readable manifest, return an empty one if the folder has no files, and
-        otherwise None.
+        If the manifest is missing or unreadable, the result is an empty manifest for a folder
+        without files, and None for a folder with files.
         """
         return read_list(self._manifest) or (None if _files_in(self._path) else Filled())
 

@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 class Nearby:
     """Searches local files for the parts (chunks) that a download needs, to avoid fetching them.
 
-    Each byte range (span) is searched at most once, and only if it has the size of a wanted part.
+    The local files are split into chunks as for an upload. A chunk is read and hashed only when a
+    part of the same size is wanted, and its digest is remembered for later searches.
 
     Args:
-        files: The files, the most likely ones first.
+        files: The local files to search, starting with those most likely to contain the parts.
     """
 
     def __init__(self, files: Iterable[Path]) -> None:

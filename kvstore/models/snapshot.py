@@ -84,11 +84,11 @@ class Snapshot:
         return name in self._stats and bool(self._stats[name].st_mode & 0o100)
 
     def check(self, name: str, source: BinaryIO, sha256: str) -> None:
-        """Raise `BadRequest` if the file `name`, which was just read, differs from the snapshot.
+        """Raise `BadRequest` if the file `name` has changed since publishing began.
 
-        `source` is the open file, and `sha256` is the digest of the bytes that were read. A weights
-        file must still have its size and modification time. Any other file must have the digest
-        that it had in the snapshot, unless it was read from a copy in memory.
+        Call this after reading the file for upload. `source` is the open file, and `sha256` is the
+        digest of the bytes that were read. A weights file is compared by size and modification
+        time. Any other file is compared by digest, unless it was read from a copy in memory.
         """
         if name in self._digests:
             is_same = sha256 == self._digests[name]
@@ -98,9 +98,9 @@ class Snapshot:
             raise changed(name)
 
     def check_all(self) -> None:
-        """Raise `BadRequest` if a weights file was modified in place since the snapshot.
+        """Raise `BadRequest` if a weights file was modified in place since publishing began.
 
-        Other files that have changed only cause a warning.
+        For a changed file that does not hold weights, only log a warning.
         """
         others = []
         for name, path in self._paths.items():
