@@ -162,7 +162,8 @@ class GarbageCollection:
     async def run(self) -> None:
         """Delete the unused data of large values and reclaim its disk space, until cancelled.
 
-        Cancellation does not stop the storage engine from reclaiming space; `Engine.close` does.
+        If the storage engine is reclaiming space when this task is cancelled, the engine carries on
+        with that work. To stop it, call `Engine.close`.
         """
         count = self._table.slot_count - 1  # the system slot has no large values
         step = math.ceil(count / STEPS)

@@ -43,8 +43,8 @@ class GossipDriver:
         links: Connections to the peers.
         on_state: Called with each change of a member's state.
         epoch: Returns the epoch (version number) of this node's topology.
-        start: Returns the record that identifies this run of the node's process, and counts its
-            progress. Peers use the record to detect an outdated data directory (`topology.starts`).
+        start: Returns this node's `Start` record, which identifies the current run of its process.
+            Peers use the record to detect that this node has restarted with outdated data.
         now_ms: Monotonic time in milliseconds.
         room: Returns the node's free disk space in bytes, minus the space that must stay free.
         disk: Identifies the node's disk; nodes on the same disk have the same number.
@@ -99,8 +99,8 @@ class GossipDriver:
         """Set the timer to the gossip protocol's next deadline, replacing an outdated timer.
 
         An incoming message can change that deadline: for example, the answer to a probe cancels the
-        probe's timeout. Nearly every probe is answered in time, and waking up for their timeouts
-        anyway used to cause a quarter of the cost of gossip.
+        probe's timeout. Nearly every probe is answered in time, so replacing the timer avoids
+        needless wake-ups, which used to be a quarter of the cost of gossip.
         """
         due_ms = self.swim.next_due_ms()
         if self._closed or (self._timer is not None and self._due_ms == due_ms):

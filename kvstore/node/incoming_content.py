@@ -70,9 +70,9 @@ class IncomingContent:
 
     Args:
         store: The node's database, whose rows refer to the files.
-        files: Writes the files. None if the node runs without fsync. Then parts go through the
-            database's log like other values, because writing them twice costs less than syncing a
-            file.
+        files: Writes the files. None if the node runs without fsync: parts are then written through
+            the database's log, like other values. That writes each part twice, but is still cheaper
+            than syncing a file for it.
         offload: Runs a blocking function outside the event loop.
         receive: Passes messages of a peer to the replication core.
         has_gathered: Takes a slot number and a key. Returns whether this node has received the key
@@ -135,11 +135,11 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Queue for deletion the files of received large-value parts that were not stored.
+        """Queue for deletion the files of received parts (chunks) that the node did not store.
 
-        Each incoming part is written to a file before the replication core decides whether to store
-        the part. A file is kept if its part belongs to a catch-up from a peer that is still in
-        progress.
+        An incoming part of a large value is first written to a file, which is *offered* to the
+        store. The replication core then decides whether to store the part. This method ends the
+        offers, except for parts that were received in a catch-up that is still in progress.
         """
         for key, slot in list(self._offered.items()):
             if slot is None or not self._has_gathered(slot, key):

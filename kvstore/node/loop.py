@@ -70,7 +70,8 @@ class DiskHealth(Protocol):
         """Measure the free disk space, and tell the replication core how much is left.
 
         `offered_bytes` is the size of the files of large values that this node has received, but
-        not yet added to its store. These bytes count as free space.
+        not yet added to its store. It is added to the measured free space, because the replication
+        core accounts for these files itself.
         """
 
     def on_alarms(self, alarms: Iterable[Finding]) -> None:

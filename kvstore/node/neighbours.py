@@ -122,7 +122,10 @@ class Neighbours:
         return node in self.members
 
     def name_of(self, node: NodeId, unlisted: str = "") -> str:
-        """Return a node's name. If it is unknown, return ``unlisted``, by default the id in hex."""
+        """Return a node's name.
+
+        For an unknown node, return ``unlisted``, or the node's id in hex if ``unlisted`` is empty.
+        """
         return self._names.get(node) or unlisted or f"{node:012x}"
 
     def gossip_members(self) -> Mapping[NodeId, GossipMember]:
@@ -198,9 +201,8 @@ class Neighbours:
 
         Args:
             other: The peer.
-            epoch: The epoch (version) of the peer's topology. The peer reports it only if that
-                topology does not list this node; otherwise it is 0. If this node's topology is
-                newer than a reported epoch, it is sent to the peer too.
+            epoch: 0 if the peer's topology lists this node. Otherwise, the epoch (version) of the
+                peer's topology; this node then also sends its own topology, if that is newer.
         """
         self._starting.discard(other)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have

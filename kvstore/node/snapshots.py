@@ -480,8 +480,9 @@ class Snapshots:
     def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
         """Return why to refuse a snapshot that may be stale, or "" to accept it.
 
-        Called when the snapshot has all slots, but for some of them too few replicas have answered
-        to prove that the slot's primary has not been replaced.
+        Called when the snapshot has all slots, but some slots are unconfirmed: too few of their
+        replicas answered to prove that the primary is still current. A newer primary could have
+        accepted writes that the snapshot lacks.
         """
         slots = len(found.unconfirmed)
         cause = f"too few nodes answer to confirm the leaders of {slots:,} slots"

@@ -139,8 +139,8 @@ class Arrival:
     def _note_missing_founders(self, missing: dict[str, str]) -> None:
         """Record which founding nodes of a new cluster this node is still waiting for.
 
-        ``missing`` maps each node's address to the reason. It is logged only if the set of
-        addresses has changed, or a node has a reason that was not logged before.
+        ``missing`` maps the address of each such node to the reason why it is missing. A message is
+        logged only if the set of addresses has changed, or a node is missing for a new reason.
         """
         if missing.keys() != self.missing.keys() or not self._logged.issuperset(missing.items()):
             log.info("waiting for founders", missing=missing)
@@ -176,9 +176,11 @@ class Arrival:
     def on_founding(self, topology: Topology | None) -> Founding:
         """Build the reply to a node that wants to create a new cluster together with this node.
 
-        The reply has this node's identity and the cluster's very first topology, read from disk.
-        If the disk lacks that topology, the reply has ``topology`` instead: this node's current
-        topology, or None while it has no cluster.
+        The reply has this node's identity, and the topology with which the cluster was created.
+
+        Args:
+            topology: This node's current topology, or None if it has no cluster yet. It is sent as
+                a fallback if the cluster's first topology is not on this node's disk.
         """
         return make_founding(stored_founding(self._engine) or topology, self._me)
 

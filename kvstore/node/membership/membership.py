@@ -229,10 +229,10 @@ class Membership:
         return None if self._neighbours.knows(self._me) else NO_MEMBER
 
     def is_surveyed(self) -> bool:
-        """Whether it is known how many slots must still move to match the newest topology.
+        """Whether the count of slots that must still move to other nodes is complete.
 
-        Each primary counts the pending moves of its own slots. So the result is True only if every
-        slot has a primary, and this node has finished counting for the slots that it leads.
+        After a topology change, each primary counts which of its own slots must move. The result is
+        True if this node has finished its count, and knows a primary for every slot.
         """
         if not self._table.moves.is_surveyed:
             return False

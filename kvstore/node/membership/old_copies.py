@@ -289,10 +289,11 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Apply a new list of cluster members: forget the recorded progress of all other nodes.
+        """Apply a new list of cluster members: forget the `Start` records of non-members.
 
-        Entries of nodes that an operator has declared permanently lost are kept. If this node was
-        alone until now, it also begins to record its own progress.
+        A `Start` record identifies a run of a node's process, and serves to detect an outdated data
+        directory. Nodes that an operator has declared permanently lost are not forgotten. If this
+        node has just got its first peer, it also writes its own `Start` record.
         """
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone

@@ -81,9 +81,11 @@ class Dispatcher:
     def dispatch(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
         """Start the requests that one caller has sent together. Some may be answered at once.
 
+        Several get requests are served as one batch if possible. Otherwise they are not started.
+
         Returns:
-            The get requests that could not be served as one batch, and so were not started.
-            Dispatch each of them again on its own, because their responses may be large.
+            The get requests that were not started. Call `dispatch` again for each one separately,
+            because their responses can be large.
         """
         first = requests[0]
         if len(requests) == 1:

@@ -88,12 +88,12 @@ class Host(Protocol):
 
 
 class Port:
-    """Listens for clients and peers.
+    """The node's listening TCP port, which accepts connections from clients and other nodes.
 
     Args:
-        host: Serves the connections until `hand_over` names another host.
-        security: Recognises callers, and knows what each may do.
-        on_refusal: Called with the kind of each refusal.
+        host: Handles the connections after their handshake. `hand_over` replaces it.
+        security: Authenticates callers, and knows their permissions.
+        on_refusal: Called for each refusal, with its label for the metrics.
         release_refusal: Returns why another node's software version is not accepted, or "" if it is
             (rule 31 of `protocol.md`).
     """

@@ -178,11 +178,11 @@ class WriteWindow:
 
 
 class BulkQueue:
-    """A round-robin queue of large requests, which are carried out one slice at a time.
+    """A round-robin queue of large requests, each executed one batch of operations at a time.
 
     Args:
-        carry_out: Carries out the next slice of a request; returns whether that was the last one.
-        is_blocked: Whether the next operation of a request has to wait for others.
+        carry_out: Executes a request's next batch (slice); returns whether that was the last one.
+        is_blocked: Returns whether a request's next operation must wait for other large writes.
         wake: Schedules a call of `advance`.
     """
 
@@ -214,10 +214,10 @@ class BulkQueue:
         self._wake()
 
     def advance(self) -> bool:
-        """Execute one batch of operations of the next queued large request that can proceed.
+        """Execute one batch of operations from the first queued request that is not blocked.
 
-        Returns False if nothing was executed: either no request can proceed, or `begin` has already
-        executed a batch in this event loop iteration.
+        Returns whether a batch was executed. To keep the event loop iteration short, nothing is
+        executed if `begin` has just run the first batch of a newly queued request.
         """
         if self._has_run_slice:
             self._has_run_slice = False

@@ -29,7 +29,8 @@ class DiskRoom:
 
     Args:
         me: This node.
-        own: This node's free space above its reserve, in bytes; None if it is not known.
+        own: Returns this node's free disk space in bytes, minus the space that must stay free.
+            Returns None if the free space is unknown.
         disk: Identifies this node's disk; nodes on the same disk have the same number.
     """
 

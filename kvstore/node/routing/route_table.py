@@ -167,11 +167,11 @@ class RouteTable:
             self._differences.clear()
 
     def check_positions(self, batches: int) -> None:
-        """Mark slots whose position in the routing table is far out of date, for `refresh`.
+        """Find slots whose log position in the routing table is stale, for `refresh` to update.
 
-        The routing table tells clients each slot's log position. Each call compares that position
-        with the current one for the next `POSITION_CHECK_SLOTS` slots, skipping those that this
-        node does not lead.
+        The routing table tells clients each slot's log position. Each call examines the next
+        `POSITION_CHECK_SLOTS` slots, and skips those that this node does not lead. A position is
+        stale if the slot's log has a new ballot (leadership term), or has advanced far beyond it.
 
         Args:
             batches: The number of write batches that this node has stored so far. A new pass over
@@ -190,11 +190,11 @@ class RouteTable:
         self._check_from = part.stop if part.stop < count else 0
 
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
-        """Return the slots that any of ``nodes`` leads, so that their entries can be rechecked.
+        """Return the slots whose leader is one of ``nodes``.
 
-        A slot is included if either its last announced leader or its leader in this table is in
-        ``nodes``. If ``nodes`` includes this node, all slots are returned, because a node gets no
-        announcements of its own slots.
+        Two sources count: the leader in this routing table, and the node that last announced that
+        it leads the slot. If ``nodes`` includes this node, all slots are returned, because the
+        announcements cover only the slots of other nodes.
         """
         if self._me in nodes:
             return set(range(len(self._leaders)))

@@ -629,10 +629,12 @@ class Router:
     def answer(self, ticket: Ticket, result: Result) -> None:
         """Set the result of one operation, and answer its request if that is now complete.
 
-        A retried write is special, because its earlier attempt might have succeeded (rule 5 of
-        `protocol.md`). So a refusal of the retry is not passed on to the caller. After a temporary
-        refusal the write is retried again later. After any other, it fails with an unknown outcome.
-        The exception is a wrong-type error, which is passed on.
+        If a retried write is refused, its earlier attempt might still have succeeded (rule 5 of
+        `protocol.md`). So the result depends on the kind of refusal:
+
+        - Temporary, such as overload: the write is queued for another retry.
+        - A wrong-type error: the caller gets that error.
+        - Any other: the caller is told that the outcome is unknown.
         """
         pending, index = ticket
         if pending.is_large:
