@@ -303,7 +303,8 @@ def load_settings(
 ) -> NodeSettings:
     """Read and validate the settings of a node.
 
-    If a setting is given in several places, the order of precedence is that of the arguments below.
+    If a setting is given in several places, the first of these wins: ``flags``, ``environ``,
+    ``file``, ``configured``.
 
     Args:
         flags: The command-line values by setting name; None for a flag that was not given.

@@ -196,7 +196,10 @@ def _pop_owner_error(path: str) -> str:
 
 
 def last_line(output: bytes) -> str:
-    """Return the last line of a failed process's output, which is the error even in a traceback."""
+    """Extract the error message from a failed process's output, by taking the last line.
+
+    This also works for a Python traceback, which ends with the error message.
+    """
     return output.decode(errors="replace").strip().rpartition("\n")[2]
 
 
@@ -305,7 +308,11 @@ def short_path(path: str) -> Iterator[str]:
 
 
 def connect_to_owner(path: str, durability: str) -> socket.socket | None:
-    """Connect to the process that serves the store with this durability; None if none listens."""
+    """Connect to the helper process that serves the store in the directory ``path``.
+
+    The name of that process's socket includes its durability setting. Return None if no process
+    listens on the socket for ``durability``.
+    """
     sock = socket.socket(socket.AF_UNIX)
     try:
         sock.setblocking(False)

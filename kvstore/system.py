@@ -381,10 +381,10 @@ def fast_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def gateway_event_loop() -> asyncio.AbstractEventLoop:
-    """Create the event loop for a gateway, which has many connections, or child processes.
+    """Create an event loop that can handle many connections and child processes, for a gateway.
 
-    On Windows this is the default (proactor) loop, which does not support ``add_reader``. Elsewhere
-    it is `fast_event_loop`.
+    On Windows this is asyncio's default (proactor) loop, which does not support ``add_reader``.
+    Elsewhere it is the result of `fast_event_loop`.
     """
     return asyncio.new_event_loop() if sys.platform == "win32" else fast_event_loop()
 
@@ -534,8 +534,9 @@ def _for_process_tree(root: int, function: Callable[[psutil.Process], None]) -> 
 def can_be_path(name: str) -> bool:
     r"""Whether every slash-separated component of a name is a valid file name on this system.
 
-    On Windows ``..\x`` and ``C:x`` lead out of their folder, ``a.`` is ``a``, and ``nul`` is a
-    device.
+    The result is always True except on Windows. Examples of names that are rejected there:
+    ``..\x`` and ``C:x`` point outside their folder, ``a.`` names the same file as ``a``, and
+    ``nul`` names a device.
     """
     return not _IS_WINDOWS or not any(map(_RESERVED_ON_WINDOWS.search, name.split("/")))
 

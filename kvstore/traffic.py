@@ -44,9 +44,10 @@ class Tally:
 
 
 class Traffic:
-    """Counts requests and connections by entry point: HTTP, clients or peers.
+    """Counts a node's requests and connections by entry point: HTTP, clients or peers.
 
-    The entry point is the metric label ``door``. Each entry point is counted by only one instance.
+    In the metrics, the entry point is the label ``door``. A node has one `Traffic` object for its
+    HTTP port, and another for the port that clients and peers share.
     """
 
     def __init__(self) -> None:

@@ -345,7 +345,7 @@ def version_from_text(text: str) -> bytes:
     """Parse a version string from `version_to_text` into its 20 bytes.
 
     Raises:
-        BadRequest: it is not a token that a server returned.
+        BadRequest: ``text`` does not have the format that `version_to_text` produces.
     """
     parts = _VERSION_TEXT.fullmatch(text) if isinstance(text, str) else None
     if parts is not None:

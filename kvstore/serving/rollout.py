@@ -35,13 +35,16 @@ def replicas_of(db: Client, model: str) -> dict[str, ReplicaRecord]:
 
 
 def wait_until_served(db: Client, model: str, number: int, alias: str, timeout_s: float) -> int:
-    """Wait until all replicas of a model and alias serve a revision; return how many there are.
+    """Wait until a model's replicas serve revision ``number``; return the number of replicas.
+
+    Only the replicas that are set to serve ``alias`` count.
 
     Args:
         db: A client of the cluster.
         model: The name of the model.
         number: The revision that was just promoted.
-        alias: The alias that it was promoted to, such as "canary"; empty for the current revision.
+        alias: The alias that the revision was promoted to, such as "canary"; empty if it was
+            promoted to be the model's current revision.
         timeout_s: The longest time to wait, in seconds.
 
     Raises:

@@ -47,7 +47,7 @@ _NO_EMPTY_LINE: Final = re.compile(rb"}\n(?=data: ?(?:{|\[DONE))")
 
 
 class Phase(Enum):
-    """How much of an answer has arrived."""
+    """How much of a model replica's answer the gateway has received."""
 
     WAITING = auto()
     """No token yet."""

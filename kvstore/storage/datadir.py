@@ -237,7 +237,10 @@ class DataDir:
         self.identity = msgspec.structs.replace(self.identity, member=_random_member_id())
 
     def mark_lost(self, reason: str) -> None:
-        """Mark this disk as failed, if it is still writable, so that no node opens it again."""
+        """Write a marker file that says that the disk has failed, so that no node uses it again.
+
+        The file contains ``reason``. If the file cannot be written, the error is ignored.
+        """
         with suppress(OSError):
             _write(self.path / _LOST, reason.encode())
 

@@ -48,7 +48,10 @@ class DiskBacklog:
         """Whether the node should accept no writes."""
 
     def tick(self, now_ms: int) -> None:
-        """Measure the backlog, at most every `CHECK_INTERVAL_MS`; called by the node's timer."""
+        """Measure how far the disk lags behind the writes, and decide whether to throttle them.
+
+        The node's timer calls this. It measures at most once every `CHECK_INTERVAL_MS`.
+        """
         batches = self._commit.batches
         is_unchanged = batches == self._batches and not self._backlog
         if is_unchanged or now_ms - self._checked_ms < CHECK_INTERVAL_MS:

@@ -95,10 +95,10 @@ class DiskSpace:
 
     @property
     def spare_bytes(self) -> int:
-        """Bytes of new data that fit until only half of `reserve_bytes` is free.
+        """Bytes that can be written before the free space falls to half of `reserve_bytes`.
 
-        New data is allowed to use the first half of the disk's reserve. The second half is kept for
-        deletes and compactions.
+        `reserve_bytes` is the disk space that the node tries to keep free. New data is allowed to
+        use up half of it. The other half is kept for deletes and compactions.
         """
         return 0 if self.spent else self.free_bytes - self.reserve_bytes // 2
 

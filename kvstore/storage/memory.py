@@ -192,15 +192,15 @@ class MemoryEngine:
         self.written += 1
 
     def sync(self) -> None:
-        """Protect all batches written so far from a crash."""
+        """Simulate an fsync: `crash` will no longer undo any of the batches written so far."""
         self.sync_through(self.written)
 
     def sync_and_mark(self) -> None:
-        """Protect all batches written so far from a crash."""
+        """Do the same as `sync`: this engine has no log files whose sizes it could record."""
         self.sync()
 
     def sync_through(self, batch_count: int) -> None:
-        """Protect the first ``batch_count`` batches from a crash."""
+        """Simulate an fsync of the first ``batch_count`` batches: `crash` will not undo them."""
         self._check_open()
         while self._journal and self.synced < batch_count:
             self._journal.popleft()
@@ -305,7 +305,7 @@ class MemoryEngine:
         return self.files.whole if table is Table.CONTENT else bytes
 
     def _set(self, table: Table, key: bytes, value: bytes | None) -> bytes | None:
-        """Set or remove (None) a key; returns its former value."""
+        """Set a key, or delete it if ``value`` is None. Return its former value, or None."""
         rows = self._tables[table]
         old: bytes | None
         if value is None:

@@ -226,8 +226,11 @@ def _sequence_bound(old: RocksEngine, prefix: bytes, known: int) -> int:
     Args:
         old: The damaged store.
         prefix: The storage key prefix of the slot's data.
-        known: The sequence number from which to search for the end of the log. The log must have no
-            gaps after it. With 0, there is no search.
+        known: A sequence number after which the log has no gaps; 0 if there is no such number. If
+            the newest entry is unreadable, the search for the end of the log starts here.
+
+    Returns:
+        The bound; `UNKNOWN_SEQUENCE` if the search gives up, or is needed but ``known`` is 0.
     """
     with suppress(EngineCorruption), closing(old.cursor(Table.LOG, prefix)) as cursor:
         newest = cursor.last_below(prefix_end(prefix))

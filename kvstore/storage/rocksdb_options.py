@@ -100,8 +100,9 @@ def make_options(
         cache: The block cache, which all tables share.
         cache_bytes: The size of ``cache``, including the part reserved for write buffers.
         disk_bytes: The size of the disk.
-        table: The table whose section of the options file in `_DEFAULTS` gives the initial values.
-            If it has no section, the database's options are used.
+        table: The name of the table. The options start from that table's section of the RocksDB
+            options file in the directory `_DEFAULTS`. If the file has no such section, they start
+            from the file's options for the whole database.
     """
     write_buffers_bytes = write_buffers(cache_bytes)
     database, tables = rocksdict.Options.load_latest(str(_DEFAULTS))

@@ -140,8 +140,8 @@ def check_none_dropped(data_dir: Path, count: int) -> None:
 def has_joined(data_dir: Path) -> bool:
     """Return whether the data directory shows that this machine has joined a cluster.
 
-    A machine may run several node processes. Each process that was configured when the machine last
-    ran must have joined, and the first (number 0) must still be a cluster member.
+    A machine can run several node processes. The result is True if every process of the machine's
+    last run has stored a cluster topology, and the topology of process 0 still lists process 0.
     """
     record = read_record(data_dir)
     paths = [process_dir(data_dir, number) for number in range(record.count if record else 1)]

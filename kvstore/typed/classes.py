@@ -48,7 +48,10 @@ def class_of(kind: Any) -> Any:
 
 
 def is_pydantic(kind: Any) -> bool:
-    """Return whether this is a Pydantic model or dataclass, not just a plain subclass of one."""
+    """Return whether ``kind`` is a Pydantic model class or a Pydantic dataclass.
+
+    A class that inherits from a Pydantic dataclass without Pydantic's decorator does not count.
+    """
     return isinstance(kind, type) and "__pydantic_fields__" in vars(kind)
 
 
@@ -385,9 +388,11 @@ def set_field(record: Any, name: str, value: Any) -> None:
 
 
 def load_rows(record: Any, parents: tuple[int, ...] = ()) -> None:
-    """Reload the expired columns of all SQLModel rows nested in a record.
+    """Load missing columns from the SQL database for all SQLModel rows nested in ``record``.
 
-    A commit expires all columns, and Pydantic would serialize such a row as an empty map.
+    When a SQLAlchemy session commits, it discards (expires) the column values of its rows. Pydantic
+    would serialize such a row as an empty map. ``parents`` has the ids of the objects that contain
+    ``record``, to stop the recursion at a cycle.
 
     Raises:
         ValueError: a row cannot be loaded, for example because its session is closed.

@@ -312,10 +312,10 @@ class _Checked:
         return not is_same(value, get_field(self._read_fields(others), field.name))
 
     def _looks_at(self, field: Field, stored: dict[str, Any]) -> bool:
-        """Return whether a field's stored value matters to validators or ``__post_init__``.
+        """Return whether validators and ``__post_init__`` read or keep a field's stored value.
 
-        Return False only if that user code overwrites the field without reading it. If it reads the
-        value or leaves it in place, return True.
+        False means that this user code overwrites the field without reading it. To find out, build
+        an instance in which the field has a dummy value that raises when it is used.
         """
         opaque = _Opaque()
         try:

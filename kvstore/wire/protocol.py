@@ -77,10 +77,11 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
 
     Attributes:
-        epoch: The version number of the sender's topology if that topology does not list the
-            connecting node; otherwise 0.
-        remembered: The latest start of the connecting node that the sender knows of. It lets that
-            node detect that it runs on an old copy of its data directory (`topology.starts`).
+        epoch: 0 if the sender's topology lists the connecting node. Otherwise the version number of
+            that topology, so that the connecting node can send a newer one (`TopologyDocument`).
+        remembered: Identifies the latest run of the connecting node's process that the sender knows
+            of. With it, the connecting node can detect that it runs on an old copy of its data
+            directory (`topology.starts`).
         given_up: The nodes that an operator has declared lost (rule 19 of `protocol.md`).
         knows_transactions: Whether the sender supports cross-slot transactions (rule 31).
     """
@@ -121,11 +122,12 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
             empty if the client knew no position. An empty list means that all items are empty.
         offsets: If not empty, the id of operation ``i`` is ``(client, number + offsets[i])``. This
             is needed when only a part of a batch is sent or resent.
-        system: Whether the operations are for the system slot, which holds the topology (rule 17),
-            whatever their keys hash to. Only nodes are allowed to set it, except that
-            administrators can set it to access the list of tokens.
-        confirmed: Set by a node that forwards gets, to confirm that it knows no newer primary
-            (rule 6, `replication.reads`): four bytes for each get. Empty if the node cannot
+        system: If true, the operations go to the system slot, whatever their keys hash to. That
+            slot holds the topology (rule 17 of `protocol.md`). Only nodes are allowed to set this
+            field, except that administrators can set it to access the list of access tokens.
+        confirmed: Four bytes for each get operation that a node forwards to a primary. With them,
+            the forwarding node confirms that it knows no newer primary, which counts towards the
+            read's quorum (rule 6 of `protocol.md`, `replication.reads`). Empty if the node cannot
             confirm that. Nodes of earlier releases neither send nor read this field.
     """
 
@@ -158,7 +160,8 @@ class PausedRead(msgspec.Struct, frozen=True, array_like=True, tag=78):
     """A request to read keys at one point in time, while writes to those keys are paused.
 
     The `Response` has `Found` or `Absent` for each key. If the read fails, it has a single result
-    instead: `Conflict` if a key has changed during the read, or else `Failed`. See rule 29 of
+    instead: `Conflict` if a key has changed during the read, or else `Failed`. A key can still
+    change because the pause is not a lock: it ends after a second, for example. See rule 29 of
     `protocol.md`.
     """
 
@@ -287,9 +290,9 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: One byte for each slot; 0 if the node is not the slot's primary. For a primary, it is
-            the number of replicas, including this one, that must answer to confirm that the node is
-            still the primary (always 1 up to release 0.5).
+        leads: One byte for each slot; 0 if the node is not the slot's primary. Otherwise the byte
+            is a quorum size: how many of the slot's replicas, including this node, must confirm
+            that this node is still the primary. Releases up to 0.5 send 1 in place of that size.
         held_ms: The longest pause of writes on this node since it last took a snapshot.
     """
 
@@ -368,7 +371,8 @@ class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
     Attributes:
         primaries: Two bytes for each slot: a big-endian index into ``nodes``, or 65,535 if the
             primary is unknown.
-        positions: 20 bytes for each slot: a committed log position, or zeros.
+        positions: 20 bytes for each slot: a position in the slot's log that is known to be
+            committed, or zeros if none is known.
         source: Identifies the node process that sent the table.
         version: Counts the changes of the table in that process.
         since: If above 0, this message has only the changes since that version. Then ``primaries``
@@ -377,8 +381,8 @@ class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
         slots: The numbers of the changed slots, two bytes each.
         room_bytes: The size of the largest value that fits on the disks; None if unknown.
         uses_transactions: Whether the cluster uses cross-slot transactions (rule 31 of
-            `protocol.md`). If so, commands that might keep only a part of a transaction, such as
-            `kvstore dump`, warn about that.
+            `protocol.md`). If so, commands such as `kvstore dump` warn that their result might
+            contain only some of a transaction's writes.
     """
 
     id: int
@@ -472,13 +476,14 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
     """A message with the newest committed topology that the sender knows (`topology.document`).
 
-    It is the answer to a `TopologyQuery`. That answer also includes changes of node addresses that
-    are not committed yet. The message is also sent without a query to two kinds of nodes:
+    A node sends it in three cases:
 
-    - A node of this cluster that the sender's topology does not list. That node is either new or
+    - To answer a `TopologyQuery`. In this case the topology also includes changes of node addresses
+      that are not committed yet.
+    - To a node of this cluster that the sender's topology does not list. That node is either new or
       removed, and finds out which by comparing the topologies' epochs (version numbers).
-    - A node whose `Welcome` has an older epoch. That node might have no other way to get the
-      topology, because all the nodes that it knows might be gone.
+    - To a node whose `Welcome` has an older epoch than the sender's topology. That node might have
+      no other way to get the topology, because all the nodes that it knows might be gone.
 
     ``arrived`` means that every slot whose primary is the sender has finished moving to the nodes
     that this topology assigns to it. See rule 17 of `protocol.md`.
@@ -601,7 +606,7 @@ class Survivor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LossReply(msgspec.Struct, frozen=True, array_like=True, tag=95):
-    """The answer to the `LossQuery` with this id.
+    """A surviving node's answer to the `LossQuery` with this id, from `kvstore accept-loss`.
 
     If the node rejected the request, ``refusal`` says why, and the node has changed nothing.
     """

@@ -97,7 +97,8 @@ class Copies:
         """Return the model revision that this machine served before the replica process started.
 
         Return 0 if there is none. ``index`` is the model's registry entry. If the revision is no
-        longer listed there, its cached files are locked against eviction.
+        longer listed there, it cannot be downloaded again, so this call locks its cached files
+        against eviction.
         """
         with suppress(KVError, OSError, ValueError):
             folder = self._read_last_served()

@@ -126,9 +126,11 @@ class EngineProcess:
 def without_credentials(environment: Mapping[str, str]) -> dict[str, str]:
     """Return a copy of the environment variables without the cluster's token and certificates.
 
-    The copy is for the inference engine. It parses untrusted requests and may run a model's code,
-    so it must not have this process's permissions. ``KVSTORE_URL`` still names the cluster, but is
-    dropped if it is malformed, because any part of it could then be a token.
+    The copy is for the inference engine. The engine parses untrusted requests and might run a
+    model's code, so it must not have this process's access to the cluster.
+
+    ``KVSTORE_URL`` is kept, without its token and its ``certs`` option. A malformed URL is dropped
+    entirely, because any part of it could be a token.
     """
     kept = dict(environment)
     kept.pop("KVSTORE_TOKEN", None)

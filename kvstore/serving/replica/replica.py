@@ -328,9 +328,11 @@ class Replica:
         """Return the model revisions to try as fallbacks when the wanted revision fails to start.
 
         These are revisions that were promoted in the past, except the wanted one and the one that
-        this replica served last. Revisions that are not marked as refused (they failed and have
-        never run) come first. Unless the wanted revision is refused, at most `_EARLIER_TRIED_MAX`
-        are returned.
+        this replica served last.
+
+        A revision is *refused* if it has failed to start and has never run on any replica. Refused
+        revisions come last in the list. The list is cut to `_EARLIER_TRIED_MAX` items, unless the
+        wanted revision is itself refused.
         """
         machine = self._machine
         try:

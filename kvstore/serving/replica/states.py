@@ -183,7 +183,8 @@ class StateMachine:
         served: The revision of the running engine.
         last_served: The revision to fall back to. It is remembered after the engine stops, and
             across restarts of the replica.
-        downloading: The revision whose download, running or complete, is still needed.
+        downloading: The revision that is being downloaded, or is downloaded but not yet served.
+            The replica drops its downloads of other revisions.
         reason: Why the replica does not serve the wanted revision.
         failures: A count of the failures to serve the wanted revision. The command
             `promote --wait` reports an error when it rises.
@@ -254,9 +255,10 @@ class StateMachine:
     def halts_rollout(self) -> bool:
         """Whether this replica's failure to start a revision must stop the rollout everywhere.
 
-        This is so only if the replica has a running inference engine, or stopped one for this
-        rollout. Otherwise the cause may be a broken host, which must not block the other replicas,
-        especially during a rollback.
+        The failure counts only if this host is known to work: it runs an inference engine now, or
+        it stopped a working one for this rollout. A host that might be broken must not block the
+        other replicas, especially during a rollback. The failure never counts if `may_fall_back` is
+        false.
         """
         if self.start_failure is None or not self.may_fall_back:
             return False
@@ -292,7 +294,10 @@ class StateMachine:
         self.pause_s = PAUSE_S
 
     def on_engine_started(self, revision: int) -> None:
-        """Record that a new engine has begun to serve, in state STARTING or RESTORING."""
+        """Record that a new inference engine has begun to serve the model revision ``revision``.
+
+        Call this while the replica is in the state STARTING or RESTORING.
+        """
         self.served = revision
         self._has_stopped_an_engine = False
         if self.may_fall_back:
