@@ -42,8 +42,8 @@ class CallTimedOut(Exception):
 class _Call(Generic[T]):
     """A call that another thread has submitted to the store's event loop.
 
-    Only the store's thread modifies this object. Once that thread is stopped, the thread that
-    stopped it may do so.
+    While the store's thread runs, only that thread modifies this object. After it has ended,
+    `LoopThread.stop` fails the call if it is unfinished.
     """
 
     result: T

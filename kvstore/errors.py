@@ -273,9 +273,9 @@ def error_text(number: int) -> str:
 
 
 def _refused_certificate(why: str) -> str:
-    """Turn the TLS error text `why` into a message that explains the refused certificate.
+    """Return a message that says why a peer's TLS certificate was refused, and how to fix that.
 
-    The message also says how to fix the problem.
+    `why` is the error text from the TLS library. In the message, "its" refers to the peer.
 
     >>> _refused_certificate("CA cert does not include key usage extension")[:54]
     'its authority lacks what Python 3.13 and newer insist '

@@ -164,9 +164,10 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         return None if found is None or found.size is None else _file_info(found)
 
     def _list_below(self, path: str, depth: int | None, glob: str = "") -> tuple[Listing, Listing]:
-        """Return the info dicts of the files and of the folders below `path`, down to `depth`.
+        """Return the info dicts of the files and of the folders up to `depth` levels below `path`.
 
-        Entries that do not match ``glob``, a pattern that begins with the folder, may be left out.
+        `glob` is an optional pattern for whole paths, so it starts with `path`. It only serves to
+        skip work: the result can still contain entries that do not match it.
         """
         folder = f"{path}/" if path else ""
         patterns = _name_patterns(glob[len(folder) :])
@@ -192,8 +193,8 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         """Download the file `rpath` from the store to the local path `lpath`.
 
         Raises:
-            ValueError: both paths contain a ``..`` component, so the file could be written outside
-                the destination folder.
+            ValueError: `rpath` and `lpath` both contain a ``..`` component. The local path may then
+                have been built from the key, and could lead out of the destination folder.
         """
         if isinstance(lpath, str) and all(".." in PurePath(path).parts for path in (rpath, lpath)):
             raise ValueError(f"the key {rpath!r} has '..' in it: name a local file without '..'")

@@ -40,10 +40,9 @@ class HashRing:
     'cache1'
 
     Args:
-        nodes: The names of the nodes, in any order. A plain string is the name of a single node,
-            with one exception: if it consists only of distinct letters or only of distinct digits,
-            such as ``"abc"``, each character is a node. Bytes and enum members are converted to
-            text.
+        nodes: The names of the nodes, in any order. Bytes and enum members are converted to text.
+            A single string such as ``"cache1"`` means one node. However, a string like ``"abc"``
+            or ``"123"`` (all letters or all digits, none repeated) means one node per character.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:

@@ -55,10 +55,11 @@ def dump_json(value: Any) -> bytes:
 
 
 def load_json(body: bytes) -> Any:
-    """Read a value from JSON.
+    """Parse a JSON document into a value to store.
 
     Raises:
-        BadRequest: it is not JSON, or cannot be stored without a change; the message says where.
+        BadRequest: `body` is not JSON, or storing it would alter its data (for example, an integer
+            does not fit in 64 bits). The message says where the problem is.
     """
     try:
         text = body.decode("utf-8-sig" if body.startswith(codecs.BOM_UTF8) else "utf-8")

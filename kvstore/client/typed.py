@@ -132,13 +132,14 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether an update migrates a value from the converter's type to a subclass of that type.
+        """Whether `value` migrates the stored data to a new subclass of the converter's type.
 
-        This is so if the class of `value` is such a subclass, and `packed`, the serialized value,
-        can be read back as that class. A subclass that the converter's type names itself, for
-        example in a union, is not a migration.
+        `value` must be an instance of the converter's type, and `packed` is its serialized form.
+        The result is True if all of these hold:
 
-        The caller must have checked that `value` is an instance of the converter's type.
+        - The class of `value` is a record class (see `is_record`), such as a dataclass.
+        - The converter's type is not that class, and does not list it, for example in a union.
+        - `packed` can be read back as that class.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False

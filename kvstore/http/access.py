@@ -92,9 +92,11 @@ def check_site(
 ) -> None:
     """Refuse a browser's request that may be a cross-site attack.
 
-    A request from a page of one of the allowed `origins` always passes. Any other request must come
-    from this server's own pages, or be a navigation, such as a click on a link. Its `Host` header
-    must also name this server. The host names of `members`, the cluster's nodes, count as such.
+    A request from a page of one of the allowed `origins` always passes. Any other request must meet
+    both of these conditions:
+
+    - It comes from this server's own pages, or is a navigation, such as a click on a link.
+    - Its `Host` header names this server or one of the cluster's nodes (`members`).
 
     Raises:
         ProblemError: status 403, if the request is refused.

@@ -78,9 +78,12 @@ async def live(call: Call) -> Answer:
 async def ready(call: Call) -> Answer:
     """Answer the readiness probe: 200 if this node can serve requests, and otherwise 503.
 
-    A ready node is a cluster member, and its data directory is not outdated. It reaches enough
-    other nodes to serve at least one slot. It also knows the primary of each of its slots, except
-    of those that have lost their quorum.
+    The node is ready if all of these hold:
+
+    - It is a cluster member, and its data directory is not outdated.
+    - It reaches enough other nodes to serve at least one slot.
+    - It knows the primary of each slot that it stores. Slots that have lost their quorum are
+      ignored.
     """
     reason = call.context.node.board.not_ready_reason()
     if reason:

@@ -161,7 +161,8 @@ async def _execute_atomic(
 def _failed_condition(result: Conflict, keys: Container[bytes]) -> ProblemError:
     """Return the 412 error for an atomic batch in which a condition failed.
 
-    The error names the conflicting key only if that key is in `keys`.
+    `keys` are the keys of the batch. The error names the key whose condition failed, if `result`
+    reports one of them.
     """
     if result.key not in keys:  # nodes of 0.5 send no key
         return conflict(result, "A key of the batch")

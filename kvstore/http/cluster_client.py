@@ -148,10 +148,9 @@ class _ForCaller:
         return self._node.watching
 
     def routes(self, id: int, source: int, since: int) -> Routes:  # noqa: A002
-        """Return the node's routing table, or only the changes to the table that a client has.
+        """Return the node's routing table, or only its changes since the version `since`.
 
-        `id` is the id of the request. `source` and `since` are the id and the version of the
-        client's table.
+        `source` identifies the node process that issued that version. `id` is the request id.
         """
         return self._node.routes(id, source, since)
 

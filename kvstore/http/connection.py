@@ -255,7 +255,10 @@ class HttpConnection(BaseProtocol):
             self.transport.abort()
 
     def _reject(self, problem: ProblemError) -> None:
-        """Send an error response without a parsed request, and close the connection."""
+        """Send an error response, and close the connection.
+
+        This is for errors that occur before a request has been parsed, such as oversized headers.
+        """
         self._app.metrics.refused(problem.kind.slug)
         answer = problem.response()
         answer.request_id = secrets.token_hex(8)

@@ -161,7 +161,10 @@ async def _abandon(call: Call, upload: Upload) -> None:
 
 
 async def _windows(begin: bytes, pieces: AsyncIterator[bytes]) -> AsyncIterator[bytearray]:
-    """Yield a body in chunks of `WINDOW_BYTES`; the last chunk may be shorter."""
+    """Yield a request body in chunks of `WINDOW_BYTES`; the last chunk may be shorter.
+
+    `begin` is the start of the body, which has been read already, and `pieces` is the rest.
+    """
     buffer = bytearray(begin)
     async for piece in pieces:
         buffer += piece
@@ -178,11 +181,15 @@ async def _expected(
 ) -> tuple[bytes | None, bool]:
     """Return the version that a conditional write must expect, and whether its key exists now.
 
-    The expected version is `ABSENT` if `if_absent` is true, and None if there is no `condition`. It
-    is `PRESENT` for ``If-Match: *``. For any other `If-Match`, it is the key's current version.
+    The expected version is the first of these that applies:
+
+    - `ABSENT`, if `if_absent` is true.
+    - None, if there is no `condition` (the `If-Match` header).
+    - `PRESENT`, for ``If-Match: *``.
+    - The key's current version.
 
     Raises:
-        ProblemError: `If-Match` does not list the key's current version, or the read has failed.
+        ProblemError: `If-Match` does not list the key's current version, or reading the key failed.
     """
     found = await call.context.client.call_one(Get(call.key), call.timeout_s)
     if not isinstance(found, Found | Absent):

@@ -94,7 +94,10 @@ def _schemas() -> dict[str, Any]:
 
 
 def _without_content(response: dict[str, Any], shared: dict[str, Any]) -> dict[str, Any]:
-    """Return an OpenAPI response object without its ``content``, for a HEAD operation."""
+    """Return an OpenAPI response object without its ``content``, for a HEAD operation.
+
+    If `response` is a ``$ref``, it is looked up in `shared`, the document's reusable responses.
+    """
     whole = shared[response["$ref"].rpartition("/")[2]] if "$ref" in response else response
     return {name: part for name, part in whole.items() if name != "content"}
 

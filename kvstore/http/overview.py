@@ -134,9 +134,11 @@ class Overview:
     async def _fetch_report(
         self, address: str, since_s: int
     ) -> tuple[NodeReport | None, int | None]:
-        """Fetch a node's report, and estimate how far its clock is ahead of ours, in ms.
+        """Return the report of the node at `address`, and how many ms its clock is ahead of ours.
 
-        The estimate assumes that the node read its clock halfway through the round trip.
+        The report includes the node's history since the Unix time `since_s`. The clock offset is an
+        estimate, which assumes that the node read its clock halfway through the round trip. Either
+        result is None if it could not be obtained.
         """
         assert self._transport is not None
         begin = time.monotonic()

@@ -101,11 +101,13 @@ class SharedWatch:
         self._task = loop.create_task(self._run())
 
     def position_to_join(self, token: str | None) -> int | None:
-        """Return the number of the first message to send to a new reader with this resume token.
+        """Return the number of the first message for a new reader that resumes from `token`.
 
-        Returns None if the reader cannot share this watch. Either `_position_of` cannot place the
-        token, or the reader would start after a reset event. (A reset event announces that changes
-        were missed, and that all current keys are sent again.)
+        Returns None if the reader cannot share this watch, which happens in two cases:
+
+        - The token's position is not in the buffer of recent messages (see `_position_of`).
+        - The reader would start after a reset event of this watch. Such an event announces that
+          changes were missed, and that all current keys are sent again.
         """
         position = self._position_of(token)
         return position if position is not None and position <= self._first_reset else None
@@ -187,7 +189,7 @@ class SharedWatch:
             self._wake_readers()
 
     async def _publish(self, opened: AsyncWatch) -> None:
-        """Buffer the watch's changes as messages and wake the readers, until it is closed."""
+        """Buffer changes from `opened` as messages and wake the readers, until `opened` closes."""
         token = opened.token
         while (batch := await self._collect_changes(opened, len(token))) is not None:
             if batch:
@@ -207,6 +209,9 @@ class SharedWatch:
 
     async def _collect_changes(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
         """Wait for key changes from ``opened``, and return a batch of them encoded for one message.
+
+        `token_bytes` is the length of the resume token that each message carries. A longer token
+        allows a larger batch, so that tokens do not dominate the stream.
 
         Returns an empty list if nothing changes for `IDLE_WAKE_S`, and None once ``opened`` is
         closed.

@@ -288,9 +288,10 @@ class Attempt:
             return False
 
     def request(self, flow: Flow[T]) -> Flow[T]:
-        """Run the network operation `flow`, keeping its start time in `requesting_since`.
+        """Run the network request `flow`, and keep its start time in `requesting_since` meanwhile.
 
-        Transactions that wait for this one use that time to detect an outage.
+        Other transactions that wait for this transaction read that time. If the request takes too
+        long, they assume an outage and stop waiting.
         """
         self.requesting_since = self._core.now()
         try:
@@ -321,11 +322,12 @@ class Attempt:
     def can_include(self, other: Attempt) -> bool:
         """Whether `other`, an attempt of a nested transaction, can be merged into this attempt.
 
-        This applies to nested transactions called without ``tx=``. The answer depends on the hash
-        tags (the part of a key in braces) that the two attempts use:
+        This applies to nested transactions called without ``tx=``. The answer depends on the keys'
+        hash tags (the part of a key in braces, which determines the key's slot):
 
-        - If each uses at most one tag, they can be merged unless their tags differ.
-        - Otherwise, they can be merged if together they use at most `TRANSACTION_KEYS_MAX` keys.
+        - If neither attempt uses several tags, the merged attempt must not use several either.
+        - If one already uses several tags, the merged attempt must have at most
+          `TRANSACTION_KEYS_MAX` keys.
         """
         if max(len(self._tags), len(other._tags)) <= 1:
             return len(self._tags | other._tags) <= 1

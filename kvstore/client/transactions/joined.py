@@ -129,10 +129,11 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the attempt that a call on the ``tx`` object of `attempt` belongs to.
+    """Return the attempt that must record a read or write made through the ``tx`` of `attempt`.
 
-    This is normally `attempt` itself. But the calling thread or task can be inside nested
-    transactions that commit as part of `attempt`. The result is then the innermost of those.
+    This is normally `attempt` itself. But a nested transaction's function can use the ``tx`` object
+    of an enclosing function. If the calling code runs in nested transactions that commit as part of
+    `attempt`, the result is the attempt of the innermost one.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -174,13 +175,13 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 def check_middle(parent: Attempt) -> None:
     """Prevent the writes of a call ``transact(function, tx=parent)`` from being applied twice.
 
-    The risk arises if the call is made from a *middle* transaction: one that runs inside `parent`,
-    but commits separately. Each retry of the middle transaction would repeat the call, and add its
-    writes to `parent` again.
+    The risk arises with three levels: the function of `parent` starts a *middle* transaction that
+    commits separately, and the middle transaction's function makes the call. Each retry of the
+    middle transaction would repeat the call, and add the same writes to `parent` again.
 
-    If the middle transaction can be merged into its enclosing transaction, this raises
-    `VersionConflict`, and the middle transaction is retried as part of the enclosing one. Otherwise
-    it is marked, so that retrying it also restarts `parent`.
+    If possible, the middle transaction is merged into its enclosing transaction: `VersionConflict`
+    is raised to make it run again in that way. If merging is not possible, the middle transaction
+    is marked so that a retry of it also restarts `parent`.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]

@@ -43,13 +43,15 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort an enclosing transaction if ``ops`` use a key that a nested transaction has written.
+    """Abort an enclosing transaction if ``ops`` would miss a nested transaction's writes.
 
-    A nested transaction that is called without ``tx=`` can be merged into the enclosing one. Its
-    writes are then only buffered, although its caller assumes that they are committed. ``ops`` are
-    sent directly through the client, outside the transaction, so they would not see those writes.
+    ``ops`` are sent directly through the client, so they see only committed data. But a nested
+    transaction that was called without ``tx=`` may have been merged into the enclosing one. Its
+    writes are then still buffered, although its caller assumes that they are committed.
 
-    To abort, this raises `VersionConflict`. In the retry, nested transactions commit separately.
+    Raises:
+        VersionConflict: ``ops`` use a key with such a buffered write. When the enclosing
+            transaction is retried, its nested transactions commit separately.
     """
     if is_own_request.get():
         return

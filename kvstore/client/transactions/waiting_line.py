@@ -115,11 +115,11 @@ class WaitingLine:
     def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
         """Return the queue entry that the transaction at `place` must wait for, or None.
 
-        A transaction waits for the earlier transactions that have read a key which it writes. The
-        result is the last of them in the queue, ignoring expired entries.
+        The transaction must wait for its rivals: the earlier transactions in the queue that have
+        read a key that it wants to write. The result is the last rival whose entry has not expired.
 
-        If one of those earlier transactions has waited `stall_s` seconds for a node's response, an
-        outage is likely. The result is then None.
+        The result is also None if a rival has waited `stall_s` seconds for a node's response,
+        because an outage is then likely.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]

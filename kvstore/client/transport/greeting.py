@@ -64,9 +64,10 @@ class Greeting:
 
     @property
     def is_given_up(self) -> bool:
-        """Whether an operator has declared this node permanently lost, with ``accept-loss``.
+        """Whether an operator has declared the connection's node permanently lost.
 
-        The client may have learned that after this handshake.
+        Operators do that with ``kvstore accept-loss``. The result can still become True after the
+        handshake, when the client learns of the loss.
         """
         return self._node in self._given_up
 

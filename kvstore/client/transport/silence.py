@@ -41,9 +41,11 @@ def round_trip_allowance_s(handshake_s: float) -> float:
 
 
 def reply_timeout_s(question: Question, allowance_s: float) -> float:
-    """Return how many seconds to wait for the reply to `question` while no data is moving.
+    """Return how many seconds to wait for a reply on a connection that is transferring no data.
 
-    `allowance_s` is the time allowed for a network round trip, from `round_trip_allowance_s`.
+    `question` is the request that was sent. `allowance_s` is the time allowed for a network round
+    trip, from `round_trip_allowance_s`. The result is infinite unless `question` is a `Request` or
+    a `RouteQuery`.
     """
     if isinstance(question, Request):
         return question.timeout_ms / 1_000 + allowance_s

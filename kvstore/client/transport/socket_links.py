@@ -133,10 +133,10 @@ class SocketLinks:
         self._closed = False
 
     def listen(self, step: Listen) -> list[Arrival]:
-        """Close the connections and send the frames listed in ``step``, then wait for frames.
+        """Close the connections in ``step.drops``, send ``step.sends``, and wait for frames.
 
-        Return the received frames and the connection failures. The list is empty if the deadline in
-        ``step`` passes, or after `close`.
+        Return the received frames and the connection failures. The list is empty if
+        ``step.deadline`` passes first, or after `close`.
         """
         with self._lock:
             if self._closed:

@@ -194,10 +194,10 @@ class _Connection(asyncio.Protocol):
     def send(
         self, frame: Question, deadline: float, is_attempt: bool = True
     ) -> asyncio.Future[Reply]:
-        """Queue a frame for sending, and return a future for its reply or its failure.
+        """Queue a request frame for sending, and return a future for its reply or its failure.
 
-        With `is_attempt`, the request times out before `deadline` if the node is unresponsive, so
-        that the caller can retry.
+        If `is_attempt` is true, the request is one try that the caller can repeat. It can then time
+        out before `deadline` if the node is unresponsive, which leaves time for the retry.
         """
         future: asyncio.Future[Reply] = self._loop.create_future()
         if self.lost or self._transport is None:

@@ -157,9 +157,10 @@ class WatchSession:
     def _begin_without_the_rest(self) -> bool:
         """Prepare to start the watch without its unreachable slots; return whether it can start.
 
-        An unreachable slot that has no position yet will start at sequence number 0, so that none
-        of its changes is missed. The result is False while some other slot has no position, because
-        its node has yet to answer the subscription request.
+        The watch needs a start position (a sequence number) in every slot. An unreachable slot
+        without one gets position 0, so that none of its changes is missed. The result is False if
+        another slot still lacks a position, because its node has not yet answered the subscription
+        request.
         """
         # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
         # slot's recovery and the next attempt to subscribe.

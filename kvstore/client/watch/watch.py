@@ -245,7 +245,7 @@ class Watch(Generic[V]):
     def missing_slots(self) -> frozenset[int]:
         """The slots that are not watched yet, because they were unavailable when the watch began.
 
-        Only a watch that was created with ``skip_stopped=True`` begins without such slots.
+        The set is empty unless the watch was created with ``skip_stopped=True``.
         """
         return self._session.missing_slots
 
@@ -394,7 +394,7 @@ class AsyncWatch(Generic[V]):
     def missing_slots(self) -> frozenset[int]:
         """The slots that are not watched yet, because they were unavailable when the watch began.
 
-        Only a watch that was created with ``skip_stopped=True`` begins without such slots.
+        The set is empty unless the watch was created with ``skip_stopped=True``.
         """
         return self._session.missing_slots
 
@@ -432,9 +432,10 @@ class AsyncWatch(Generic[V]):
 
 @asynccontextmanager
 async def _permit(permits: Semaphore) -> AsyncIterator[None]:
-    """Hold one permit of the semaphore during an ``async with`` block.
+    """Hold one permit of the semaphore during an ``async with`` block that starts a watch.
 
-    If the block takes longer than `_PERMIT_S` seconds, the permit is released early.
+    The permit is released after `_PERMIT_S` seconds at the latest, so that a watch that is waiting
+    for a node does not keep other watches from starting.
     """
     await permits.acquire()
     over = get_running_loop().create_future()
