@@ -81,9 +81,9 @@ def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) 
 
     Both full and incremental state transfers count, except one from the node ``not_from``.
 
-    Elections treat the sender as a reachable primary, even if the transfer takes longer than the
-    usual timeouts. The sender may be a new primary that has no quorum until this replica has caught
-    up, so an election must not interrupt the transfer.
+    An election must not interrupt such a transfer, however long it takes: the node that sends the
+    data may be a new primary that has no quorum until this replica has caught up. So elections
+    treat that node as a reachable primary.
     """
     return any(
         pages is not None
@@ -222,7 +222,11 @@ def pull(slot: Slot, best: NodeId, promise: Promise, ctx: Context) -> None:
 
 
 def on_pull(slot: Slot, sender: NodeId, message: Pull, ctx: Context) -> None:
-    """Send this replica's state to a candidate, if no higher ballot was promised since (R11)."""
+    """Answer a candidate for primary that asks for this replica's data to catch up (R11).
+
+    The data is sent only if this replica's copy is complete and undamaged, and the candidate's
+    ballot (election round) is still the highest that this replica has promised.
+    """
     # R21: the copy may have become incomplete since it promised
     if slot.holds_state and not slot.damaged and slot.promised == message.ballot:
         base = message.position

@@ -92,7 +92,7 @@ class Coordination:
     """The sequence that must be committed for the decision to be committed."""
 
     def enter(self, phase: Phase, now_ms: int) -> None:
-        """Go on to the next phase."""
+        """Move this two-phase commit to ``phase``, and record the time of this progress."""
         assert phase in TRANSITIONS[self.phase], f"{self.phase} cannot become {phase}"
         self.phase = phase
         self.progress_ms = now_ms
@@ -134,7 +134,7 @@ class Home:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the slot coordinates no transaction and has no queued calls."""
+        """Whether the slot coordinates no transaction, and no client request waits to start one."""
         return not (self.coordinations or self.queued)
 
     def abandon(self, now_ms: int) -> list[Call]:

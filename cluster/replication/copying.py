@@ -125,8 +125,9 @@ def _note_stored(copy: Copy, size: int, ctx: Context) -> None:
 def _measure_page(slot: Slot, copy: Copy, chunk: Chunk, size: int, ctx: Context) -> None:
     """Count a page's size towards the total of an incoming slot copy, without storing the page.
 
-    After the last page, the total shows whether the copy fits on the disk. If it does, pages are
-    stored again. Otherwise the transfer waits for disk space.
+    This is done when disk space is short. After the last page, the total shows whether the rest of
+    the copy fits on the disk. If it does, the counted pages are fetched again and stored. Otherwise
+    the transfer waits for disk space.
     """
     copy.counted_bytes += size
     copy.received_ms = ctx.now_ms

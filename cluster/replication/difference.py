@@ -165,9 +165,9 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
     """Return whether the disk has room for the changes that a lagging slot is receiving.
 
-    Several slots can be receiving changes at once. If the disk has room for this transfer but not
-    for all of them, only the oldest transfer may continue. If that is this one, the others are
-    discarded.
+    Several slots can be receiving changes at once. If this slot's transfer fits on the disk alone
+    but not together with the others, the oldest transfer has priority. If this slot's transfer is
+    the oldest, the others are discarded and the result is True. Otherwise the result is False.
 
     Args:
         slot: The slot that is catching up.

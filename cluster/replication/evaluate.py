@@ -128,8 +128,9 @@ def _delete(op: Delete, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
 def _delete_if_expired(key: bytes, live: bytes | None, prefix: bytes, ctx: Context) -> list[Change]:
     """Return a change that deletes ``key`` if its record is still stored but has expired (R7).
 
-    A condition has just treated the key as absent. Without the delete, a later primary with a
-    slower clock could see the key again. ``live`` is the unexpired record, or None.
+    Call this after checking a condition on the key, because the check treats an expired key as
+    absent. Without the delete, a later primary with a slower clock could see the key again.
+    ``live`` is the key's record, or None if the key is absent or has expired.
     """
     has_expired = live is None and ctx.store.read(prefix + key) is not None
     return [(key, None)] if has_expired else []  # R7

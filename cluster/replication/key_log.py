@@ -45,13 +45,13 @@ Run = tuple[Ballot, int]
 
 
 class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One operation's entry in a slot's key log, stored under the operation's sequence number.
+    """One operation's entry in a slot's log of recent writes, stored under its sequence number.
 
     Attributes:
         keys: The keys that the operation changed.
-        result: The answer to the operation, or None for a plain `Done`. Do not use the version in
-            this answer, which can be empty. `writes.logged_result` rebuilds the version from the
-            entry's ballot and sequence number.
+        result: The answer to the client; None stands for a `Done` that has only a version. The
+            version in a stored answer can be empty, so get the answer from `writes.logged_result`,
+            which rebuilds the version.
         deleted: The indices in ``keys`` of the keys that the operation removed. None in entries
             written by releases before 0.5.
     """
@@ -144,11 +144,14 @@ def is_recent(slot: Slot, above: int) -> bool:
 def log_page(
     slot: Slot, above: int, store: Store, size: int | None = None
 ) -> list[tuple[int, bytes]]:
-    """Return the next entries of a slot's log of writes, after the sequence number ``above``.
+    """Return a page of a slot's log of writes, starting after the sequence number ``above``.
 
-    The result has (sequence number, encoded entry) pairs. Reading stops at `LOG_PAGE_BYTES` if it
-    starts in the older history of a long log. If it starts among the recent entries (`is_recent`),
-    it stops at ``size`` bytes instead, or at the end of the log if ``size`` is None.
+    The page has (sequence number, encoded entry) pairs. Its size limit depends on where it starts:
+
+    - Among the recent entries (`is_recent`), the limit is ``size`` bytes; None means no limit.
+    - Among older entries, which can be very many, the limit is `LOG_PAGE_BYTES`.
+
+    The entry that reaches the limit is still included.
     """
     above = max(above, slot.log_begin - 1)
     if above >= slot.sequence:
@@ -157,10 +160,11 @@ def log_page(
 
 
 def add_run(log: Outline, ballot: Ballot) -> tuple[Run, ...]:
-    """Return ``log.runs`` extended by a new ``ballot`` (election round), which starts at the end.
+    """Return ``log.runs`` plus a run for ``ballot``, which starts with the log's next entry.
 
-    Each item of ``runs`` is a pair: a ballot, and the sequence number of the first log entry
-    written in that ballot. Earlier ballots whose entries have all left the log are dropped.
+    A run stands for the log entries written in one ballot (term of leadership). It is a pair of the
+    ballot and the sequence number of its first entry. Earlier runs that have no entries left in the
+    log are dropped.
     """
     kept = [run for run in log.runs if run[1] <= log.sequence]
     while len(kept) > 1 and kept[1][1] <= log.begin:

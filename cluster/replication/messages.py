@@ -106,9 +106,10 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A pre-vote request: ask whether the receiver would promise this ballot (R9).
+    """A candidate's pre-vote request, which asks whether it would get the receiver's vote (R9).
 
-    It changes no state, so a candidate that cannot win learns this without disturbing the slot.
+    ``ballot`` is the election round that the candidate wants to start. The request changes no
+    state, so a candidate can find out that it would lose without disturbing the slot.
     """
 
     slot: SlotNumber
@@ -118,7 +119,10 @@ class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Willing(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """A granted pre-vote (`Ask`): the sender would promise this ballot."""
+    """A replica's "yes" to a pre-vote request (`Ask`) from a candidate for primary.
+
+    The replica would vote for the candidate in the election ``ballot``, but has promised nothing.
+    """
 
     slot: SlotNumber
     ballot: Ballot
@@ -166,10 +170,10 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class TailQuery(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Ask a replica whose log has diverged from the primary's which keys it changed since (R11).
+    """Ask a replica which keys it changed after its log diverged from the primary's log (R11).
 
-    ``common`` is the sequence number of the last entry that both logs have. That number is valid
-    only while the replica is still at the position ``base``.
+    ``common`` is the sequence number of the last entry that both logs have. It was computed for a
+    replica at the log position ``base``, so a replica that has moved on does not answer.
     """
 
     slot: SlotNumber
@@ -301,10 +305,11 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Ask for the next page of a full copy of a slot: the records after the key ``after`` (R11).
+    """A request for the next page of a full copy of a slot (R11).
 
-    The slot's log of recent writes is copied before the records. If ``logged`` is not None, this
-    asks instead for the log entries after the sequence number ``logged``.
+    A full copy sends the slot's log of recent writes first, then its records. If ``logged`` is set,
+    the request is for the log entries after that sequence number. If ``logged`` is None, the
+    request is for the records after the key ``after``.
     """
 
     slot: SlotNumber
@@ -397,15 +402,17 @@ class Surplus(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """The primary's request for a hash of a replica's records in ``[begin, end)`` (R18).
+    """The primary's request to a replica to hash a range of a slot's data (R18).
 
-    The hashes are compared to find damaged copies. The replica must be at the same position as the
-    primary, given by ``ballot`` and ``sequence``. ``rows`` is the number of records that the
-    primary has in the range.
+    The primary compares the replicas' hashes to find damaged copies. A replica computes its hash
+    only if it is at the primary's log position, given by ``ballot`` and ``sequence``.
 
-    An empty ``end`` means the end of the slot. The hash then also covers the slot's membership and
-    its recent log entries. ``begin`` can also identify a range of older log entries instead of a
-    key (see `scheduling.digest`).
+    Attributes:
+        begin: The first key of the range. A pseudo-key from `scheduling.digest.log_range` selects a
+            range of old log entries instead of records.
+        end: The key at which the range ends (exclusive). Empty for the slot's last key range, whose
+            hash also covers the slot's membership and its recent log entries.
+        rows: The number of records that the primary has in the range.
     """
 
     slot: SlotNumber
@@ -504,7 +511,10 @@ SlotMessage = (
 
 
 def in_columns(messages: list[SlotMessage]) -> list[SlotMessage]:
-    """Merge several `Ack` messages into one `Acks`; return any other list of messages unchanged."""
+    """Merge a list of two or more `Ack` messages into a single `Acks` message.
+
+    The list is returned unchanged if it is shorter, or if it contains another type of message.
+    """
     if len(messages) == 1 or {*map(type, messages)} != {Ack}:
         return messages
     acks = Acks(slots=[], rounds=[], sequences=[])

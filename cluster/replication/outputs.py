@@ -87,7 +87,10 @@ class WatchNotice:
 
 
 class Finding(NamedTuple):
-    """A report of damaged data: the slot, the node, the key where it begins, and details."""
+    """A report that the copy of ``slot`` on ``node`` is damaged.
+
+    ``begin`` is the key at which the damaged data starts, and ``detail`` describes the damage.
+    """
 
     slot: int
     node: NodeId

@@ -76,17 +76,17 @@ def is_config_committed(primary: Primary) -> bool:
 
 
 def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bool:
-    """Return whether a slot's primary may now propose the membership ``step`` (R14).
+    """Return whether a slot's primary may now propose ``step`` as its next membership (R14).
 
-    If ``step`` is a joint config, in which a quorum of both the old and the new members is needed,
-    two conditions must hold:
+    If ``step`` is a joint membership, which needs a quorum of both the old and the new members, two
+    conditions must hold:
 
     - All learners (non-voting replicas) are up to date, as the protocol requires.
-    - A quorum of the new members is up to date and reachable. Otherwise, if a member that stays is
-      down, the slot could lose its quorum as soon as ``step`` is applied.
+    - A quorum of the new members is up to date and reachable. Otherwise the slot could lose its
+      quorum as soon as ``step`` is applied.
 
-    Also, while the slot keeps a long log of writes, ``step`` must not add a node that is not known
-    to support such logs (R20).
+    Older releases do not support a log of writes that exceeds the default length. While the slot
+    keeps such a log, ``step`` may add only nodes that are known to support it (R20).
     """
     newcomers = set(step.everyone).difference(slot.config.everyone)
     # R20: the log must be made short first.

@@ -111,11 +111,12 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return the running totals of a slot's log; a segment's size is the difference of two totals.
+    """Return a snapshot of the counters of a slot's log of recent writes.
 
-    `Segment` serves only as a container here. It holds the slot's next sequence number, the current
-    time, and the bytes that ``primary`` has logged so far. Unlike in a real segment, the bytes are
-    those of one replica, not of all.
+    The counters are the slot's next sequence number, the time, and the bytes that ``primary`` has
+    logged so far on one replica. The size of a segment (a range of log entries) is computed from
+    the snapshots at its start and its end. The result is not a segment itself; it only reuses the
+    fields of `Segment`.
     """
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
@@ -188,9 +189,10 @@ class Retention:
         - This node serves the slot as its primary.
         - The log is *long*: it is allowed to exceed the default length (R20).
         - The log has entries before ``begin``, and keeps at least the default length without them.
-        - At least `entries_min` entries remain. This is not required if most of the log's bytes
-          come from large batches of writes, because that many such entries would take too much
-          space.
+        - At least `entries_min` entries remain.
+
+        The last condition is waived if most of the log's bytes come from large batches of writes,
+        because `entries_min` such entries would take too much space.
         """
         if slot.serving is None or not 0 < slot.long_begin < begin <= log_begin(slot.sequence):
             return False
@@ -268,12 +270,11 @@ class Retention:
         return len(segments)
 
     def forget(self, number: int) -> None:
-        """Stop tracking the size of slot ``number``'s log of recent writes.
+        """Stop counting slot ``number``'s log of recent writes against the disk budget for logs.
 
-        The log then no longer counts against the disk budget for logs; nothing is deleted. Call
-        this when this node starts or stops leading the slot, or when the log is cut back to its
-        default length. Only a primary tracks the size, and only for a log that is allowed to exceed
-        that length.
+        No log entries are deleted. The budget covers the logs that this node leads and that may
+        exceed the default length. So call this when this node starts or stops leading the slot, or
+        when the log is cut back to the default length.
         """
         self.unmeasured.pop(number, None)
         self.size_bytes -= sum(segment.size_bytes for segment in self.logs.pop(number, ()))

@@ -208,19 +208,23 @@ class Disks:
         return not self.has_room(waiting.needs_bytes) and now_ms < waiting.recount_ms
 
     def forget_waiting(self, now_ms: int) -> None:
-        """Drop the state transfers that wait for disk space but that their sender has abandoned.
+        """Forget the incoming state transfers that wait for disk space but whose sender gave up.
 
-        A transfer counts as abandoned if it was last offered more than `WAITING_MS_MAX` ago.
+        A sender retries a waiting transfer. It counts as having given up if its last attempt was
+        more than `WAITING_MS_MAX` ago.
         """
         for number, waiting in list(self.waiting.items()):
             if now_ms - waiting.offered_ms > WAITING_MS_MAX:
                 del self.waiting[number]
 
     def is_needed(self, slot: Slot, peer: NodeId) -> bool:
-        """Return whether a slot that this node leads needs ``peer``, whose disk is full.
+        """Return whether a slot that this node leads needs ``peer``, whose disk is full, to commit.
 
-        It does if ``peer`` is a replica of the slot, and the reachable replicas form a quorum, but
-        would not without the peers whose disks are full.
+        That is the case if all of these hold:
+
+        - ``peer`` is a voting member of the slot.
+        - The reachable members form a quorum.
+        - This node and the reachable members that still have disk space do not form a quorum.
         """
         if peer not in slot.config.members or not is_quorum(self._reachable, slot.config):
             return False

@@ -101,7 +101,10 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Ask a slot's primary to stop delaying writes for a read that sent `Pause` (R29)."""
+    """Ask a slot's primary to resume the writes that an earlier `Pause` delayed (R29).
+
+    ``node`` and ``number`` are those of the `Pause`, and identify the read that needed it.
+    """
 
     node: NodeId
     number: int

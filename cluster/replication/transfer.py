@@ -83,10 +83,11 @@ def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
 
 
 def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[tuple[int, bytes]]:
-    """Return one message's worth of a slot's log entries, after the sequence number ``above``.
+    """Read the next entries of a slot's log, to send to another replica in one message.
 
-    Reading stops at the end of the log, after `PAGE_BYTES`, or once there are enough entries.
-    Enough is ``count`` or `KEY_LOG_ENTRIES_MAX`, whichever is larger.
+    The result has (sequence number, encoded entry) pairs, starting after the sequence number
+    ``above``. The log is read in batches, until it ends or the result reaches `PAGE_BYTES` or
+    ``max(count, KEY_LOG_ENTRIES_MAX)`` entries. The last batch can exceed these limits.
     """
     entries: list[tuple[int, bytes]] = []
     # The minimum keeps large entries from taking a round trip each.

@@ -124,10 +124,11 @@ def is_retried(primary: Primary, call: Call) -> bool:
 def reject(
     slot: Slot, primary: Primary, call: Call, result: Result, expired: list[bytes], ctx: Context
 ) -> Result | None:
-    """Reject a write whose condition has failed, and delete the ``expired`` keys (R7).
+    """Reject a write whose condition has failed, and delete those of its keys that have expired.
 
-    ``result`` is the rejection for the client. If the client has retried this write, the rejection
-    is replicated like a write, so that no other attempt can still succeed (R5).
+    ``result`` is the rejection for the client, and ``expired`` lists the keys to delete (R7). If
+    the client has retried this write, the rejection is replicated like a write, so that no other
+    attempt can still succeed (R5).
 
     Returns:
         None if the rejection is replicated: it is sent automatically once it is committed.
@@ -148,15 +149,17 @@ def reject(
 def answer_or_hold(
     slot: Slot, primary: Primary, call: Call, op: Write, ctx: Context, *, retried: bool
 ) -> bool:
-    """Answer or queue a write if it must not be executed now; return whether either was done.
+    """Handle a write that must not be executed now; return False if the caller should execute it.
 
-    - A duplicate gets the result of its earlier attempt, or an error if the slot's log does not
-      reach back far enough to tell whether it is one.
-    - A write is refused if the slot is overloaded or lacks disk space.
-    - A write is queued while the index that finds duplicates is being built.
+    The result is True in these cases:
 
-    If the result is False, the caller executes the write. ``op`` is the part of the call's
-    operation that this slot stores.
+    - The write is a duplicate. It is answered with the result of its earlier attempt.
+    - The slot's log does not reach back far enough to rule out a duplicate. The client is told so.
+    - The slot is overloaded or lacks disk space. The write is refused.
+    - The index that finds duplicates is still being built. The write is queued.
+
+    ``op`` is the part of the call's operation that this slot stores. ``retried`` is the result of
+    `is_retried` for the call.
     """
     if len(primary.waiting) >= SLOT_OPERATIONS_IN_FLIGHT_MAX:
         ctx.out.answers.append((call.ticket, _OVERLOADED))
@@ -188,9 +191,10 @@ def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
     """Return where to search the slot's log for an earlier attempt of the write ``call`` (R5).
 
     Returns:
-        Two sequence numbers. The first is the newest that the client knew when it began the write
-        (from ``call.seen``), so an earlier attempt can only come after it. The search starts after
-        the second. If the second is higher, the search cannot rule out an earlier attempt.
+        The sequence numbers ``(seen, above)``. ``seen`` is the newest one that the client knew when
+        it began the write, so an earlier attempt can only come after it. The search covers the
+        entries after ``above``. If ``above > seen``, the entries in between are not searched, so
+        the search cannot rule out an earlier attempt.
     """
     seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
     # For a first attempt, only recent entries are searched. Letting the client start again with a
@@ -264,10 +268,11 @@ def logged_result(entry: LogEntry, sequence: int) -> Result:
 
 
 def must_renew(primary: Primary) -> bool:
-    """Return whether the primary's set of retried operation ids has reached its size limit (R5).
+    """Return whether the primary must start a new ballot (term of leadership) to free memory.
 
-    The set may be cleared only when a new ballot (term of leadership) begins, so the primary must
-    then start one.
+    To detect duplicate writes, the primary remembers the operation id of each retry that it
+    receives (R5). It may forget these ids only when a new ballot begins, so it must start one once
+    it holds `RETRIED_OPERATIONS_MAX` of them.
     """
     return len(primary.retried_ids) >= RETRIED_OPERATIONS_MAX
 
