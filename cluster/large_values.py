@@ -110,10 +110,11 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where the content that was appended to a large value is stored.
+    """Says under which numbers the data that was appended to a large value is stored.
 
-    A large value is stored in numbered *parts* of a fixed size, which never change. So if appends
-    leave the last part incomplete, that part is stored as smaller numbered *pieces*.
+    A large value is stored in numbered *parts* of a fixed size. A stored part is immutable, so an
+    append cannot extend it. If appends leave the last part incomplete, that part is therefore
+    stored as several smaller records, called *pieces*, which are numbered separately.
 
     Attributes:
         from_part: The number of the first part that was written by an append.
@@ -141,7 +142,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     appended: Appended | None = None
 
     def part_size(self, number: int) -> int:
-        """Return the size of a part in bytes."""
+        """Return the size in bytes of part ``number`` of this large value, counting from 0."""
         return min(self.part_bytes, self.size - number * self.part_bytes)
 
     def keys_of(self, number: int) -> list[bytes]:
@@ -174,7 +175,9 @@ decode_upload = msgspec.msgpack.Decoder(Upload).decode
 
 
 def decode_manifest(packed: bytes | msgspec.Raw) -> Manifest:
-    """Decode and validate a manifest. Nodes call this before they store a manifest.
+    """Decode and validate a manifest, the record that says where a large value is stored.
+
+    Nodes call this before they store a manifest.
 
     Raises:
         RecordError: the manifest cannot be decoded, or its sizes are invalid.
@@ -248,7 +251,7 @@ def part_key(upload: bytes, number: int) -> bytes:
 
 
 def upload_of(key: bytes) -> bytes:
-    """Return the id of the upload that a part belongs to.
+    """Return the upload id of a large value, given the ``key`` that stores one of its parts.
 
     >>> upload_of(part_key(b"{1f}a0-7", 10))
     b'{1f}a0-7'

@@ -67,8 +67,9 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 class PutManifest(Put, frozen=True, array_like=True, tag=8, gc=False):
     """A `Put` of a large value's manifest, the small record that says where the content is.
 
-    It is always part of an `Atomic` batch. To finish an upload, the same batch marks the upload's
-    record as published. An append only replaces the manifest.
+    It is always part of an `Atomic` batch. When a new value has been uploaded, the batch also
+    updates the record that tracks the upload (`large_values.Upload`), to mark it as published.
+    After an append to an existing value, only the manifest is replaced.
     """
 
 
@@ -82,9 +83,11 @@ class Delete(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Incr(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """Add to a 64-bit signed integer; an absent key counts as 0.
 
-    If this creates the counter, its time to live is ``ttl_ms`` (0: it does not expire). Use the
-    property `step` to get the number to add. That number is stored in ``by`` if ``ttl_ms`` is 0,
-    and otherwise in ``amount`` (see `incr_with_ttl`).
+    If this creates the counter, its time to live is ``ttl_ms`` (0: it does not expire).
+
+    The property `step` gives the number to add. It is stored in ``by`` if ``ttl_ms`` is 0, and
+    otherwise in ``amount``. The two encodings exist so that nodes that do not support ``ttl_ms``
+    reject an operation that uses it (see `incr_with_ttl`).
     """
 
     key: bytes
@@ -110,8 +113,9 @@ def incr_with_ttl(key: bytes, by: int, ttl_ms: int) -> Incr:
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """Give an existing key a new time to live (0: it no longer expires), and keep its value.
 
-    Use the property `lifetime_ms` to get the time to live. The field ``ttl_ms`` holds it in an
-    encoded, negative form if the operation has a condition (see `touch_if`).
+    ``expect`` is an optional condition on the key, such as its version. With a condition,
+    ``ttl_ms`` is encoded as a negative number, so that nodes that do not support the condition
+    reject the operation (see `touch_if`). The property `lifetime_ms` gives the decoded time.
     """
 
     key: bytes
@@ -120,7 +124,7 @@ class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
     @property
     def lifetime_ms(self) -> int:
-        """The new time to live."""
+        """The key's new time to live in milliseconds; 0 means that it no longer expires."""
         return self.ttl_ms if self.expect is None else -1 - self.ttl_ms
 
 
@@ -173,9 +177,10 @@ def transaction_bytes(writes: Iterable[Put | Delete | Check]) -> int:
 class Get(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """Read one key. If ``eventual`` is set, any replica can answer, possibly with an old value.
 
-    A non-zero ``turn_ms`` announces that the caller will write the key within that many
-    milliseconds. Such callers of one key take turns: each gets its answer once the previous one has
-    written the key or has run out of time. Nodes of earlier releases answer at once.
+    A non-zero ``turn_ms`` marks the start of a read-modify-write: the caller intends to write the
+    key within that many milliseconds. To avoid conflicts, the primary queues such reads of the same
+    key. It answers the next one once the previous caller has written the key or has run out of
+    time. Nodes of earlier releases ignore ``turn_ms`` and answer at once.
     """
 
     key: bytes
@@ -186,9 +191,9 @@ class Get(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     """Read one page of the keys in ``slot``, in key order (rule 6 of `protocol.md`).
 
-    Nodes of earlier releases ignore the fields that they do not know, and return an ordinary page
-    of ``slot``. The exceptions are ``start``, ``stop`` and ``reverse``: a node that does not know
-    them rejects the scan, because ``limit`` is then negative.
+    A node of an earlier release ignores the fields that it does not know. Ignoring ``start``,
+    ``stop`` or ``reverse`` would give wrong results, so a scan that uses them has a negative
+    ``limit``, which such a node rejects.
 
     Attributes:
         slot: The number of the slot to read.
@@ -414,14 +419,15 @@ def forbidden(detail: str) -> Failed:
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The result of a write that was not executed, because it cannot be checked for duplication.
+    """The result of a write that was not executed, because it might be a duplicate.
 
     A write carries ``seen``, the position in the slot's log that the client last saw. The primary
-    searches its log from there for an earlier attempt. This result means that ``seen`` is too old
-    for that search. Only a first attempt gets it (rule 5 of `protocol.md`).
+    searches its log from there for a write with the same operation id. This result means that
+    ``seen`` is too old for that search. A write that is marked as a retry gets `Code.UNKNOWN`
+    instead (rule 5 of `protocol.md`).
 
-    If the client has sent nothing else under this operation id, it sends the write again with a new
-    id, and with ``position`` as ``seen``.
+    If the client has sent the write only once, it sends the write again with a new operation id,
+    and with this result's ``position`` as ``seen``.
     """
 
     position: bytes

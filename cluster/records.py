@@ -67,7 +67,7 @@ _HEADS = {
 
 
 class RecordError(ValueError):
-    """The bytes are not a record of this format, or their checksum is wrong."""
+    """A record cannot be decoded: its format is not the expected one, or it is damaged."""
 
 
 class Record(NamedTuple):
@@ -196,7 +196,7 @@ def value_at(record: bytes) -> int:
 
 
 def is_intact(record: bytes) -> bool:
-    """Return whether the checksum is right (0.4 us for 100 bytes)."""
+    """Return whether the record matches its checksum; takes 0.4 microseconds for 100 bytes."""
     return len(record) >= RECORD_HEAD_BYTES and crc32(memoryview(record)[4:]) == CHECKSUM(record)[0]
 
 

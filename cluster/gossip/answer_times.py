@@ -26,10 +26,11 @@ PING_EXPIRY_MS: Final = 2_000
 
 
 class AnswerTimes:
-    """An estimate of the round-trip time, measured with this node's own pings.
+    """An estimate of the round-trip time to other members, measured with this node's own pings.
 
     Args:
-        probe_timeout_ms: The configured timeout of a ping; enough within a data centre.
+        probe_timeout_ms: The configured timeout of a ping. If answers take longer, for example
+            between data centres, `extra_ms` says how much to add to it.
     """
 
     def __init__(self, probe_timeout_ms: int) -> None:

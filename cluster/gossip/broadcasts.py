@@ -29,7 +29,10 @@ CONFIRMATION_SENDS = 2
 
 
 class Broadcasts:
-    """Membership updates waiting to be gossiped, grouped by their send count, newest last."""
+    """The queue of membership updates that wait to be gossiped, at most one for each member.
+
+    Updates are grouped by how often they have been sent. Within a group, the newest is last.
+    """
 
     def __init__(self) -> None:
         self._by_sends: list[dict[NodeId, MemberUpdate]] = [{}]
@@ -39,7 +42,11 @@ class Broadcasts:
         return len(self._sends)
 
     def put(self, update: MemberUpdate, *, sends: int = 0) -> None:
-        """Queue an update with a send count of ``sends``, replacing the member's older update."""
+        """Queue an update about a member for gossip, replacing any queued update about that member.
+
+        The update is treated as if it had been sent ``sends`` times already. A higher number gives
+        it a lower priority.
+        """
         self.drop(update.node)
         self._insert(update, sends)
 
@@ -59,7 +66,7 @@ class Broadcasts:
         self._sends[update.node] = sends
 
     def drop(self, node: NodeId) -> None:
-        """Remove the update about this member."""
+        """Remove the update about ``node`` from the gossip queue, if there is one."""
         sends = self._sends.pop(node, None)
         if sends is not None:
             del self._by_sends[sends][node]

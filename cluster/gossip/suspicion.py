@@ -81,6 +81,6 @@ class Suspicion:
         return True
 
     def delay(self, time_ms: int) -> None:
-        """Postpone the deadline by ``time_ms``."""
+        """Postpone by ``time_ms`` the time at which the suspected member is declared dead."""
         self._since_ms += time_ms
         self.due_ms = self._due_ms()

@@ -83,8 +83,8 @@ def place(
     complexity is O(slots * replicas).
 
     Args:
-        before: The previous owners of each slot; empty for a new cluster. After a slot's owners,
-            its list may name former owners that are absent. They get the slot back on their return.
+        before: The previous owners of each slot; empty for a new cluster. A slot's list can end
+            with former owners that went away. They get the slot back when they return to ``nodes``.
         nodes: The nodes that may own slots.
         slot_count: Number of slots.
         replicas: Copies of each slot.

@@ -56,9 +56,11 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
 
 
 def _share_at(level: float, group: Group, slot_count: int) -> float:
-    """Return the slot copies that a zone or machine gets at ``level`` copies per unit of weight.
+    """Return how many slot copies the zone or machine ``group`` gets at a given load ``level``.
 
-    The result is kept within the minimum and maximum that ``group`` may hold.
+    Each node gets ``level`` times its weight, but at most one copy of each slot. The sum is then
+    clamped to the minimum and maximum that the group may hold. `_divide` searches for the level at
+    which the shares of all groups add up to the required total.
     """
     if group.parts:
         share = sum(_share_at(level, part, slot_count) for part in group.parts)

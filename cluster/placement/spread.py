@@ -31,7 +31,7 @@ class PlacedNode(Protocol):
 
     @property
     def zone(self) -> str:
-        """The node's failure zone; empty for none."""
+        """The name of the node's failure zone, or an empty string if it has no zone."""
 
     @property
     def machine(self) -> str:
@@ -44,9 +44,10 @@ class PlacedNode(Protocol):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Group:
-    """The cluster, a zone or a machine, with its minimum and maximum copies of each slot.
+    """A group of nodes (the cluster, a zone or a machine) and its limits for slot placement.
 
-    ``parts`` are its subgroups. There are none if its copies may be on any of its nodes.
+    The group holds between ``least`` and ``most`` copies of each slot. ``parts`` are its subgroups,
+    which have limits of their own. If ``parts`` is empty, the copies may be on any of its nodes.
     """
 
     nodes: Sequence[PlacedNode]
@@ -91,8 +92,9 @@ class Spread:
 def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
     """Return a `Group` for each zone, with the fewest and most copies of a slot that it may hold.
 
-    A slot's ``copies`` are split evenly among the zones. Copies that are left over go to the zones
-    that can put them on the machines with the fewest other copies of that slot.
+    A slot's ``copies`` are split evenly among the zones. If they do not divide evenly, some zones
+    get one extra copy. Zones are preferred in which that copy would share its machine with the
+    fewest other copies of the slot.
     """
     zones = _split(nodes, lambda node: node.zone)
     machines = [_split(zone, lambda node: node.machine) for zone in zones]
@@ -135,13 +137,13 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return a lower bound on the copies of a slot in each of ``groups`` (zones or machines).
+    """Return how many copies of a slot each of ``groups`` (zones or machines) holds at least.
 
-    The ``copies`` are spread evenly, so each group holds the result or one copy more. A group with
-    too few nodes holds one copy per node instead.
+    The ``copies`` are spread evenly, so each group holds this base number or one copy more. A group
+    with too few nodes holds one copy per node instead.
 
-    If the copies divide exactly, the result is the lower of the two numbers that fit this rule: 6
-    copies on three large groups give 1, as 5 copies do.
+    The base is chosen so that at least one group holds one copy more. For example, with three large
+    groups, the base is 1 for 5 copies (2, 2, 1), and also for 6 copies (2, 2, 2).
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

@@ -69,8 +69,8 @@ class CatchingUp:
     def on_ack(self, peer: NodeId, slot: Slot, primary: Primary) -> None:
         """Handle an acknowledgement for ``slot`` from a peer that is catching up on missed writes.
 
-        Only a limited number of slots are sent to a peer at a time. Once the peer is up to date in
-        ``slot``, that slot stops counting against the limit, and further slots may be sent.
+        A peer catches up in a limited number of slots at a time. Once it is up to date in ``slot``,
+        that slot stops counting against the limit, which makes room for another slot.
         """
         sent = self.under_way.get(peer)
         if sent is None or slot.number not in sent or not is_caught_up(primary, peer):
@@ -89,11 +89,11 @@ class CatchingUp:
             self._handovers.consider(slot)
 
     def tick(self) -> None:
-        """Send further slots to the peers that are catching up; call this periodically.
+        """Let the reconnected peers catch up in more slots; call this periodically.
 
-        Only a limited number of slots are sent to a peer at a time. A slot that is unacknowledged
-        after `ANSWER_TIMEOUT_MS` stops counting against that limit. A peer with no slots left is no
-        longer tracked.
+        Each peer catches up in a limited number of slots at a time. A slot stops counting against
+        that limit if the peer has not acknowledged it within `ANSWER_TIMEOUT_MS`. A peer with no
+        slots left is no longer tracked.
         """
         now_ms = self._ctx.now_ms
         for peer, sent in list(self.under_way.items()):

@@ -71,8 +71,12 @@ def measure(
 ) -> tuple[int, bytes, int]:
     """Choose the next range of a slot's keys, starting at ``begin``, to check for damage.
 
-    The replicas each hash this range and compare the hashes. Returns the range's number of records,
-    its exclusive end key and its size in bytes. The end key is empty for the slot's last range.
+    The replicas each hash this range and compare the hashes. ``prefix`` is the prefix of the slot's
+    keys in the store. If ``hidden`` is set, the store's internal records are included.
+
+    Returns:
+        The range's number of records, its exclusive end key and its size in bytes. The end key is
+        empty for the slot's last range.
 
     Raises:
         Damage: the range cannot be read.
@@ -84,25 +88,27 @@ def measure(
 
 
 def log_range(slot: Slot, above: int) -> bytes:
-    """Return a pseudo-key that names the slot's log entries after the sequence number ``above``.
+    """Return a pseudo-key that stands for a slot's log entries after sequence number ``above``.
 
-    To find damage, replicas compare hashes of key ranges, each named by its first key. They compare
-    the older entries of their logs in the same way, with this pseudo-key as the name.
+    To find damage, replicas compare hashes of their data, one range at a time. A request names a
+    range of records by its first key. To name a range of old log entries, it uses this pseudo-key
+    in place of that key.
 
-    Returns empty bytes if these entries are recent (`is_recent`). Recent entries need no range of
-    their own, because they are hashed together with the slot's last key range.
+    Returns empty bytes if the entries are recent (`is_recent`). Recent entries need no range of
+    their own, because they are hashed together with the slot's last range of records.
     """
     above = max(above, slot.log_begin - 1)
     return b"" if is_recent(slot, above) else LOG_RANGE + above.to_bytes(8, "big")
 
 
 def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int]:
-    """Find the range of the key log (the slot's recent operations) that replicas compare next.
+    """Choose the next range of a slot's log entries to check for damage.
 
-    ``begin`` identifies the start of the range, in the form that `log_range` returns.
+    The replicas each hash this range and compare the hashes. ``begin`` is a pseudo-key from
+    `log_range` that says where the range starts.
 
     Returns:
-        The number of entries in the range, the ``begin`` of the next range (empty if there is
+        The number of entries in the range, the pseudo-key of the following range (empty if there is
         none), and the size of the entries in bytes.
     """
     entries = _log_entries_of_range(slot, begin, store)

@@ -139,7 +139,10 @@ class Expiry:
             self._awaited = slot.number
 
     def _is_in_flight(self, number: int) -> bool:
-        """Return whether the last deletes in a slot still wait for a quorum."""
+        """Return whether the latest deletion of expired keys in slot ``number`` is uncommitted.
+
+        The result is False if this node's term as the slot's primary has ended since.
+        """
         slot = self._slots[number]
         last = self._proposed.get(number)
         if slot is None or last is None or not isinstance(slot.role, Primary):

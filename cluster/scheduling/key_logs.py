@@ -50,13 +50,14 @@ INDEX_UNUSED_MS = 600_000
 class KeyLogs:
     """Maintains the key logs (logs of recent writes) of the slots that this node leads.
 
-    It measures, trims and indexes the logs that are allowed to exceed the default length.
+    A key log can grow beyond `KEY_LOG_ENTRIES_MAX` entries. This class measures such long logs,
+    trims them, and indexes them by operation id, so that retried writes can be recognised.
 
     Args:
         slots: This node's slots, indexed by slot number; None where it has no copy. Includes the
             extra slot that stores the topology.
         ctx: The node's context.
-        replay: Resubmits the writes that have waited for a log's index of operation ids.
+        replay: Resubmits the writes that were queued while a log's index was being built.
     """
 
     def __init__(
@@ -123,10 +124,11 @@ class KeyLogs:
                     segments += kept.measure(slot, slot.role, self._ctx.store, self._ctx.now_ms)
 
     def _writable(self) -> list[tuple[Slot, Primary]]:
-        """Return the slots with a long key log that this node serves with a reachable quorum.
+        """Return the slots whose log of recent writes this node can trim now.
 
-        A key log holds a slot's recent operations; a long one keeps more than the minimum.
-        Trimming it is a replicated operation, which can commit now only in these slots.
+        Trimming is a replicated operation, so this node must serve the slot as its primary and
+        reach a quorum. Only logs that count against the disk budget (`Retention.logs`) are
+        considered.
         """
         slots = (self._slots[number] for number in self.retention.logs)
         return [
@@ -178,9 +180,10 @@ class KeyLogs:
     def _maintain_index(self, number: int) -> None:
         """Update or drop the index that slot ``number`` uses to find duplicate writes in its log.
 
-        If writes are waiting for the index, build more of it, and resubmit them once it is
-        complete. If none are, drop an index that has long been unused, and add the newest log
-        entries to an index that is used regularly.
+        - If writes are waiting for the index, build more of it. Once it is complete, resubmit the
+          writes.
+        - Otherwise, if the index has been unused for `INDEX_UNUSED_MS`, drop it.
+        - Otherwise, if the index is used regularly and lags behind the log, add the newer entries.
         """
         ctx = self._ctx
         slot = self._slots[number]

@@ -334,7 +334,11 @@ class Moves:
                 self.on_content_request(slot, peer, self._deferred.pop((number, peer)))
 
     def tick(self) -> None:
-        """Send deferred transfers, advance the active moves, and check some more slots."""
+        """Do the periodic work of moving slots to other nodes.
+
+        Send the state transfers that were deferred, search for more slots that must move, advance
+        the moves in progress, and start queued moves.
+        """
         self._send_deferred()
         throttled = bool(self._deferred)
         self.waves.pass_time(self._ctx.now_ms, throttled=throttled, moving=bool(self.active))
