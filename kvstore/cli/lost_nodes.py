@@ -104,8 +104,10 @@ class Survivors:
         """Ask all nodes which replicas they hold, and return a recovery plan. Nothing is changed.
 
         Raises:
-            BadRequest: A node declared lost is still running, or no copy of the topology is left.
-            Unavailable: Another node does not answer.
+            BadRequest: A node that was declared lost is still running, or no copy of the cluster's
+                topology is left.
+            Unavailable: A node that was not declared lost does not answer, or does not have the
+                newest topology.
         """
         asked = [*self.lost, *self.nodes]
         replies = await asyncio.gather(*map(self._ask, asked))
@@ -180,7 +182,11 @@ class Survivors:
             raise Unavailable(f"{node.name}: {why}. Run the command again to do the rest")
 
     async def _ask(self, node: RouteNode, accept: AcceptLoss | None = None) -> LossReply | str:
-        """Send a `LossQuery` to a node, and return its reply or an error message."""
+        """Send a `LossQuery` to a node, and return its reply or an error message.
+
+        Without ``accept``, the node only reports its state. With ``accept``, the node accepts the
+        loss of the listed nodes, and recovers the listed slots.
+        """
         send = Send(node.address, LossQuery(next(self._ids), accept))
         until = asyncio.get_running_loop().time() + self._timeout
         (reply,) = await self._transport.exchange([send], until)
@@ -197,10 +203,11 @@ class Survivors:
 def accept_loss(
     url: str, timeout: float, nodes: Sequence[str], plan_only: bool, yes: bool
 ) -> ExitStatus:
-    """Declare NODEs permanently lost, and recover their stopped slots from the remaining copies.
+    """Declare NODEs permanently lost, and recover the slots that are left without a quorum.
 
-    Acknowledged writes may be lost. If one of the nodes can still start, start it instead. You need
-    not name nodes that have already been replaced. All other nodes must be running.
+    The slots are recovered from the remaining copies, so acknowledged writes may be lost. If a NODE
+    can still be started, start it instead of running this command. You need not name nodes that
+    have already been replaced. All other nodes must be running.
     """
 
     @asynccontextmanager

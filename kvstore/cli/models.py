@@ -143,7 +143,10 @@ def publish(
     promote: bool,
     **options: Any,
 ) -> None:
-    """Make a new revision from a folder or from files, and print its number."""
+    """Store a new revision of the model NAME, and print its number.
+
+    FILES is one folder, or one or more files.
+    """
     source = files[0] if len(files) == 1 else files
     with _registry(url, timeout) as registry, _progress(name) as progress:
         revision = registry.publish(name, source, progress=progress, **options)
@@ -199,9 +202,10 @@ def demote(url: str, timeout: float, name: str, alias: str) -> None:
 @click.argument("revisions", type=int, nargs=-1)
 @click.option("--all", "whole", is_flag=True, help="Delete the model with all its revisions.")
 def delete(url: str, timeout: float, name: str, revisions: tuple[int, ...], whole: bool) -> None:
-    """Delete revisions that are not current and have no alias.
+    """Delete the given REVISIONS of the model NAME.
 
-    A revision that replicas still serve stays for now, with a warning.
+    You cannot name the current revision, or one that has an alias. If model replicas still serve a
+    revision, its deletion is postponed, with a warning.
     """
     if bool(revisions) == whole:
         raise BadRequest("name the revisions to delete, or write --all for the whole model")
@@ -233,7 +237,10 @@ def rollback(url: str, timeout: float, name: str, wait: bool, wait_timeout: floa
 @click.argument("name")
 @click.argument("alias", required=False)
 def current(url: str, timeout: float, name: str, alias: str | None) -> None:
-    """Print the number of the current revision, or of the one with an alias."""
+    """Print the number of the current revision of the model NAME.
+
+    With ALIAS, print the number of the revision that has this alias instead.
+    """
     from kvstore.models import NoSuchRevision
 
     with _registry(url, timeout) as registry:
@@ -280,9 +287,10 @@ def list_(url: str, timeout: float, output: str, name: str | None) -> None:
 @click.argument("name")
 @click.argument("alias", required=False)
 def watch(url: str, timeout: float, output: str, name: str, alias: str | None) -> None:
-    """Print the current revision, and each that is promoted later, until you press Ctrl-C.
+    """Print the current revision of the model NAME whenever it changes.
 
-    With an alias, follow the revisions that get this alias.
+    The revision that is current at the start is printed first. With ALIAS, follow the revision that
+    has this alias instead. Press Ctrl-C to stop.
     """
     with _registry(url, timeout) as registry:
         for revision in registry.watch(name, alias):
@@ -336,10 +344,10 @@ def download(
     help="Also remove the copies used longest ago, until this much is left. Copies in use stay.",
 )
 def clean(url: str, timeout: float, limit: int | None) -> None:
-    """Remove unused files, and print the folders that were removed.
+    """Remove unused model files, and print the folders that were removed.
 
-    From this machine's cache, it removes the copies of deleted revisions. From the store, it
-    removes the files that were left behind by a publish that did not finish.
+    From this machine's cache, the command removes the copies of deleted revisions. From the store,
+    it removes the files that were left behind by a publish that did not finish.
     """
     with _registry(url, timeout) as registry:
         for folder in registry.clean(limit):

@@ -57,9 +57,9 @@ class Moves(NamedTuple):
 
     @property
     def waiting(self) -> str:
-        """Text for the summary that names the nodes which moves wait for: ", some wait for n2".
+        """The clause of `summary` that names the nodes for which slot moves are waiting.
 
-        Empty if no move is waiting.
+        An example is ", some wait for n2". The clause is empty if no move is waiting.
         """
         names = {name for node in self.nodes for move in node.moves for name in move.waits_for}
         return f", some wait for {', '.join(sorted(names))}" if names else ""

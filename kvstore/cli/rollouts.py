@@ -35,7 +35,11 @@ def wait_options(command: Any) -> Any:
 def wait_for_replicas(
     url: str, timeout: float, name: str, number: int, alias: str | None, wait_s: float
 ) -> None:
-    """Wait until all replicas serve a revision, and print how many do."""
+    """Wait until all replicas (inference servers) serve revision `number` of the model `name`.
+
+    Then print how many replicas there are. `alias` selects the replicas that follow this alias;
+    None selects those that follow the current revision. `wait_s` limits the wait, in seconds.
+    """
     from kvstore.serving.rollout import wait_until_served
 
     with connect(url, timeout) as db:

@@ -139,14 +139,15 @@ def serve(
     engine: tuple[str, ...],
     **options: Any,
 ) -> None:
-    """Serve a model on this machine: run an engine with its current revision.
+    """Serve the current revision of the model NAME on this machine.
 
-    ENGINE is the command of any server with OpenAI's interface. In it, {model} stands for the
-    folder with the files, and {port} for the port to listen on:
+    ENGINE is the command that starts the engine: any inference server with an OpenAI-compatible
+    API. In that command, {model} stands for the folder with the model's files, and {port} for the
+    port to listen on:
 
     kvstore models serve chat -- vllm serve {model} --host 127.0.0.1 --port {port}
 
-    Clients do not connect here, but to `kvstore models gateway`.
+    Clients connect to `kvstore models gateway`, not to this process.
     """
     from kvstore.models.index import check_name
     from kvstore.serving.replica.engine import EngineSettings

@@ -22,9 +22,10 @@ NAMES_TIMEOUT_S: Final = 2.0
 @cluster_options
 @output_option
 def replicas(url: str, timeout: float, output: str) -> None:
-    """List the running model replicas and gateways.
+    """List the running model replicas (inference servers) and gateways.
 
-    WANTS is the model revision that a replica should serve. If it does not, REASON says why.
+    The column WANTS is the model revision that a replica should serve. If the replica does not
+    serve that revision, the column REASON says why.
     """
     from kvstore.serving.records import PREFIX, ReplicaRecord, read
 
@@ -90,10 +91,10 @@ def canary(url: str, timeout: float, name: str, percent: float) -> None:
 def limit(
     url: str, timeout: float, key: str, unlimited: tuple[str, ...], **limits: int | None
 ) -> None:
-    """Set an API key's limits on requests and tokens per minute.
+    """Set an API key's limits on requests and text tokens per minute.
 
-    KEY is the name of an access token (`kvstore tokens list`), or "anybody" for callers of a
-    cluster without access tokens. A limit that you do not specify is left unchanged. Without
+    The API key KEY is the name of an access token (`kvstore tokens list`), or "anybody" for callers
+    of a cluster without access tokens. A limit that you do not specify is left unchanged. Without
     options, the key's own limits are removed, and the gateways' default limits apply again.
     """
     from kvstore.serving.gateway.callers import ANYBODY
@@ -123,9 +124,9 @@ def limit(
 @output_option
 @click.option("--days", type=click.IntRange(1, 400), default=30, show_default=True)
 def usage(url: str, timeout: float, output: str, days: int) -> None:
-    """Show the requests and tokens used, by API key and model.
+    """Show the number of requests and text tokens, by API key and model.
 
-    FIRST-TEXT is the average time to the first token of a streamed response.
+    The column FIRST-TEXT is the average time to the first token of a streamed response.
     """
     from kvstore.serving.gateway.callers import ANYBODY
     from kvstore.serving.records import KEY_NAMES, USAGE

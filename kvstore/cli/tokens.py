@@ -55,9 +55,12 @@ def create(
     admin: bool,
     expires: float | None,
 ) -> None:
-    """Make a token and print it. It is shown this once: the cluster keeps only its hash.
+    """Create an access token called NAME, and print it.
 
-    An empty PREFIX ("") stands for all keys. The command ends when all nodes accept the token.
+    The token is shown only once, because the cluster stores only its hash. Before it exits, the
+    command waits briefly for the new token to reach all nodes.
+
+    In --read and --write, an empty PREFIX ("") stands for all keys.
     """
     from kvstore.security.tokens import TokenList, create_token
 
@@ -111,7 +114,10 @@ def list_(url: str, timeout: float, output: str) -> None:
 @cluster_options
 @click.argument("name")
 def revoke(url: str, timeout: float, name: str) -> None:
-    """Make a token invalid, on all nodes within 2 seconds. Its open connections are closed."""
+    """Revoke the access token NAME.
+
+    All nodes reject the token within 2 seconds. Open connections that use it are closed.
+    """
     from kvstore.security.tokens import TokenList, revoke_token
 
     def remove(known: TokenList) -> tuple[TokenList, set[Token]]:

@@ -107,13 +107,13 @@ class _Position:
         return time.monotonic() - self._saved_at >= SAVE_INTERVAL_S
 
     def save(self, latest: Watch | WatchEvent) -> None:
-        """Save the position from which to resume the watch to the ``--resume`` file, if given.
+        """Write the resume token of ``latest`` to the ``--resume`` file, if that option is given.
 
-        For an event, the position is just after that event. For a `Watch`, it is after all events
-        that the watch has returned so far.
+        If ``latest`` is an event, a later watch resumes just after that event. If it is a `Watch`,
+        a later watch resumes after all events that ``latest`` has returned so far.
 
         Raises:
-            BadRequest: ``latest`` is an event, but not the last one that the watch has returned.
+            BadRequest: ``latest`` is an event, but not the last one that its watch has returned.
             SetupError: The file cannot be written.
         """
         if self._path is None:

@@ -32,10 +32,10 @@ def check_demo() -> None:
 
 
 def load_cities(client: Client, console: Console, stopping: Event) -> int:
-    """Store every city under ``city:<id>``, unless an earlier run has, and return their number.
+    """Store the demo data, one key ``city:<id>`` for each city, and return the number of cities.
 
-    If ``stopping`` is set, this stops after the current batch and returns 0. The next run then
-    starts from the beginning.
+    Nothing is written if an earlier run has stored all cities. If ``stopping`` is set, the call
+    stops after the current batch and returns 0. The next run then starts from the beginning.
 
     Raises:
         PartialFailure: Some cities could not be stored.

@@ -189,18 +189,18 @@ class LocalNode:
 
 
 class LocalCluster:
-    """The nodes ``n1`` to ``n<count>`` with their data under one directory.
+    """A cluster on this machine, whose nodes ``n1`` to ``n<count>`` run as subprocesses.
 
     Args:
-        directory: Each node has a folder in it.
+        directory: The directory that holds each node's data folder.
         count: The number of nodes.
-        port: The first node's port for clients and peers. The others take the following ones.
-        http_port: The first node's HTTP port. The others take the following ones.
+        port: The first node's port for clients and peers. The other nodes count up from it.
+        http_port: The first node's HTTP port. The other nodes count up from it.
         extra: Further options of `kvstore serve`.
 
     Raises:
-        SetupError: The directory holds a cluster of another size, or cannot be created; or this
-            Python has no storage engine.
+        SetupError: The directory holds a cluster of another size, or cannot be created. Also raised
+            if this Python installation has no storage engine.
     """
 
     def __init__(
@@ -381,7 +381,10 @@ def _url(nodes: list[LocalNode]) -> str:
 
 
 def nodes_in(directory: Path) -> int:
-    """Count the nodes of earlier runs. A node whose data was deleted still has a log file."""
+    """Return the number of nodes that earlier runs of a local cluster created in ``directory``.
+
+    A node counts if its data folder or its log file exists.
+    """
     names = {path.stem for path in directory.glob("n[0-9]*") if path.suffix in ("", ".log")}
     return len(names)
 

@@ -221,7 +221,10 @@ def _replace_lost_nodes(cluster: LocalCluster, stopping: threading.Event, consol
 
 
 def print_welcome(cluster: LocalCluster, cities: int) -> None:
-    """Print the addresses of the nodes, and five commands to try."""
+    """Print the addresses of the running nodes, and five commands to try.
+
+    ``cities`` is the number of cities in the demo data; 0 if that data was not loaded.
+    """
     running = [node for node in cluster.nodes if node.state == "running"]
     first = running[0]
     program = _program()
