@@ -111,7 +111,10 @@ def parse_url(
 
 
 def _parse_directory(url: str, timeout: float | None, connect_timeout: float | None) -> Target:
-    """Parse a ``kv+file://`` URL. It has no credentials, because access depends on the user id."""
+    """Parse a ``kv+file://`` URL, which names the directory of a store on this machine.
+
+    The result has no credentials, because access depends on the operating system's user id.
+    """
     quoted, _, query = url.removeprefix(DIRECTORY_SCHEME).partition("?")
     path = os.fsdecode(unquote_to_bytes(os.fsencode(quoted)))
     if not path or "\0" in path:

@@ -51,13 +51,14 @@ def atomic(writes: Iterable[Put | Delete], conditions: Mapping[bytes, bytes], wh
 
 
 def routed(batch: Atomic, slot_count: int, what: str) -> Atomic:
-    """Prepare an atomic batch for sending.
+    """Return an atomic batch in the form in which it is sent to a node.
 
-    If its keys are in several slots, the lowest slot coordinates the two-phase commit, so a write
-    to that slot is moved to the front. ``what`` names the call in error messages.
+    A batch within one slot is returned unchanged. A batch across slots uses a two-phase commit,
+    which its lowest-numbered slot coordinates. So a write to that slot is moved to the front of the
+    batch. ``what`` names the call in error messages.
 
     Raises:
-        BadRequest: the batch spans several slots and has too many keys or bytes for that.
+        BadRequest: the batch spans several slots and exceeds the key or size limit of such batches.
     """
     slots = slots_of([write.key for write in batch.writes], slot_count)
     coordinating_slot = min(slots)

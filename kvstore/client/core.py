@@ -784,9 +784,9 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether a failure rejects only this attempt of a write, and says nothing of earlier attempts.
+    """Whether an earlier attempt of a write might have been applied, although this one failed.
 
-    If so, an earlier attempt might still have been applied. Only `Code.WRONG_TYPE` gives False: it
-    is the final result of the write (rule 3 of `protocol.md`).
+    This is true of every error code except `Code.WRONG_TYPE`. That code is the final result of the
+    write, for all its attempts (rule 3 of `protocol.md`).
     """
     return failed.code is not Code.WRONG_TYPE

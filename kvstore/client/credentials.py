@@ -66,9 +66,10 @@ class ClientCredentials:
     def token_for(self, address: str) -> str:
         """Return the access token to send to the node at ``address`` (``host:port``).
 
-        Without TLS, the token is sent only to a loopback address. For any other address the result
-        is then empty; a node without TLS needs no token. Call this for each new connection, because
-        the client also connects to addresses from the routing table, not only to those in its URL.
+        The result is empty if the client does not use TLS and ``address`` is not a loopback
+        address, so that the token never crosses the network unencrypted. A node without TLS needs
+        no token. Call this for each new connection, because the client also connects to addresses
+        from the routing table, not only to those in its URL.
         """
         token = self.token
         if self.token_file is not None:

@@ -45,9 +45,10 @@ class ScanPlace(NamedTuple):
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
     """Return the scan position `place` with the cluster's slot count added, if that is safe.
 
-    The slot count lets a cluster with another count reject the scan's cursor. But releases up to
-    0.5 mistake the count for a part of the last scanned key. If that could make them skip a key or
-    reject the cursor, `place` is returned unchanged.
+    The position becomes the scan's cursor. With the slot count in the cursor, a cluster that has a
+    different number of slots can reject the cursor. But releases up to 0.5 read the count as extra
+    bytes at the end of the last scanned key. If such a release could then skip a key, or find the
+    key too long, `place` is returned unchanged.
 
     Args:
         place: A scan position without a slot count.

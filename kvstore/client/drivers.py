@@ -96,7 +96,10 @@ class Driver:
         return self.core.now() + seconds
 
     def run(self, flow: Flow[T]) -> T:
-        """Run an operation's generator (a flow) and return its result. An interrupt closes it."""
+        """Run an operation's generator (a flow), perform its I/O steps, and return its result.
+
+        The generator is closed even if the call is interrupted, for example by Ctrl-C.
+        """
         try:
             step = next(flow)
             while True:
@@ -143,7 +146,8 @@ class Driver:
         """Start watching the keys with a prefix; block until the watch is subscribed to its slots.
 
         `resume` is a token from an earlier watch, to continue where that watch stopped. With
-        `skips`, the watch starts without the slots that do not answer within `timeout`.
+        `skips`, the watch starts without the slots that do not answer within `timeout` seconds.
+        `convert` converts each value to the type that the user asked for.
         """
         session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         deadline = self.deadline(timeout)
@@ -207,7 +211,10 @@ class AsyncDriver:
         return self.core.now() + seconds
 
     async def run(self, flow: Flow[T]) -> T:
-        """Run an operation's generator (a flow) and return its result. Cancellation closes it."""
+        """Run an operation's generator (a flow), perform its I/O steps, and return its result.
+
+        The generator is closed even if the calling task is cancelled.
+        """
         if asyncio.get_running_loop() is not self._loop:
             self._check_loop_and_process()
         if self._starting_watches:

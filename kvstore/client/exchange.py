@@ -174,8 +174,8 @@ class LinkLost(NamedTuple):
     def ended_by(cls, refused: Refused) -> LinkLost:
         """Build the `LinkLost` event for a watch connection that a node closed with `Refused`.
 
-        The node's reason is copied to the event, except for "auth". That reason is left out so that
-        the watch reconnects: the client may have a new access token by now.
+        The event gets the reason code of `refused`. Only the code "auth" is replaced by an empty
+        string, so that the watch reconnects: the client may have a new access token by now.
         """
         # "auth" can mean that the access token was revoked, and the client may already have a new
         # token. The handshake of the next connection decides whether the client is really refused.

@@ -538,7 +538,11 @@ def is_eventual(consistency: str) -> bool:
 def _read(
     core: ClientCore, deadline: float, key: Key, consistency: str, turn_ms: int = 0
 ) -> Flow[Outcome]:
-    """Return the generator that reads a key with the given consistency."""
+    """Return the generator that reads a key with the given consistency.
+
+    If `turn_ms` is not 0, the read queues at the node behind other clients that are updating the
+    key (see `cluster.operations.Get`).
+    """
     eventual = consistency != LINEARIZABLE and is_eventual(consistency)
     raw_key = check_key(key)
     return core.execute_one(Get(raw_key, eventual, turn_ms), raw_key, deadline)
@@ -564,9 +568,10 @@ def _execute_one(
 def settle_many(
     core: ClientCore, deadline: float, key: bytes, operation_id: str, *, only_checks: bool = False
 ) -> Flow[Outcome | None]:
-    """Find out whether a write with an unknown outcome was applied. It can span several keys.
+    """Find out whether a write with an unknown outcome was applied.
 
-    This relies on the deduplication of writes (rule 5 of `protocol.md`).
+    The write can span several keys. This function relies on the deduplication of writes (rule 5 of
+    `protocol.md`).
 
     Args:
         core: The client's sans-I/O core, which executes the request.

@@ -60,10 +60,10 @@ class OwnId(NamedTuple):
     Attributes:
         id: The id of the request's first write. Further writes are numbered consecutively
             (`kvstore.client.runs`).
-        settles: Whether the request repeats an earlier write whose outcome is unknown. If so, a
-            node's refusal is reported as "outcome unknown", because the earlier write might have
-            been applied. False if the caller made up the id, to be able to repeat the request
-            safely.
+        settles: True if the id comes from an earlier write whose outcome is unknown, and the
+            request repeats that write to find out (settle) the outcome. If a node rejects the
+            repeat, the outcome is still reported as unknown, because the earlier write might have
+            been applied. False if the caller chose the id itself, to make retries safe.
     """
 
     id: OperationId

@@ -231,9 +231,11 @@ def refuse(outcome: Outcome, what: str, *, reads: bool = False) -> NoReturn:
 def batch_conflict(
     conflict: Conflict, what: str, conditions: Mapping[bytes, tuple[Key, bytes]]
 ) -> VersionConflict:
-    """Return the error for a batch, which names the key whose condition failed.
+    """Return the `VersionConflict` for a batch in which a key's version condition failed.
 
-    `conditions` maps each encoded key to the key as the caller gave it and the expected version.
+    The error names that key, if it can be identified. `what` names the call in the error message.
+    `conditions` maps each encoded key to a pair: the key as the caller gave it, and the expected
+    version.
     """
     if conflict.key in conditions:
         keys = [conditions[conflict.key][0]]

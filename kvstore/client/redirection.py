@@ -34,9 +34,10 @@ several tests share may hold a watch or an open file."""
 
 @contextmanager
 def redirected(url: str) -> Iterator[None]:
-    """Within this context manager, point existing clients that were given no URL at `url`.
+    """Temporarily redirect existing clients to the cluster at `url`, for a ``with`` block.
 
-    The open watches of these clients are closed, because a watch cannot resume in another cluster.
+    Only clients that were created without a URL are redirected. Their open watches are closed,
+    because a watch cannot resume in another cluster.
     """
     seeds = parse_url(url).seeds
     with ExitStack() as undo:

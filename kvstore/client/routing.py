@@ -321,11 +321,11 @@ class RoutingTable:
     def note_unserved(
         self, address: str, slots: list[int], leads: dict[int, int], now: float
     ) -> None:
-        """Avoid for a while the nodes that failed all operations of a request.
+        """Avoid for a while the nodes to blame for a request in which no operation was served.
 
-        The request was sent to `address`, for `slots`. If that node forwarded a slot's operation,
-        `leads` maps the slot to the id of its primary, and that primary is avoided. For any other
-        slot, `address` is avoided.
+        The request went to the node at `address`, with operations for `slots`. `leads` maps each
+        slot whose operation was forwarded to the node id of its primary. For a slot in `leads`,
+        that primary is avoided. For any other slot, the node at `address` is avoided.
         """
         last_nodes = {
             self._address_of_node.get(leads[slot], address) if slot in leads else address
@@ -410,8 +410,8 @@ class RoutingTable:
     ) -> Callable[[str], FailureSigns]:
         """Return a sort key for addresses that puts the node most likely to be up first.
 
-        For a retry, `not_again` is the address at which the previous attempt failed. The nodes in
-        the same zone then count as less likely to be up.
+        For a retry, `not_again` is the address at which the previous attempt failed. Nodes that
+        share a zone with that address, or with an avoided node, count as less likely to be up.
         """
         nodes = self._nodes  # other threads replace this dict
         avoided = self.avoided.copy()  # and they change this one

@@ -236,10 +236,11 @@ class Walk:
     def next_page_records(
         self, deadline: float, limit: int, *, slots_max: int = SLOT_COUNT_MAX
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
-        """Like `next_records`, but for a page that is returned to the user together with `cursor`.
+        """Return up to `limit` more keys and their records, for a page that comes with a cursor.
 
-        This method can read one key more than it returns. Only if the next key is known can the
-        cursor safely include the cluster's slot count (see `with_slot_count`).
+        Unlike `next_records`, this method can read one key ahead, which it leaves for the next
+        page. The cursor can safely include the cluster's slot count only if that next key is known
+        (see `with_slot_count`).
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
@@ -370,8 +371,9 @@ class Walk:
     def _ask(self, deadline: float, stop: int, ops: list[Scan]) -> Flow[list[Outcome]]:
         """Send the scan requests ``ops``, and return their outcomes.
 
-        The first call also asks the nodes which slots below ``stop`` have no matching keys, so that
-        the scan can skip those slots.
+        The first call also asks the nodes which of the remaining slots have no keys with the scan's
+        prefix, so that the scan can skip those slots. ``stop`` is the slot number at which that
+        search ends (exclusive).
         """
         searches = [] if self._has_searched else self._searches(stop)
         self._has_searched = True
@@ -383,7 +385,11 @@ class Walk:
         return outcomes[: len(ops)]
 
     def _searches(self, stop: int) -> list[Scan]:
-        """Build the requests that ask each primary which of its slots have no matching keys."""
+        """Build the requests that ask each primary which of its slots have no keys with the prefix.
+
+        They cover the slots from the scan's position up to slot number ``stop`` (exclusive). The
+        result is empty if the next round of scan requests reads all those slots anyway.
+        """
         led: defaultdict[str, list[int]] = defaultdict(list)
         first = self._place.slot
         primaries = self._core.table.primaries

@@ -140,15 +140,16 @@ class Content:
         return [list(islice(rest, len(of_part))) for of_part in of_parts]
 
     def _check_era(self, deadline: float) -> Flow[None]:
-        """Check that no recovery from data loss can have changed the value that is being read.
+        """Check that `kvstore accept-loss` cannot have changed the value that is being read.
 
-        `kvstore accept-loss` forces such a recovery, which starts a new *era* of the slot's
-        versions (rule 19 of `protocol.md`). The recovery can lose parts that were appended to the
-        value. A later append can then store different bytes under the keys of those parts.
+        That command recovers a slot from a copy that may lack recent writes, such as parts that
+        were appended to the value. A later append can then store different bytes under the keys of
+        the lost parts. Each recovery raises the *era*, a number in the slot's versions (rule 19 of
+        `protocol.md`), so this method compares eras.
 
         Raises:
-            ValueReplaced: a recovery happened after the value was stored, and the key has been
-                written or removed since.
+            ValueReplaced: a recovery happened after the value was stored, and the value's key has
+                been written or removed since.
         """
         core = self._core
         raw_key = check_key(self._key)

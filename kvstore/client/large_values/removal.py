@@ -29,11 +29,12 @@ def delete_upload(
 ) -> Flow[None]:
     """Delete the record that tracks the upload of a large value, unless the value is in use.
 
-    The value is in use if the upload is complete and its key still refers to it. Once the key has
-    been overwritten or deleted, it can never refer to this upload again. Deleting the record of an
-    unfinished upload prevents that upload from ever completing.
+    `upload` is the content of that record, and `version` is its version. The record is deleted only
+    if it still has this version.
 
-    The record is deleted only if it still has this `version`.
+    The value is in use if the upload is complete and the value's key still refers to this upload.
+    Once the key has been overwritten or deleted, it can never refer to this upload again. An
+    unfinished upload can never complete after its record is deleted.
     """
     if upload.state is State.PUBLISHED:
         found = yield from core.execute_one(Get(upload.key), upload.key, deadline)

@@ -353,7 +353,8 @@ class Upload:
     def _check_record(self, deadline: float) -> Flow[None]:
         """Check that the record which tracks this upload is still as this upload wrote it.
 
-        `publish` calls this after a version conflict, to find out which key caused the conflict.
+        `publish` writes both this record and the value's key in one conditional batch. After a
+        version conflict, it calls this method to find out which of the two caused the conflict.
 
         Raises:
             Unavailable: the record is gone or has changed, for example because the upload expired.

@@ -112,11 +112,12 @@ class Writing:
         self._parts[-1] += rest
 
     def failure(self) -> BaseException | None:
-        """Return the exception being handled, if it was raised after this writer was created.
+        """Return the exception that interrupted the writing of this value, or None.
 
-        Otherwise return None. Call this when the file that is being written is closed. Such an
-        exception means that the data may be incomplete and must not be stored. A note is added to
-        the exception, which tells the user that the key keeps its old value.
+        Call this when the value's file is being closed. The result is the exception that is being
+        handled now, unless it was already being handled when this writer was created. After such an
+        exception the data may be incomplete, and must not be stored. This method adds a note to the
+        exception, to tell the user that the key keeps its old value.
         """
         handled = sys.exception()
         if handled is None or handled is self._handled_before:
