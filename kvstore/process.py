@@ -126,7 +126,7 @@ def _run(settings: NodeSettings, directory: DataDir) -> int:
 
 
 def _rebuild(directory: DataDir) -> str:
-    """Rebuild a damaged store from the data that is still readable (R21).
+    """Rebuild a damaged store from the data that is still readable (rule 21 of `protocol.md`).
 
     Returns "" on success, and otherwise the reason for the failure.
     """
@@ -142,7 +142,10 @@ def _rebuild(directory: DataDir) -> str:
 
 
 async def _delete_damaged_stores(directory: DataDir, node: Node) -> None:
-    """Delete the damaged stores left by a rebuild, once all local replicas are repaired (R21)."""
+    """Wait until this node's replicas are repaired, then delete its old, damaged stores.
+
+    A rebuild leaves the damaged store in the data directory (rule 21 of `protocol.md`).
+    """
     stores = directory.damaged_stores()
     while stores and node.table.scrub.damaged:  # noqa: ASYNC110
         await asyncio.sleep(REPAIR_POLL_S)
@@ -358,10 +361,11 @@ def _startup(settings: NodeSettings, directory: DataDir, store: Store, metrics: 
 
 
 def _disk_lost(directory: DataDir, error: Exception, *, stop: asyncio.Event | None = None) -> None:
-    """Exit the process after a failed disk write or sync, acknowledging nothing more (R12).
+    """Exit the process after a failed disk write or sync, so that no more writes are acknowledged.
 
-    If the error is a damaged RocksDB table file, restart the process to rebuild the store instead,
-    provided that the ``stop`` event is given and not set.
+    This is rule 12 of `protocol.md`. If the error is a damaged RocksDB table file, the process
+    restarts instead, to rebuild its store. It restarts only if ``stop``, the node's shutdown event,
+    is given and is not set.
     """
     if isinstance(error, AssertionError):  # raised by a callback after a sync
         report_fault(error)
@@ -387,9 +391,9 @@ def _uncaught(
 ) -> None:
     """Log an uncaught exception, and exit the process if the exception is fatal for the node.
 
-    Disk errors, failed assertions and errors in the `cluster` package are fatal. The writes
-    buffered in the current event loop iteration never reach the disk, so the disk stays consistent,
-    and the next start continues from there (R12).
+    Disk errors, failed assertions and errors in the `cluster` package are fatal. On exit, the
+    writes buffered in the current event loop iteration are discarded. So the disk stays consistent,
+    and the node can restart from it (rule 12 of `protocol.md`).
     """
     error = fatal_error_of(context)
     if error is None:

@@ -69,9 +69,9 @@ RETRY_AFTER_MS: Final = 200
 
 
 class Startup:
-    """Founds or joins a cluster for a starting node, and handles its connections until then.
+    """The startup phase of a node, in which it creates (founds) a cluster or joins one.
 
-    Implements `ports.port.Host`.
+    During this phase, it also serves incoming connections, as a `ports.port.Host`.
 
     Args:
         me: This node as it was started, with the addresses that it advertises.
@@ -207,7 +207,7 @@ class Startup:
         """Do nothing: there is no state to release for a closed connection."""
 
     def is_member(self, connection: Connection) -> bool:
-        """Return False: no members are known during startup."""
+        """Return False: a starting node cannot tell yet whether a peer belongs to its cluster."""
         return False
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:

@@ -82,7 +82,11 @@ class Listener(Protocol):
         """Queue a frame to be sent to the listener."""
 
     def refuse(self, reason: str, detail: str, *, kind: str = "") -> None:
-        """Send the listener an error with this reason, then close the connection."""
+        """Send the listener an error, then close the connection.
+
+        ``reason`` is a short code such as "forbidden", and ``detail`` is the message. The error's
+        label in the metrics is ``kind``, or ``reason`` if ``kind`` is empty.
+        """
 
     def abort(self, reason: str) -> None:
         """Close the connection at once, and discard the unsent data."""
@@ -129,11 +133,11 @@ class Watcher:
 
 
 class Watching:
-    """All watches of a node.
+    """The watches (subscriptions to key changes) that one node serves.
 
     Args:
         table: The replication core: the state machine of this node's slots.
-        slot_count: Slots that hold keys, which can be watched.
+        slot_count: The number of slots for user keys. Only these slots can be watched.
         now_ms: Monotonic time in milliseconds.
         wake: Schedules the replication core to process its new input.
     """

@@ -181,7 +181,7 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def disk_bytes_per_slot(self) -> int:
-        """The mean size of a copy of a slot on the disks of the nodes that hold any."""
+        """The mean disk space in bytes per copy of a slot, or 0 if no node reports any copies."""
         figures = [node.figures for node in self.nodes if node.figures and node.figures.slots_held]
         held = sum(one.slots_held for one in figures)
         return sum(one.disk_bytes for one in figures) // held if held else 0
@@ -293,9 +293,11 @@ def _states(
 ) -> dict[str, str]:
     """Return each node's state, such as "alive" or "dead", by node name.
 
-    A node is alive if it has sent a report, or if node ``asked`` has no link to it but another node
-    reaches it. Any other node gets the state that the most reports give it, except that "alive"
-    becomes `SILENT`, because the node did not answer.
+    A node that has sent a report is alive. So is a node that is not connected to ``asked`` (the
+    node that collects the reports), but is connected to another node.
+
+    Every other node gets the state that most reports give it. If that state is "alive", it gets
+    `SILENT` instead, because it did not answer.
     """
     states = {}
     for member in members:
@@ -309,7 +311,7 @@ def _states(
 
 
 def _is_reached_only_by_others(name: str, asked: str, reports: Mapping[str, NodeReport]) -> bool:
-    """Return whether node ``asked`` has no link to ``name``, which another node still reaches."""
+    """Return whether node ``name`` is connected to some other node, but not to node ``asked``."""
     return name in reports[asked].unlinked and any(
         report.slots is not None and name not in report.unlinked and name not in report.down
         for report in reports.values()
@@ -425,8 +427,8 @@ def _census(
     Args:
         members: The cluster's nodes.
         reports: Each node's report, by node name. A report describes the slots that its node leads.
-        changing: The slots that are in no report because they are still electing a primary. It maps
-            each group of replica nodes to the number of such slots on that group.
+        changing: For each group of replica nodes, the number of its slots that are still electing a
+            primary. No node leads these slots, so they are counted separately.
     """
     ids = {member.name: member.id for member in members}
     configs = [config for report in reports.values() for config in report.members or ()]

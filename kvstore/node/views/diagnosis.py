@@ -119,8 +119,8 @@ def diagnosed(report: ClusterReport) -> ClusterReport:
 def with_advice_apart(report: ClusterReport) -> ClusterReport:
     """Return the cluster report with its advice in ``advice``, and not in ``problems``.
 
-    Release 0.5 lists advice, such as a token that expires soon, among the problems. Such a report
-    is diagnosed again. Any other report is returned unchanged.
+    Release 0.5 lists advice, such as a token that expires soon, among the problems. For such a
+    report, problems and advice are computed anew. Any other report is returned unchanged.
     """
     return diagnosed(report) if any(map(_ADVICE_OF_0_5.search, report.problems)) else report
 
@@ -281,9 +281,10 @@ def _damaged(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _mostly_damaged(report: ClusterReport) -> list[Diagnosis]:
-    """Report slots that have no primary, and of which most copies are damaged (R18).
+    """Report the slots that have no primary and a majority of damaged copies.
 
-    Such a slot cannot elect a primary if its intact copies lack writes that the damaged ones have.
+    Such a slot cannot elect a primary if its intact copies lack writes that the damaged ones have
+    (rule 18 of `protocol.md`).
     """
     if not report.mostly_damaged:
         return []
@@ -527,7 +528,10 @@ def _replacement(lost: NodeRow, report: ClusterReport) -> str:
 
 
 def _refuses(node: NodeRow, other: NodeRow) -> bool:
-    """Return whether ``node`` reports that a certificate keeps it from connecting to ``other``."""
+    """Return whether ``node`` reports that it cannot connect to ``other`` due to TLS certificates.
+
+    The certificate at fault can be that of either node.
+    """
     if node.figures is None:
         return False
     if other.address in node.figures.refused_certificates:

@@ -67,13 +67,13 @@ FINDINGS_LISTED_MAX: Final = 8
 
 
 class Health:
-    """Reports the health of one node's disk and copies.
+    """Monitors and reports the health of a node's disk, and of the node's copies of slots.
 
     Args:
         table: The replication core: the state machine of this node's slots.
-        space: The free space of the data directory; None without one.
-        engine: The store.
-        name_of: Gives the name of a member.
+        space: Measures the data directory's free space; None if the node has no data directory.
+        engine: The node's storage engine.
+        name_of: Returns a node's name, given its id.
         clock: The node's clocks.
     """
 
@@ -119,12 +119,14 @@ class Health:
         )
 
     def tick(self, offered_bytes: int = 0) -> None:
-        """Log repairs, and measure the free disk space and flush the engine when these are due.
+        """Run the periodic health checks; called by the node's timer.
 
-        The node's timer calls this.
+        Log it if damaged copies have been repaired. Also measure the free disk space and flush the
+        storage engine, each when it is due.
 
         Args:
-            offered_bytes: See `check_space`.
+            offered_bytes: The size of the large values that are already on disk as files, but not
+                yet in the store. It is passed on to `check_space`.
         """
         self._check_repairs()
         space = self._space
@@ -145,9 +147,10 @@ class Health:
         """Measure the free disk space, and tell the replication core how much is left.
 
         Args:
-            offered_bytes: Size of the files of large values that this node has received but not yet
-                added to its store, such as while a replica catches up. It is added to the measured
-                free space, because the replication core accounts for these files itself.
+            offered_bytes: The size of the large values that are already on disk as files, but not
+                yet in the store, such as while a replica catches up. It is added to the measured
+                free space. The replication core subtracts these files itself, so they would
+                otherwise count twice.
         """
         space = self._space
         assert space is not None, "without a data directory no check is due"

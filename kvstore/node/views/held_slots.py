@@ -61,7 +61,7 @@ def slot_bits(numbers: Iterable[int]) -> bytes:
 
 
 def numbers_in(packed: int) -> Iterator[int]:
-    """Yield the numbers of the set bits, which are the slots that `slot_bits` has packed."""
+    """Yield the slot numbers in the bitmap `packed`, lowest first. Bit n stands for slot n."""
     while packed:
         lowest = packed & -packed
         yield lowest.bit_length() - 1

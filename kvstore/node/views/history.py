@@ -200,7 +200,10 @@ class History:
 
 
 def quantile_ms(counts: list[int], part: float) -> float:
-    """Estimate a quantile in milliseconds from the counts of the latency buckets; 0 if all are 0.
+    """Estimate a latency quantile in milliseconds from a histogram; 0 if the histogram is empty.
+
+    ``counts`` has the count of each bucket, and ``part`` is the quantile, such as 0.5 for the
+    median.
 
     >>> quantile_ms([0, 100, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0.5)
     0.75

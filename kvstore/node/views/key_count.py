@@ -72,7 +72,7 @@ class KeyCount:
 
     Args:
         store: Reads the records.
-        slots: All slots by number; None if this node does not hold the slot.
+        slots: All slots, indexed by number. An item is None if this node has no copy of that slot.
         slot_count: The number of slots for user keys, which come first in ``slots``.
         now_ms: Monotonic time in milliseconds.
     """

@@ -30,7 +30,7 @@ class Lag:
     """Detects lagging replicas by sampling the log sequence numbers of this node's slots.
 
     Args:
-        slots: All slots by number; None if this node does not hold the slot.
+        slots: All slots, indexed by number. An item is None if this node has no copy of that slot.
         now_ms: Monotonic time in milliseconds.
     """
 

@@ -205,9 +205,10 @@ class OperatorBoard:
         return {self._neighbours.name_of(node): slots for node, slots in counts.items()}
 
     def _losses(self, topology: Topology, led: Counter[SlotGroup]) -> list[LossStatus]:
-        """Count the slots in ``led`` that each possible failure would make unavailable.
+        """For each possible failure, count the slots in ``led`` that would become unavailable.
 
-        The failures considered are one node, two nodes, one zone and two zones.
+        The failures considered are one node, two nodes, one zone and two zones. ``led`` has the
+        number of slots that this node leads, for each group of slots with the same replicas.
         """
         known = self._neighbours.gossip_members()
         up = {node.id for node in topology.nodes if not known[node.id].state.is_down}

@@ -180,9 +180,10 @@ class LossStatus(msgspec.Struct, frozen=True):
 
 
 class QuorumsStatus(msgspec.Struct, frozen=True):
-    """One node's report on the replicas of its slots, and on the failures that would stop them.
+    """One node's report on where its slots are replicated, and on the failures that threaten them.
 
-    It covers the slots that this node leads, including the system slot (cluster metadata).
+    The system slot (cluster metadata) is included. The report is about the slots that this node
+    leads, except for the two "unled" attributes, which are about slots without a known primary.
 
     Attributes:
         unled: The number of slots for which this node knows no primary.

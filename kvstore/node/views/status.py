@@ -184,9 +184,9 @@ class StatusBoard:
         return found
 
     def slot_status(self, slot: int) -> SlotStatus:
-        """Return a slot's primary and members, and the state of this node's replica.
+        """Return a slot's primary, its replica nodes, and the state of this node's replica.
 
-        The members are listed only if this node is one of them.
+        If this node has no replica of the slot, the lists of nodes are empty.
         """
         name_of = self._neighbours.name_of
         leader = self._table.leader_of(slot)
@@ -225,9 +225,10 @@ class StatusBoard:
     def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve, or "" if it is ready.
 
-        The node stays ready if an unavailable slot has lost its quorum, or has no copy on this
-        node. Taking nodes out of a load balancer would not help such a slot, and could take out all
-        of them.
+        A slot with no known primary can make the node unready if the node has a copy of that slot
+        and reaches a quorum of its replicas. Other unavailable slots do not, unless the node is too
+        isolated to serve any slot. Taking nodes out of a load balancer would not help those slots,
+        and could take out every node.
 
         The node also stays ready if its connection to a primary is broken, as long as requests
         reach that primary through another node.
