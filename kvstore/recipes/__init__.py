@@ -290,8 +290,9 @@ def queue(
         ttl: Seconds after which the job of a worker that died goes to another one.
         attempts: How often a job is tried before it goes to the dead-letter list.
         pause: Seconds before the second attempt.
-        type: The type of the jobs, as for ``get``. ``put`` refuses other values. A job that does
-            not fit when it is taken counts as failed, and the worker takes the next one.
+        type: The type that jobs are converted to, like ``type`` in the client's ``get``. The
+            queue's ``put`` refuses values that do not fit this type. If a stored job does not fit
+            when it is taken, it counts as failed, and the worker takes the next one.
     """
     if isinstance(client, AsyncClient):
         return AsyncQueue(

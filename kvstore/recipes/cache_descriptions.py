@@ -167,9 +167,10 @@ class Description:
 
     @property
     def all_opaque(self) -> list[Any]:
-        """All objects found so far whose state cannot be read for a cache key, such as connections.
+        """All objects found so far whose contents cannot be hashed, such as connections.
 
-        Unlike `opaque`, this includes objects in attributes that are not declared as fields.
+        These are the objects in `opaque`, plus those in `opaque_in_attributes`: the ones found in
+        an attribute that its class does not declare as a field.
         """
         return self.opaque + self.opaque_in_attributes
 

@@ -55,6 +55,7 @@ def identity_of(function: Callable[..., object], client: object) -> str:
     """Return a hash of a function's code, defaults and closure.
 
     Returns a random id instead if the function has captured an object that cannot be compared.
+    ``client`` is the ``client`` argument of `cached`; it is left out of the hash.
     """
     description = _FunctionDescription(client)
     try:

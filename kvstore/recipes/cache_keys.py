@@ -40,11 +40,11 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return a second cache key for this call, for when the entry at `self.key` cannot be used.
+        """Return a second cache key for this call, for when it cannot use the result at `self.key`.
 
-        That entry cannot be used if it was stored by a call that passed the same arguments in a
-        different way, such as by name instead of by position. Another decorator on the function
-        might treat the two calls differently (see `spelling`).
+        ``f(1)`` and ``f(x=1)`` have the same `self.key`. But if the function has another decorator,
+        that decorator might treat the two calls differently. So a call that finds the result of the
+        other form uses this second key instead.
 
         Args:
             version: The version of the entry at `self.key`. It is hashed into the second key, so
@@ -82,13 +82,14 @@ class Keys:
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the cache key for a call with these arguments: a hash of their contents.
 
-        An object whose state cannot be read, such as a connection, cannot be hashed.
+        Some objects, such as connections, have no readable contents and cannot be hashed.
 
         Raises:
-            BadRequest: such an object is an argument, or is in an argument's items or declared
-                fields (as of a dataclass).
-            NoExactKeyError: such an object is only in an attribute that is not a declared field.
-                Also raised if the arguments are nested too deeply, or if reading them raises.
+            BadRequest: an argument is such an object, or contains one as an item or a declared
+                field (such as a dataclass field).
+            NoExactKeyError: an argument contains such an object only in an undeclared attribute.
+                Also raised if the arguments are nested too deeply, or if reading them raises an
+                exception.
         """
         if self._key is not None:
             return Call(self.key(self._key(*args, **kwargs)), "")
@@ -141,7 +142,8 @@ class Keys:
     def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
         """Return a call's arguments by name, including defaults.
 
-        Defaults whose state cannot be read, such as sentinels, are left out.
+        These are the input for the cache key. A default value is left out if its contents cannot be
+        hashed, as with a sentinel ``object()``.
         """
         try:
             bound = self.signature.bind_partial(*args, **kwargs)

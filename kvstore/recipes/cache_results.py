@@ -57,6 +57,8 @@ class Results:
     def load(self, stored: dict[str, Any], key: str) -> Any:
         """Decode the result of a cached function from the cache entry `stored`.
 
+        `key` is the entry's cache key, for error messages.
+
         Raises:
             WrongType: the stored result does not match the function's return type.
         """
@@ -77,7 +79,9 @@ class Results:
         return result
 
     def dump(self, result: Any, key: str) -> dict[str, Any]:
-        """Encode a result as a cache entry, and check that it decodes to exactly the same value.
+        """Encode a function's result as a cache entry, and check that it decodes to the same value.
+
+        `key` is the entry's cache key, for error messages.
 
         Raises:
             BadRequest: the result cannot be stored, or would come back as something else.

@@ -67,10 +67,10 @@ class Caller:
 
     @property
     def attempt(self) -> str:
-        """The id of this attempt to compute the result. Only runs with this id can store it.
+        """The id shared by the runs of the cached function that are allowed to store this result.
 
-        The first caller that runs the cached function creates the id. A caller that has waited too
-        long starts a second run with the same id, and the first run to finish stores its result.
+        The first caller that runs the function creates the id. A caller that has waited too long
+        starts a second run with the same id. The run that finishes first stores its result.
         """
         return str(self._claim["attempt"])
 
@@ -104,7 +104,8 @@ class Caller:
         """Prepare the marker that tells other callers that this caller is computing the result.
 
         `claim` returns the marker, which is then written to the cache key. ``replaced`` is the
-        key's current value; the marker inherits its attempt id, if it has one.
+        cache key's current value. If that is the marker of another caller's run, both runs share
+        its `attempt` id, which allows either of them to store the result.
         """
         run = uuid4().hex
         # Two ids are inherited. `attempt` is shared by all runs that may store this result.

@@ -97,11 +97,11 @@ def cached(
         timeout: Seconds for each request to the cluster; None is the client's timeout.
 
     Raises:
-        BadRequest: the function cannot be cached with these options. The decorated function also
-            raises this error if an argument has an unsupported type, such as ``self`` or a
-            connection, and no ``key`` function leaves it out. If the unsupported object is only in
-            an argument's attribute that is not a declared field, the call runs uncached instead,
-            with a warning.
+        BadRequest: the function cannot be cached with these options. A call of the decorated
+            function also raises this error if the cache key would be built from an unsupported
+            argument, such as ``self`` or a connection; use ``key`` to leave that argument out. An
+            unsupported object in an extra attribute of an argument (one that its class does not
+            declare as a field) raises no error: the call runs uncached, with a warning.
     """
     seconds = seconds_of(ttl)
     if not isinstance(seconds, int | float):

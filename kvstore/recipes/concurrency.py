@@ -97,7 +97,11 @@ async def async_call(function: Callable[[], object]) -> None:
 
 
 def notify(callback: Callable[[], object], what: str) -> None:
-    """Call a callback of the user from the background, where an error can only be logged."""
+    """Call a user's callback, and log its exception instead of raising it.
+
+    This is for background threads, which have no caller to raise to. `what` names the callback in
+    the log message.
+    """
     try:
         call(callback)
     except BaseException as error:
@@ -108,7 +112,11 @@ def notify(callback: Callable[[], object], what: str) -> None:
 
 
 async def async_notify(callback: Callable[[], object], what: str) -> None:
-    """Call a callback of the user from the background, where an error can only be logged."""
+    """Call and await a user's callback, and log its exception instead of raising it.
+
+    This is for background tasks, which have no caller to raise to. `what` names the callback in the
+    log message.
+    """
     try:
         await async_call(callback)
     except (Exception, asyncio.CancelledError) as error:

@@ -55,10 +55,10 @@ def acquire_with_fence(
         deadline: When to stop trying.
         put: Writes the key on the condition that it is absent.
         now_us: The Unix time in microseconds.
-        places: The prefix under which clients that wait for the key store their queue entries.
-            If it is given and an entry exists, the key is not created. The entries are read
-            together with the key, which saves a round trip. If the caller has no permission to
-            read them, the queue counts as empty.
+        places: The key prefix of the queue of clients that wait for the key; empty to ignore that
+            queue. If a client is waiting, the key is not created. The queue is read together with
+            the key, which saves a round trip. It counts as empty if the caller has no permission to
+            read it.
 
     Returns:
         The key's version and the fencing token; None if the key exists, or others wait for it.

@@ -47,9 +47,10 @@ class Keys(NamedTuple):
 def list_keys(core: ClientCore, deadline: float, wanted: list[Keys]) -> Flow[list[list[bytes]]]:
     """Scan several key ranges of one slot, and return a list of keys for each range.
 
-    All prefixes must contain the same complete ``{tag}``.
+    The prefixes of all ranges in ``wanted`` must contain the same hash tag, ``{...}``, which puts
+    their keys in one slot.
 
-    The lists are not a snapshot, so a caller acts on them only with conditional writes.
+    The lists are not a snapshot, so use conditional writes when acting on them.
     """
     yield from core.ready(deadline)
     slot = slot_of(check_key(wanted[0].prefix), core.table.slot_count)

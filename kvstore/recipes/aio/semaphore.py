@@ -64,7 +64,8 @@ class AsyncSemaphore:
     def check(self, *, tx: AsyncTransaction | None = None) -> None:
         """Raise `LeaseLost` unless this thread or task holds the semaphore.
 
-        With ``tx``, that transaction commits only while it is held; see `AsyncLease.check`.
+        If ``tx`` is given, that transaction commits only while the semaphore is still held; see
+        `AsyncLease.check`.
         """
         hold = self._holds.get(async_caller())
         if hold is None:
