@@ -42,10 +42,10 @@ class Calls:
     reruns are made repeatable: given the same data, each run makes the same random choices and
     writes the same revisions of B+ tree pages.
 
-    Expiry times and ids of stream entries also depend on the clock. Therefore a rerun of a command
-    reuses its previous timestamp if its keys are unchanged. Timestamps are first saved when the
-    sequence has to wait for a script for the second time, because the first wait might only be for
-    a Lua process to start.
+    Expiry times and ids of stream entries also depend on the clock. So a rerun of a command uses
+    the same time as its previous run, if its keys are unchanged. These times are saved only from
+    the second wait for a script on, because the first wait might just be for a Lua process to
+    start.
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:

@@ -39,6 +39,8 @@ def long_double(text: bytes) -> Fraction | None:
 def sum_of(one: Fraction | None, other: Fraction | None) -> bytes:
     """Add two numbers, and format the sum as decimal text without an exponent.
 
+    An argument of None stands for infinity.
+
     >>> sum_of(long_double(b"10.1"), long_double(b"0.2")), sum_of(Fraction(), long_double(b"1e-5"))
     (b'10.3', b'0.00001')
 

@@ -67,13 +67,16 @@ class Scan(NamedTuple):
         return cls(place, pattern, min(number, COUNT_MAX), kind and kind.lower())
 
     def position(self, form: bytes) -> bytes | None:
-        """Return where the scan continues, or None at the start of a scan.
+        """Return the saved position at which this scan resumes, or None for a new scan.
 
-        `form` is the kind of position that the command expects: `AFTER_NAME` for the last key or
-        field that was scanned, or `IN_STORE` for a cursor of the underlying store.
+        The cursor number that the client sent is a handle for this position.
+
+        Args:
+            form: The kind of position that the command expects. `AFTER_NAME` is the last key or
+                field that was scanned. `IN_STORE` is a position in a scan of the underlying store.
 
         Raises:
-            RedisError: the client's cursor stands for the other kind of position.
+            RedisError: the saved position is of the other kind.
         """
         if self.place and not self.place.startswith(form):
             raise unknown_cursor()

@@ -103,7 +103,7 @@ def _new_id(wanted: bytes | None, last: bytes, now_ms: int, *, auto_sequence: bo
     Args:
         wanted: The id that the client asks for, or None to generate an id from the time.
         last: The last id of the stream.
-        now_ms: The current Unix time.
+        now_ms: The current Unix time in milliseconds.
         auto_sequence: Whether to generate the sequence number, as for the id ``<ms>-*``.
 
     Raises:

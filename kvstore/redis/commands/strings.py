@@ -61,6 +61,8 @@ def kind_of(head: Head | None) -> str:
 def store(tx: Transaction, name: bytes, value: bytes, expires_at_ms: int = 0) -> None:
     """Store a string at a key, replacing a value of any type.
 
+    `expires_at_ms` is the expiry as Unix time, or 0 for no expiry.
+
     Raises:
         RedisError: the string is longer than `STRING_BYTES_MAX`.
     """
@@ -271,8 +273,9 @@ def getrange(tx: Transaction, name: bytes, start: bytes, end: bytes) -> bytes:
 def text_bounds(start: bytes, end: bytes, length: int) -> tuple[int, int]:
     """Convert inclusive Redis indices to Python slice bounds for a string of `length` bytes.
 
-    Negative indices count from the end. An `end` that points before the string is clamped to 0, so
-    the first byte can still be selected. Redis list ranges are empty in that case.
+    Negative indices count from the end. If `end` points before the start of the string, it is
+    treated as 0, so the first byte can still be selected. List commands such as LRANGE differ: they
+    select nothing in that case.
     """
     first = integer(start)
     last = integer(end)

@@ -91,8 +91,8 @@ class Attempts:
             missing: The records to read.
             tx: The transaction in which the commands last ran. The more B+ tree pages it read,
                 the more pages are prefetched.
-            repair: Which records to read again if the first read was not a consistent snapshot.
-                With None, nothing is read again. See `PageCache.read`.
+            repair: Selects the records to read a second time if concurrent writes made the first
+                read inconsistent. With None, there is no second read.
 
         Raises:
             TooManyConflicts: `ATTEMPTS_MAX` attempts have failed.

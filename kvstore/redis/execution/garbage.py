@@ -51,8 +51,8 @@ class Sweeper:
 
     Args:
         store: The client of the cluster.
-        prefixes: The key prefixes to scan for two kinds of records: those that name a collection's
-            Redis key (owner records), and those that mark an uncommitted large write (drafts).
+        prefixes: The key prefixes to scan for owner records and drafts. An owner record maps a
+            collection's id to its Redis key. A draft marks a large write that is not committed yet.
         partition: A function that returns the partition (shard) that holds a Redis key.
     """
 
@@ -135,7 +135,11 @@ class Sweeper:
 
 
 def pages_of(tx: Transaction, name: bytes, collection: bytes) -> list[PageId] | None:
-    """Return a collection's page ids, or None if the key no longer holds that collection."""
+    """Return the ids of a Redis collection's B+ tree pages.
+
+    `collection` is the collection's id, and `name` is its Redis key. Return None if that key no
+    longer holds this collection.
+    """
     head = tx.find(name)
     if head is None or type(head.value) is not Collection or head.value.id != collection:
         return None

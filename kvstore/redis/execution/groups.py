@@ -52,8 +52,9 @@ class Group:
         cache: The cached records of the partition (shard) that the commands use.
         queue: The units that wait to be committed. The first call of `run` takes some of them.
         blocked: The units that wait for an item, such as a BRPOP; the longest waiting first.
-        filled: Keys with new items that the blocked units have not been offered yet. The items come
-            from another gateway, or from an earlier group that reached its size limit.
+        filled: The keys that have received items, and whose blocked units have not been retried
+            yet. The items were added by another gateway, or by an earlier group that reached its
+            size limit.
     """
 
     def __init__(
@@ -85,8 +86,8 @@ class Group:
     def pending_script(self) -> ScriptPending | None:
         """The unfinished Lua script that this group of commands must wait for, or None.
 
-        A group waits for a script only if it holds the lock on its partition (shard) for one
-        command or MULTI block (`sole_unit`). Any other group commits without the script.
+        Only a group that locks its partition (shard) to run a single command or MULTI block waits
+        for a script. Any other group commits without the unfinished script, and gets None here.
         """
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None

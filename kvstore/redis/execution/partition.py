@@ -70,9 +70,10 @@ class Partition:
     """Runs the commands for one partition: the keys that are stored under the same hash tag.
 
     Args:
-        store: The cluster.
+        store: The client of the cluster.
         tag: The key prefix of the partition's records.
-        gateway: The id of this gateway, used to recognise its own notifications.
+        gateway: The id of this gateway, used to recognise the change notifications that it wrote
+            itself.
         subscriptions: The receivers of published messages.
         cursors: The positions of open scans.
     """
@@ -219,12 +220,12 @@ class Partition:
     async def write_unit(self, unit: Unit, wait_s: float = 0.0) -> Any:
         """Queue a command, or several that commit together, and wait for the reply.
 
-        A blocking command, such as BRPOP, returns `Wait` if it has nothing to reply yet. It is then
-        retried when its keys change.
+        A blocking command, such as BRPOP on an empty list, is retried when its keys change, until
+        it has a reply or times out.
 
         Args:
             unit: The command or commands to run, with their keys.
-            wait_s: The timeout of a blocking command; 0 for none.
+            wait_s: The timeout of a blocking command in seconds; 0 means no timeout.
 
         Returns:
             The reply, or `TIMED_OUT` if a blocking command timed out.

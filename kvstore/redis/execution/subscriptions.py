@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 class Subscriptions:
-    """The subscribers of one database at this gateway."""
+    """The Pub/Sub subscribers of one Redis database at this gateway, by channel and by pattern."""
 
     def __init__(self) -> None:
         self.channels: defaultdict[bytes, dict[Callable[[Push], None], None]] = defaultdict(dict)
         self.patterns: defaultdict[bytes, dict[Callable[[Push], None], None]] = defaultdict(dict)
 
     def deliver(self, messages: Iterable[tuple[bytes, bytes]]) -> None:
-        """Send messages to the subscribers."""
+        """Send each message, a pair ``(channel, text)``, to the subscribers of its channel."""
         for channel, text in messages:
             for receive in list(self.channels.get(channel, ())):
                 receive(Push([b"message", channel, text]))
