@@ -102,7 +102,7 @@ NOBODY: NodeId = 0
 
 
 class Check:
-    """A comparison of one key range in progress, with the digests received so far."""
+    """A running comparison of one key range between replicas, with the digests received so far."""
 
     __slots__ = (
         "answers",
@@ -184,11 +184,11 @@ class Scrub:
             self._spend(self.bytes_total + max(allowed, RANGE_BYTES))
 
     def _request_copies(self, waiting: deque[Slot]) -> None:
-        """Ask primaries to replace this node's damaged slots by sending full copies (R21).
+        """Ask primaries to send full copies that replace this node's damaged replicas.
 
-        Each call handles up to `REQUESTS_MAX` slots from `waiting`, in round-robin order. Without
-        this request, the primary of an idle slot would treat the damaged replica as healthy until
-        the slot is next scrubbed.
+        ``waiting`` is the queue of damaged slots. Each call handles up to `REQUESTS_MAX` of them,
+        in round-robin order. Without a request, the primary of an idle slot would treat the damaged
+        replica as healthy until the slot is next scrubbed. See rule 21 of `protocol.md`.
         """
         for _ in range(min(len(waiting), REQUESTS_MAX)):
             slot = waiting.popleft()
@@ -400,9 +400,10 @@ class Scrub:
             send_gap(slot, sender, message, self._ctx)
 
     def _mark_damaged(self, slot: Slot) -> None:
-        """Mark this node's copy of a slot as damaged, and persist the mark (R18).
+        """Mark this node's copy of a slot as damaged, and persist the mark.
 
-        The mark means that the copy's data is corrupt, even if the copy has applied every write.
+        A copy with this mark counts as corrupt, even if it has applied every write. See rule 18 of
+        `protocol.md`.
         """
         slot.damaged = True
         slot.save(self._ctx)
@@ -445,9 +446,10 @@ class Scrub:
             self._hand_over_to_undamaged(slot, check.primary, verdict)
 
     def _hand_over_to_undamaged(self, slot: Slot, primary: Primary, verdict: Verdict) -> None:
-        """Transfer leadership of a slot from this damaged primary to a healthy member (R10, R18).
+        """Transfer leadership of a slot from this damaged primary to a healthy member.
 
-        Does nothing if none of the members that ``verdict`` found correct can be reached.
+        ``verdict`` is the result of comparing the replicas. Does nothing if none of the members
+        with correct data can be reached. See rules 10 and 18 of `protocol.md`.
         """
         members = slot.config.members
         successor = next((n for n in members if n in verdict.right & self._ctx.reachable), None)

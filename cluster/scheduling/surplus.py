@@ -22,9 +22,10 @@ many takes 20 ms."""
 
 
 class _Budget:
-    """Limits how many `Surplus` queries this node sends in each pass over all slots.
+    """Limits how many `Surplus` messages this node sends in each pass over all slots.
 
-    If a pass reaches the limit, the next pass resumes after the last slot that was queried.
+    Such a message asks a slot's leader whether this node can delete its replica. If a pass reaches
+    the limit, the next pass resumes after the last slot that was asked about.
     """
 
     def __init__(self) -> None:
@@ -55,16 +56,19 @@ class Surpluses:
         """Whether this walk has found any surplus slot."""
 
     def begin_walk(self) -> None:
-        """Start a new pass over all slots: reset the limits on the queries of `ask_leader`."""
+        """Start a new pass over all slots, which resets the per-pass limit of `ask_leader`.
+
+        `ask_leader` asks a slot's leader whether this node can delete its replica of the slot.
+        """
         self._excluded.begin()
         self._others.begin()
         self.found_any = False
 
     def ask_leader(self, slot: Slot) -> None:
-        """Ask the slot's leader whether this node may drop its replica of the slot.
+        """Ask the slot's leader whether this node can delete its replica of the slot.
 
-        Each pass over all slots sends a limited number of these queries (`ASKED_MAX`). A slot above
-        the limit is left for a later pass.
+        The number of these queries in one pass over all slots is limited (`ASKED_MAX`). Once the
+        limit is reached, the remaining slots wait for a later pass.
         """
         ctx = self._ctx
         number = slot.number

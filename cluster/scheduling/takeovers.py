@@ -105,7 +105,10 @@ class Takeovers:
     # -- slots without a leader ------------------------------------------------------------------
 
     def add_orphans(self, numbers: Iterable[int]) -> None:
-        """Note that these slots have no leader that this node can reach."""
+        """Schedule elections for these slots, which have no leader that this node can reach.
+
+        A slot is skipped if this node is not eligible to become its primary.
+        """
         ctx = self._ctx
         slots = self._slots
         orphans = self.orphans
@@ -132,11 +135,11 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return until when this node must leave a slot's election to more preferred members (R10).
+        """Return the time until which this node waits before it starts an election for a slot.
 
         A slot's members try to become its primary in order of preference. If a member ahead of this
         node has recently taken over other slots, it may just be slow, so it gets more time. The
-        result is 0 if no such member has taken over any slot.
+        result is 0 if no such member has taken over any slot. See rule 10 of `protocol.md`.
         """
         slot = self._slots[number]
         assert slot is not None
@@ -207,11 +210,11 @@ class Takeovers:
             self._take_over(number)
 
     def expect_requests(self) -> None:
-        """Run fewer elections at once for the next `REQUESTED_MS`, so that urgent ones are fast.
+        """Lower the limit on concurrent elections for the next `REQUESTED_MS`.
 
-        An election is urgent if a request waits for its slot, on this node or another. Hundreds of
-        other elections would delay it. Called when a peer becomes unreachable, or a request waits
-        for a slot.
+        This speeds up the elections of slots for which client requests wait, on this node or
+        another: hundreds of other elections would delay them. Called when a peer becomes
+        unreachable, or when a request waits for a slot.
         """
         self._requested_ms = self._ctx.now_ms
 
@@ -276,7 +279,7 @@ class Takeovers:
                 self._ctx.out.send[peer].append(Ask(number, role.ballot, slot.position))
 
     def on_ask(self, slot: Slot, sender: NodeId, question: Ask) -> None:
-        """Answer a peer that wants to take a slot over."""
+        """Handle a pre-vote request (`Ask`) from a peer that wants to become the slot's primary."""
         on_ask(slot, sender, question, self._ctx)
         # If this node leads the slot, show the peer its ballot: if the peer knows a higher one, it
         # answers with a refusal. A peer that is catching up gets Establish when it is its turn.
@@ -285,7 +288,10 @@ class Takeovers:
             self._ctx.out.send[sender].append(again)
 
     def on_hand_over(self, slot: Slot, sender: NodeId, message: HandOver) -> None:
-        """Take over a slot at the request of its primary (R10)."""
+        """Take over a slot at the request of its primary.
+
+        See rule 10 of `protocol.md`.
+        """
         ctx = self._ctx
         # R14: a former member learns of the ballot only this way.
         if slot.promised > message.ballot:
@@ -303,9 +309,10 @@ class Takeovers:
                 ctx.out.after_fsync[sender].append(Prepare(slot.number, ballot))
 
     def renew_ballot(self, slot: Slot) -> None:
-        """Start an election for a new ballot at once, without a pre-vote (R5, R19).
+        """Start an election for the slot at once, with a new ballot (term) and no pre-vote.
 
-        Does nothing if this replica may not become primary.
+        Does nothing if this replica is not eligible to become primary, for example because it is
+        damaged. See rules 5 and 19 of `protocol.md`.
         """
         if not slot.may_lead:
             return

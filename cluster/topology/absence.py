@@ -57,11 +57,14 @@ def check_replaceable(topology: Topology, node: Node) -> None:
 def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> set[str]:
     """Return the machines that are down, but whose slots must not be given to other nodes.
 
-    The result is empty unless the cluster places each slot's replicas on different machines, and
-    fewer machines are running than a slot has replicas. In that case each running machine already
-    has a replica of every slot, and second replicas could fill its disk.
+    A machine that is down keeps its slots if all of these are true:
 
-    Only machines with more than one node are returned. ``dead`` are the nodes that are down.
+    - The cluster places each slot's replicas on different machines.
+    - Fewer machines are running than a slot has replicas.
+    - The machine has more than one node.
+
+    Each running machine then already has a replica of every slot, and additional replicas could
+    fill its disk. ``dead`` are the nodes that are down.
     """
     running = {node.machine for node in topology.nodes if node.is_active and node.id not in dead}
     if len(running) >= topology.replicas or not is_spread_by_machine(topology):

@@ -178,19 +178,18 @@ TopologyChange = (
 
 
 class EnableTransactions(msgspec.Struct, frozen=True):
-    """Enable transactions across slots, provided that every node supports them.
+    """A request to enable cross-slot transactions, provided that every node supports them.
 
-    ``able`` has the ids of the nodes that are known to support them (rule 31 of `protocol.md`).
-
-    Unlike a `TopologyChange`, this cannot be sent to another node, because each node learns from
-    its own handshakes which peers support transactions.
+    ``able`` has the ids of the nodes that are known to support them (rule 31 of `protocol.md`). A
+    node learns these ids from its own handshakes with its peers. So this request, unlike a
+    `TopologyChange`, cannot be forwarded to another node.
     """
 
     able: frozenset[int]
 
 
 class NodesUnable(TopologyError):
-    """`EnableTransactions` was refused, because ``nodes`` may not support transactions."""
+    """Cross-slot transactions were not enabled, because ``nodes`` are not known to support them."""
 
     def __init__(self, nodes: list[Node]) -> None:
         names = ", ".join(sorted(node.name for node in nodes))

@@ -52,9 +52,9 @@ def found_topology(
 def encode_topology(topology: Topology) -> bytes:
     """Encode a topology as MessagePack; equal topologies give equal bytes.
 
-    Earlier releases refuse a document that has one of the last two fields, `Topology.primary_zone`
-    and `Topology.transactions`. So these fields are cut off the end of the encoding as far as they
-    are unset.
+    Earlier releases refuse a document that has the last two fields, `Topology.primary_zone` and
+    `Topology.transactions`, or one of them. So ``transactions`` is omitted if it is unset, and
+    ``primary_zone`` is omitted if both are unset.
     """
     fields = msgspec.structs.astuple(topology)
     if not topology.transactions:

@@ -91,7 +91,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 
     @property
     def is_active(self) -> bool:
-        """Whether the node should own slots."""
+        """Whether the node's state is "active", which means that slots should be assigned to it."""
         return self.state == ACTIVE
 
     @property

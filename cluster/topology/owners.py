@@ -34,9 +34,10 @@ if TYPE_CHECKING:
 
 
 def assign_owners(topology: Topology, *, by_machine: bool = True) -> Topology:
-    """Return the topology with nodes assigned to every slot, changing as few owners as possible.
+    """Return the topology with every slot assigned to the nodes that should replicate it.
 
-    With ``by_machine``, the replicas of a slot are put on different machines where possible.
+    As few existing assignments as possible are changed. With ``by_machine``, the replicas of a slot
+    are put on different machines where possible.
     """
     topology = msgspec.structs.replace(topology, nodes=_with_seats(topology.nodes))
     known = {node.seat for node in topology.nodes if node.seat}

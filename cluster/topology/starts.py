@@ -34,7 +34,8 @@ class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An entry in a node's history of process starts, used to detect a rolled-back disk.
 
     ``number`` counts the starts, and ``nonce`` is a random id of this start. ``marks`` is a counter
-    that the node increases periodically while the process runs.
+    that the node increases periodically while the process runs. It reveals a rollback to an earlier
+    moment of the same run.
     """
 
     number: int

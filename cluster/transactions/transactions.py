@@ -78,7 +78,7 @@ class Transactions:
     Args:
         host: The node's slots.
         ctx: The node's context.
-        first_number: The random start of the ids that `pause` returns.
+        first_number: A random number. The ids of write pauses (see `pause`) count up from it.
     """
 
     def __init__(self, host: Host, ctx: Context, first_number: int) -> None:
@@ -220,7 +220,7 @@ class Transactions:
         self.pauses.resume(number)
 
     def peer_down(self, node: NodeId) -> None:
-        """End the write pauses that ``node`` requested for its reads; it is now unreachable."""
+        """End the write pauses that ``node`` requested, because that node is now unreachable."""
         for locks in self._ctx.locks.values():
             self.pauses.peer_down(locks, node)
 
@@ -348,7 +348,7 @@ class Transactions:
         )
 
     def check(self) -> None:
-        """Assert the invariants that hold between any two handlers."""
+        """Assert the invariants of the transaction state, which hold after each handled event."""
         ctx = self._ctx
         intents = [held for locks in ctx.locks.values() for held in locks.intents.values()]
         assert ctx.intents == len(intents)
@@ -376,11 +376,10 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return a ballot (election round) that the receiving slot is known to have reached.
+    """Return the receiving slot's ballot (election round) as a transaction message reports it.
 
-    Some transaction messages contain a ballot of the slot to which they are sent. If the receiving
-    primary's own ballot is lower, a newer primary has replaced it. Return `NO_BALLOT` for a message
-    without such a ballot.
+    If the receiving primary's own ballot is lower than the result, another primary has been elected
+    since. Return `NO_BALLOT` if the message contains no ballot of the receiving slot.
     """
     if type(body) is Inquire:
         return body.id.ballot

@@ -50,7 +50,7 @@ class Waiting:
         return None
 
     def add_call(self, locks: SlotLocks, call: Call, op: Operation, obstacle: Obstacle) -> None:
-        """Queue a client's call until its keys are free, or answer it with an error if `add` fails.
+        """Queue a client's call until its keys are free, or fail the call if it cannot wait.
 
         ``op`` is the part of the call that concerns this slot. ``obstacle`` names the locked or
         paused key that the call waits for.
