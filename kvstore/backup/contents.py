@@ -59,7 +59,8 @@ a part can be checked without reading the earlier parts."""
 class SlotFile(msgspec.Struct, frozen=True, array_like=True):
     """A slot's entry in a backup's metadata: its file name, key count and size in bytes.
 
-    In format 2, the file is the slot's index, which lists the files with the records.
+    In backup format 1, the named file has the slot's records. In format 2, it is an index that
+    lists the files with the records.
     """
 
     name: str
@@ -197,11 +198,12 @@ def value_file_name(content_id: bytes) -> str:
 def as_in_backup(record: bytes) -> bytes:
     """Convert a record from the cluster to the form that a backup stores.
 
-    Only the record of a large value can change. A backup names the value's file after the value's
-    upload id and size. After a forced recovery (`kvstore accept-loss`), an append can replace a
-    lost append of the same size, so two different contents would get the same file name. For a
-    value that was appended to after such a recovery, the record's version is therefore added to the
-    upload id.
+    Most records stay unchanged. The exception is a large value that was appended to after a forced
+    recovery (`kvstore accept-loss`): the record's version is added to the value's upload id.
+
+    The reason is that a backup names a large value's file by upload id and size. A forced recovery
+    can lose an append, and a later append can have the same size. Without the version, these two
+    different contents would get the same file name.
     """
     return _with_upload(record, add)
 
@@ -214,9 +216,11 @@ def as_in_store(record: bytes) -> bytes:
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
     """Return a large value's record with a suffix added to, or removed from, its upload id.
 
-    ``change(upload_id, suffix)`` returns the new id. The suffix is made from the record's version;
-    `as_in_backup` says why it is needed. Only a large value that was appended to after a forced
-    recovery (`kvstore accept-loss`) is affected. Any other record is returned unchanged.
+    This applies only if the value was appended to after a forced recovery (`kvstore accept-loss`).
+    Any other record is returned unchanged.
+
+    ``change(upload_id, suffix)`` returns the new id. The suffix contains the record's version,
+    which keeps the names of backup files unique (see `as_in_backup`).
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -49,7 +49,10 @@ UNFINISHED: Final = ".part"
 
 
 class BackupFolder(Protocol):
-    """Storage for backup files. Each write is atomic, and `str` gives a name for messages."""
+    """A place that stores backup files. Each file is written atomically.
+
+    ``str(folder)`` returns the folder's name, for use in messages to the user.
+    """
 
     @property
     def cluster_id(self) -> str:

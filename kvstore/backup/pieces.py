@@ -115,7 +115,10 @@ _decode_index = msgspec.msgpack.Decoder(tuple[str, list[StoredPiece]]).decode
 
 
 def is_index(name: str) -> bool:
-    """Return whether a slot's file is an index (format 2), rather than all records (format 1)."""
+    """Return whether a slot's backup file is an index of other files (backup format 2).
+
+    Otherwise the file itself has all records of the slot (backup format 1).
+    """
     return name.startswith(INDEXES)
 
 
@@ -133,12 +136,12 @@ def read_index(folder: BackupFolder, name: str) -> list[StoredPiece]:
 
 
 class PieceWriter:
-    """Writes a slot in format 2: one file for each range of records, and an index of them.
+    """Writes a slot in backup format 2: a file for each range of records, and an index file.
 
     Args:
         folder: Where the backup is.
-        name: The name of the index.
-        existing: The files that the folder has already.
+        name: The name of the index file, which lists the other files.
+        existing: The names of the files that the folder already has.
     """
 
     def __init__(self, folder: BackupFolder, name: str, existing: Container[str]) -> None:

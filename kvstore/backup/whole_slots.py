@@ -43,7 +43,7 @@ _GZIP: Final = 16 + zlib.MAX_WBITS
 
 
 class WholeFile(NamedTuple):
-    """A slot's file in format 1 that is small enough to be read into memory at once."""
+    """A backup file with all records of a slot (backup format 1), small enough to read at once."""
 
     name: str
     first_key: bytes = b""
@@ -108,7 +108,11 @@ class _Inflater:
 
 
 class Span(NamedTuple):
-    """A run of consecutive records in a format 1 slot file that is too large to read at once."""
+    """A run of consecutive records in a slot's backup file, which can be read separately.
+
+    Backup format 1 stores all records of a slot in one gzip file. If that file is too large to read
+    at once, it is read span by span.
+    """
 
     name: str
     first_key: bytes
@@ -161,7 +165,7 @@ def read_spans(folder: BackupFolder, name: str) -> list[Span]:
 
 
 class WholeSlotWriter:
-    """Writes a slot in format 1: a single gzip file with all its records.
+    """Writes a slot in backup format 1: a single gzip file with all its records.
 
     Args:
         folder: Where the backup is.

@@ -71,9 +71,10 @@ _Kind = TypeVar("_Kind")
 
 
 class NoRoutes(NamedTuple):
-    """The failure of a request for a routing table.
+    """The failure of a request for a node's routing table.
 
-    ``of_credentials`` is True if the credentials are the cause, as in `kvstore.Unavailable`.
+    ``detail`` is the error message. ``of_credentials`` is True if a certificate or a token caused
+    the failure.
     """
 
     detail: str

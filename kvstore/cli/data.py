@@ -140,7 +140,7 @@ def put(
 
 
 def _print_version(version: str) -> None:
-    """Print "OK" on a terminal, and the new version if stdout is piped or redirected."""
+    """Report a successful write: print "OK" on a terminal, and otherwise the key's new version."""
     click.echo("OK" if is_for_people() else version)
 
 
@@ -503,7 +503,11 @@ def report_unreadable(page: ScanPage) -> None:
 
 
 def read_value(text: str | None, *, as_json: bool) -> Any:
-    """Read a value from the command line, a file or stdin.
+    """Return the value that the command-line argument VALUE, given as ``text``, stands for.
+
+    "@PATH" stands for a file's content, and "-" or None for stdin. Any other text is the value
+    itself. With ``as_json``, the value is parsed as JSON. Otherwise stdin or a large file is
+    returned as an open file.
 
     Raises:
         BadRequest: The file cannot be read, or the value should be JSON and is not.
@@ -570,12 +574,12 @@ def _is_text(value: bytes) -> bool:
 
 
 def shown(key: str | bytes) -> str:
-    """Format a key for a table."""
+    """Format a key for display in a table."""
     return key.translate(_CONTROL_CHARACTERS) if isinstance(key, str) else repr(key)
 
 
 def preview(value: Any, *, whole: bool) -> str:
-    """Format a value for a table, on one line."""
+    """Format a value as one line of a table. Long text is truncated unless ``whole`` is set."""
     if isinstance(value, LargeValue):
         return f"({human_bytes(value.size)})"
     text = " ".join(value.split()) if isinstance(value, str) else dump_json(value).decode()

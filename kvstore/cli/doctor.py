@@ -85,7 +85,7 @@ SECURITY: Final = "docs/operate/security.md has the certificates and tokens"
 
 
 class Check(NamedTuple):
-    """The result of one check. ``advice`` is empty if the state is ok."""
+    """The result of one check of `kvstore doctor`. ``advice`` is empty if ``state`` is "ok"."""
 
     name: str
     state: State

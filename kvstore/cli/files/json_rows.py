@@ -144,12 +144,15 @@ def _is_row(value: Any, shape: Shape) -> bool:
 def _single_object(values: Values, shape: Shape, note: Callable[[str], None], form: str) -> Values:
     """If a file is one JSON object, such as ``{"a": 1, "b": 2}``, yield an entry for each member.
 
-    `values` are the file's top-level JSON values. If the file has any other content, they are
+    ``values`` are the file's top-level JSON values. If the file has any other content, they are
     yielded unchanged.
 
-    There are two exceptions. An object with few members, one of them named "key" or "value", is
-    taken as a single entry; if that entry is invalid, an error is yielded. Otherwise, if `form` is
-    "jsonl", an error is yielded that asks the user how to read the object.
+    The object is not split into its members in these cases, which are checked in order:
+
+    - It looks like one key-value entry: it has a member "key" or "value", and few other members.
+      The object itself is yielded, or an error if it is not a valid entry.
+    - ``form``, the file's format, is "jsonl". An error is yielded that asks the user to choose how
+      to read the object.
     """
     first = next(values, None)
     second = next(values, None)
@@ -174,9 +177,10 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 
 
 def _is_no_entry(value: Any) -> bool:
-    """Return True for a JSON object, unless it looks like one key-value entry of a dump.
+    """Return whether ``value`` is a JSON object that does not look like a key-value entry.
 
-    The dump can be from `kvstore dump`, etcd or Consul. Return False for any other JSON value.
+    An object looks like an entry if it has a field "key" or "value", and its fields match a dump
+    from kvstore, etcd or Consul.
     """
     if not isinstance(value, dict):
         return False
@@ -186,7 +190,10 @@ def _is_no_entry(value: Any) -> bool:
 
 
 def _members(values: Values) -> Values:
-    """Turn each member of each JSON object into a ``{"key": name, "value": member}`` entry."""
+    """Yield ``{"key": name, "value": value}`` for each member of each JSON object in ``values``.
+
+    Values that are not objects are yielded unchanged.
+    """
     for number, value in values:
         if isinstance(value, dict):
             for name, member in value.items():

@@ -106,7 +106,10 @@ class Shape(NamedTuple):
 
 
 def make_rows(first: int, found: list[Any], shape: Shape) -> list[AnyRow]:
-    """Convert decoded objects to rows, numbered from ``first``."""
+    """Convert ``found``, objects parsed from an input file, to rows to import.
+
+    The rows are numbered from ``first``. An invalid object becomes a `BadRow`.
+    """
     if shape == Shape() and {dict}.issuperset(map(type, found)) and {2}.issuperset(map(len, found)):
         with suppress(KeyError, BadRequest):  # the slow path below finds the invalid row
             keys = [fields["key"] for fields in found]  # inline, because a call per row is slower
@@ -123,10 +126,13 @@ def make_rows(first: int, found: list[Any], shape: Shape) -> list[AnyRow]:
 
 
 def make_row(number: int, fields: Any, shape: Shape) -> AnyRow:
-    """Make a row from a decoded object.
+    """Convert ``fields``, an object parsed from an input file, to a row to import.
+
+    ``number`` is the object's line number or position in the file. ``shape`` says which fields
+    become the key and the value.
 
     Raises:
-        BadRequest: The object is not a row. The message says why.
+        BadRequest: The object is not a valid row. The message says why.
     """
     if not isinstance(fields, dict):
         raise BadRequest(f"a row must be an object, not {_type_name(fields)}")
