@@ -58,12 +58,13 @@ T = TypeVar("T")
 def connect(
     url: str | None = None, *, timeout: float | None = None, connect_timeout: float | None = None
 ) -> Client:
-    """Make a client of the cluster at `url`; the first call connects.
+    """Make a client of the cluster at `url`; it connects on first use.
 
     Args:
-        url: ``kv://host:port,host:port/?timeout=5``. Without it ``KVSTORE_URL`` is used, then the
-            nodes of `make run`. Any nodes of the cluster will do; the client learns the others.
-            ``kv+file:///path`` names a store that is opened with ``shared=True``.
+        url: The cluster's address, such as ``kv://host:port,host:port/?timeout=5``. List any of its
+            nodes; the client discovers the others. ``kv+file:///path`` names a local store that is
+            opened with ``shared=True``. The default is the environment variable ``KVSTORE_URL``, or
+            if that is not set, ports 7401 to 7403 of 127.0.0.1.
         timeout: Seconds for each whole call, retries included; 5 by default.
         connect_timeout: Seconds for making one connection; 2 by default.
 
@@ -81,11 +82,11 @@ def connect(
 
 
 class Client:
-    """A key-value store. Made by `kvstore.connect` or `kvstore.open`.
+    """A client of a key-value store. Made by `kvstore.connect` or `kvstore.open`.
 
     Args:
-        core: Routing and operation ids.
-        transport: Delivers requests. It is closed with the client.
+        core: The client's internal state, which routes requests to nodes and issues operation ids.
+        transport: Sends the requests to the nodes. It is closed with the client.
         timeout: Default timeout of a call, in seconds.
     """
 
@@ -129,10 +130,10 @@ class Client:
         """Store a value. When this returns, a quorum of the replicas has it on disk.
 
         Args:
-            key: 1 to 4,096 bytes.
-            value: Anything that MessagePack can hold, a dataclass or a model, up to 1 MiB; see
-                `kvstore.values`. Or bytes of any length, an open binary file or an iterator of
-                bytes; see docs/use/large-values.md.
+            key: The key, 1 to 4,096 bytes long.
+            value: Anything that MessagePack can hold, or a typed value such as a dataclass or a
+                Pydantic model, up to 1 MiB (see `kvstore.values`). Bytes, an open binary file and
+                an iterator of bytes can be larger (see docs/use/large-values.md).
             ttl: When the key expires: after a number of seconds, after a `timedelta`, or at a
                 `datetime`. With None, the key never expires, even if it had a time to live. "keep"
                 leaves the key's time to live unchanged.
@@ -215,25 +216,26 @@ class Client:
         """Open the value of a key as a binary file.
 
         When a file that is open for writing is closed, its content atomically becomes the value of
-        the key. If the writer fails, the key keeps its old value, even if the file is wrapped in
-        another file object.
+        the key. If an exception interrupts the writing, the key keeps its old value, even if the
+        file is wrapped in another file object.
 
-        A file that is open for reading keeps its content if the key is overwritten. If the value
-        has over 1 MiB, the reader must keep reading: after a pause of half a minute the old content
-        may be gone, and `ValueReplaced` is raised.
+        A file that is open for reading keeps its content if the key is overwritten. For a value
+        over 1 MiB, that holds only while you keep reading: after a pause of half a minute the old
+        content may be gone, and a read then raises `ValueReplaced`.
 
         Args:
             key: The key.
             mode: "rb" reads, "wb" writes, "xb" writes a key that does not exist yet. "ab" appends
-                or creates; ``close`` raises `VersionConflict` if the key was written meanwhile.
+                to the value, or creates the key. In mode "ab", ``close`` raises `VersionConflict`
+                if the key was written while the file was open.
             timeout: Seconds that may pass without progress; None is the client's timeout.
-            options: For "wb" and "xb". ``ttl``, ``if_version`` and ``content_type`` are those of
-                `put`. ``sha256=True`` stores the SHA-256 of a value over 1 MiB, and `get_entry`
-                returns it. If ``sha256`` is a digest in hex, the content must match it, or the
-                value is not stored. With ``size``, a value for which the disks have no room is
-                refused early (`DiskFull`). In mode "wb", ``resume`` continues a file whose writer
-                was interrupted: pass the ``token`` of that file, and go on at the position that
-                ``tell`` returns.
+            options: Keyword arguments for the modes "wb" and "xb". ``ttl``, ``if_version`` and
+                ``content_type`` work as in `put`. ``sha256=True`` stores the SHA-256 of a value
+                over 1 MiB, and `get_entry` returns it. If ``sha256`` is a digest in hex, the
+                content must match it, or the value is not stored. ``size`` is the expected size in
+                bytes; with it, `DiskFull` is raised early if the disks have no room. In mode "wb",
+                ``resume`` continues a file whose writer was interrupted: pass the ``token`` of that
+                file, and continue writing at the position that ``tell`` returns.
 
         Raises:
             FileNotFoundError: the key does not exist.
@@ -570,17 +572,20 @@ class Client:
         higher size limits.
 
         Transactions of one client can be nested. Normally the inner transaction commits separately.
-        But if it writes a key that the outer transaction has read, its commit would invalidate that
-        read, so it commits as part of the outer transaction instead. Its write is then not
-        committed yet when it returns. If the outer function relies on that write being committed,
-        for example by accessing the key through the client, the outer function runs again. In that
-        run, the inner transaction commits separately.
+        The exception is an inner transaction that writes a key which the outer one has read. A
+        separate commit would invalidate that read, so the inner transaction becomes part of the
+        outer one, and is not committed yet when the inner call returns.
+
+        The outer function might then need that uncommitted write, for example because it accesses
+        the key through the client instead of the transaction. In that case the outer function runs
+        again, and in the new run the inner transaction commits separately.
 
         Args:
             function: Receives the transaction, and reads and writes through it.
-            tx: Run as part of this transaction, whatever the keys, and within its timeout.
-            operation_id: From an `OutcomeUnknown` of `transact`. If that transaction was
-                committed, this returns None and does not call `function`.
+            tx: An outer transaction. If given, `function` runs as part of that transaction and
+                within its timeout, whichever keys `function` uses.
+            operation_id: The id from an `OutcomeUnknown` that an earlier `transact` raised. If that
+                transaction was committed, this call returns None and does not call `function`.
             timeout: Seconds for all runs of the function; None is the client's timeout.
 
         Returns:

@@ -118,9 +118,10 @@ def transact(
 
 
 class _Run(Generic[T]):
-    """One call of a transaction's function, with its return value or its exception.
+    """One call of a transaction's function, and the value that it returned or the error it raised.
 
-    The exception is raised only if the function does not have to run again.
+    An error is stored instead of propagated, because after a conflict the function is retried and
+    the error is discarded. `result` raises the stored error.
     """
 
     _value: T
@@ -198,11 +199,14 @@ def _join(
     parent: Attempt,
     earlier: tuple[Attempt, _Run[T]] | None = None,
 ) -> _Run[T]:
-    """Run a nested transaction as part of `parent`. On a conflict, run only `function` again.
+    """Run `function` as a nested transaction that commits as part of `parent`.
 
-    Sometimes `function` has already run as a separate transaction, and only then turned out to
-    depend on `parent`. `earlier` is that run, if any. It is reused if `parent` sees the same values
-    as that run read.
+    If the nested transaction has a conflict, only `function` runs again, not the function of
+    `parent`.
+
+    `earlier` is given if `function` has already run as a separate transaction, without committing.
+    It holds the attempt and the outcome of that run. The outcome is reused if the values that the
+    run read are the same in `parent`.
     """
     is_implicit = earlier is not None
     while True:

@@ -72,11 +72,11 @@ class Cleaner:
                     copy.remove()
 
     def make_room(self, size: int, revision: Revision) -> None:
-        """Evict cached models until ``size`` more bytes fit on the disk and in the cache limit.
+        """Evict cached revisions until ``size`` more bytes fit on the disk and in the cache limit.
 
-        Revisions that were deleted from the store are evicted first. Never evicted are ``revision``
-        itself, each model's current revision, and revisions with an alias. A program may be serving
-        the last two kinds without having marked them as in use (`HeldCopy`).
+        Revisions that were deleted from the store are evicted first. ``revision``, the one being
+        downloaded, is never evicted. Nor is a model's current revision or a revision with an alias,
+        because a program might be serving it without having marked it as in use (`HeldCopy`).
         """
         copies = self._cache.copies()
         free = self._cache.free_bytes()

@@ -128,10 +128,11 @@ class Downloads:
                 return HeldCopy(folder)
 
     def find_offline(self, name: str, number: int | str | None, file: str | None) -> Path:
-        """Return the folder of a completely cached revision, without contacting the cluster.
+        """Return the folder of a completely cached model revision, without contacting the cluster.
 
-        If `file` is given, return the path of that file instead. If `number` is None, use the most
-        recently used revision.
+        `name` is the model's name, and `number` is the revision number. If `number` is None, use
+        the most recently used revision. If `file` is given, return the path of that file in the
+        folder.
         """
         if not (number is None or str(number).isdecimal()):
             raise BadRequest(f"only the store knows which revision {number!r} is: give its number")
@@ -195,7 +196,10 @@ class Downloads:
     def _download_into(
         self, folder: Folder, wanted: _Wanted, nearby: Nearby, progress: Progress | None
     ) -> None:
-        """Download the wanted files into a folder. The caller holds the folder's lock."""
+        """Download the wanted model files into `folder`, whose lock the caller must hold.
+
+        Content that `nearby` finds in local files is copied from there instead of fetched.
+        """
         revision = wanted.revision
         infos = wanted.infos
         others = self._other_files(folder, wanted.index, infos)
@@ -239,7 +243,10 @@ class Downloads:
     def _copy(
         self, info: FileInfo, parts: list[Part], nearby: Nearby, folder: Folder, done: Progressing
     ) -> None:
-        """Download one file into the staging folder.
+        """Download the model file `info`, which consists of `parts`, into the staging folder.
+
+        Parts that `nearby` finds in local files are not fetched. `done` counts the progress in
+        bytes.
 
         Raises:
             CorruptValue: the file in the store differs from the file that was published.

@@ -95,7 +95,7 @@ def check_part(part: Part, data: bytes) -> None:
 
 
 def damaged(part: Part) -> CorruptValue:
-    """Return the error for a part that is missing or differs from the published bytes."""
+    """Return the error for a part (chunk) of a model file that is missing or corrupt."""
     return CorruptValue(
         f"the key {part.key!r} does not have the bytes that were published: delete the key if it "
         "exists, and publish the files again"

@@ -187,10 +187,11 @@ class Records:
             self.change(name, forget)
 
     def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
-        """Filter `ids`, so that garbage collection of the model `name` spares other models' files.
+        """Return those of `ids` whose files the garbage collection of the model `name` may delete.
 
-        Each id is a `Revision.files_id`. Return the ids that end with the hash of `name`. Ids from
-        earlier releases have no hash, and are returned only if no model still uses them.
+        Each id is a `Revision.files_id`, which ends with a hash of its model's name. Ids with the
+        hash of another model are left out. An id from an earlier ringkv release has no hash, and is
+        left out if any model still uses it.
         """
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}
@@ -264,10 +265,11 @@ def files_key(files_id: str) -> str:
 
 
 def part_key(name: str, files_id: str, sha256: str) -> str:
-    """Return the store key for a newly uploaded part (chunk) of a file.
+    """Return the store key for a newly uploaded part (chunk) of a file of the model `name`.
 
-    The digest is the key's hash tag (``{tag}``), so parts spread over all slots. The common prefix
-    lets a scan find all parts of a model.
+    `files_id` identifies the upload. The part's digest, `sha256`, is the key's hash tag
+    (``{tag}``), so parts spread over all slots. The keys of a model's parts share a prefix, so one
+    scan finds them all.
     """
     return f"{_parts_prefix(name)}{files_id}/{{{sha256}}}"
 

@@ -204,15 +204,17 @@ class Registry:
     def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
         """Make a revision the current one. Every `watch` of the model sees the change at once.
 
-        If inference replicas have failed to run the revision before, they try it again. If the
-        previously current revision also has the alias "canary", the setting that sends a share of
-        the traffic to the canary is deleted, as with `rollback`.
+        If inference replicas have failed to run the revision before, they try it again.
+
+        A model can have a traffic split, which sends a share of its requests to the revision with
+        the alias "canary". If the current revision has that alias and this call replaces it, the
+        split is deleted.
 
         Args:
             name: The name of the model.
             number: The number of the revision, or an alias.
-            alias: Give the revision this name instead, such as "canary". Services that watch the
-                alias get it, and the current revision stays.
+            alias: Give the revision this alias, such as "canary", instead of making it current.
+                Services that watch the alias get the revision.
 
         Raises:
             NoSuchRevision: there is no such revision.
@@ -239,15 +241,15 @@ class Registry:
 
         If inference replicas are serving the revision, the deletion is deferred and a warning is
         logged. Once no replica serves the revision, the next `publish`, `delete`, `rollback` or
-        `clean` removes it, unless it was promoted again.
+        `clean` removes it. Promoting the revision before then cancels the deletion.
 
-        Deferring relies on an access token that may read the replicas' status records. With any
-        other token, a served revision may be deleted at once. The replicas then keep serving it
-        from the copies on their disks.
+        To know which revisions are served, the client's access token needs permission to read the
+        replicas' status records. Without that permission, a served revision might be deleted at
+        once. The replicas then keep serving it from the copies on their disks.
 
         Raises:
             NoSuchRevision: there is no such revision.
-            BadRequest: it is current, or has an alias.
+            BadRequest: the revision is current, or has an alias.
         """
         name = self._stored_name(name)
         served = self._served(name)
@@ -274,9 +276,11 @@ class Registry:
     def rollback(self, name: Name) -> Revision:
         """Make the previously current revision current again. Each further call goes back one more.
 
-        Revisions that inference replicas have refused to run are skipped. If the revision being
-        replaced also has the alias "canary", the setting that sends a share of the traffic to the
-        canary is deleted, provided that the caller's access token allows that.
+        Revisions that inference replicas have refused to run are skipped.
+
+        A model can have a traffic split, which sends a share of its requests to the revision with
+        the alias "canary". If the revision being replaced has that alias, the split is deleted,
+        provided that the caller's access token allows the deletion.
 
         Raises:
             NoSuchRevision: no other revision was current before.
@@ -290,10 +294,10 @@ class Registry:
         return self._records.change(name, lambda index: index.roll_back(refusals))
 
     def _leave_current(self, name: str, index: Index) -> None:
-        """Before another revision becomes current, end the traffic split if it is obsolete.
+        """Delete the model's traffic split if the current revision has the alias "canary".
 
-        The split sends a share of the traffic to the revision with the alias "canary". It is
-        obsolete if that revision is the current one, which is about to be replaced. A failure to
+        The split sends a share of the traffic to the canary. Call this just before the current
+        revision is replaced, so that the replaced revision does not keep that share. A failure to
         delete the split is ignored.
         """
         if index.aliases.get(CANARY, 0) == index.current:
@@ -453,13 +457,13 @@ class Registry:
         Args:
             name: The name of the model.
             number: The number of the revision, or an alias; None for the current one.
-            to: The folder for the copy; by default a folder in the cache. Other files that are
-                there stay. If there are such files, or the folder is a mount point, the revision's
-                files are replaced one by one.
+            to: The folder for the copy; by default a folder in the cache. Unrelated files in the
+                folder are kept. If the folder has such files, or is a mount point, the update is
+                not atomic: the revision's files are replaced one by one.
             file: Copy only this file, and leave the others in the folder as they are.
             progress: Called with the number of bytes copied so far, and the total.
-            offline: Do not ask the store, but check and return a copy that the cache has. Without
-                a number, this is the copy that was used last.
+            offline: Verify and return a cached copy, without contacting the cluster. If ``number``
+                is None, return the model's most recently used copy.
 
         Raises:
             NoSuchRevision: there is no such revision.

@@ -128,11 +128,14 @@ class Cache:
             self._client.delete(key, timeout=self._timeout)
 
     def _wait(self, call: Call, caller: Caller, hold: Hold) -> Any:
-        """Poll the cache for the result of a call to a cached function.
+        """Poll the cache until a call's result is there, or until this caller must compute it.
+
+        ``caller`` decides whether to keep waiting. ``hold`` is used to claim the cache key.
 
         Returns:
-            The cached result; or `_NO_RESULT` if this caller must run the function itself; or a
-            `Call` with another cache key, which the caller must look up instead.
+            The cached result, or `_NO_RESULT` if this caller must run the function itself. If the
+            stored result is for the same arguments passed in a different way (by position or by
+            name), a `Call` is returned: it has another cache key to look up.
         """
         begun = boot_time()
         while True:
@@ -178,7 +181,9 @@ class Cache:
     def _hand_over(self, hold: Hold, attempt: str) -> None:
         """Give up computing a result, so that a waiting caller runs the cached function instead.
 
-        This releases ``hold``, the lease on the cache key that makes the other callers wait.
+        ``hold`` is the lease on the cache key that makes the other callers wait; it is released.
+        ``attempt`` is the id of the abandoned computation. It is left in the cache key, so that the
+        waiting callers can tell that the function did not fail.
         """
         with suppress(KVError):  # it expires
             if version := hold.end():
@@ -188,7 +193,8 @@ class Cache:
         """Write the result of a cached function to the cache.
 
         Nothing is written if, while the function ran, the cache key was invalidated or another
-        caller stored a result.
+        caller stored a result. ``hold`` is this caller's lease on the cache key, which ends here.
+        ``attempt`` is the id of this computation (`Caller.attempt`).
         """
         try:
             stored = self._results.dump(result, call.key)

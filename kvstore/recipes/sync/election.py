@@ -33,5 +33,8 @@ class Election(Lease):
         super().__init__(client, f"election:{name_text(name)}", candidate, ttl=ttl, on_lost=on_lost)
 
     def leader(self) -> Any:
-        """Return the ``candidate`` of the present leader, or None while there is none."""
+        """Return the value that identifies the current leader, or None if there is no leader.
+
+        This is the ``candidate`` argument that the leader passed to `kvstore.recipes.election`.
+        """
         return self._client.get(self.key)

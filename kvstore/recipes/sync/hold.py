@@ -112,11 +112,12 @@ class Hold:
         return version_from_text(version)
 
     def note_mismatch(self, expected: bytes) -> None:
-        """Raise `LeaseLost` if a transaction's conflict on the held key means ownership is lost.
+        """Handle a transaction's conflict on the held key: raise `LeaseLost` if the key was lost.
 
-        The transaction failed because the key was not at version `expected`. Each renewal changes
-        the key's version too, so nothing is raised if one of this owner's renewals can explain the
-        mismatch. Implements `kvstore.client.transactions.attempts.Guard`.
+        The transaction failed because the key no longer had the version `expected`. This owner's
+        own renewals also change the version. So if a renewal may have caused the conflict, and the
+        key is still held, nothing is raised. Implements
+        `kvstore.client.transactions.attempts.Guard`.
         """
         # In this order, because a renewal records its result before it clears `_is_renewing`.
         may_be_renewed = self._is_renewing or self._unsettled is not None
@@ -158,7 +159,11 @@ class Hold:
         return True
 
     def write_now(self) -> None:
-        """Renew the key immediately, because its value has changed."""
+        """Write the held key's value to the store now, without waiting for the next renewal.
+
+        The owner calls this after changing the value, so that other processes see the change at
+        once. Like a renewal, the write also extends the key's time to live.
+        """
         self._write_now()
 
     def _write_now(self) -> None:

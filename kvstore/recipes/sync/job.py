@@ -134,7 +134,8 @@ class Job(Generic[V]):
         """Claim the job for this worker and load its value; return whether that succeeded.
 
         It fails if the job is gone, belongs to another worker, has no attempts left, or does not
-        fit the queue's type.
+        fit the queue's type. ``was_tried`` says whether the job has had earlier attempts; if so,
+        their number is read from the store.
         """
         tries = self._client.get(self._key("taken-tries"), 0) if was_tried else 0
         try:
@@ -170,6 +171,8 @@ class Job(Generic[V]):
 
     def _mark_taken(self, tries: int) -> str | None:
         """Atomically mark the job as taken and count the attempt; return the write's version.
+
+        ``tries`` is the number of earlier attempts at this job.
 
         Returns None if another worker has the job or has tried it meanwhile, or if the outcome of
         the write is unknown.

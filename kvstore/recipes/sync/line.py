@@ -197,13 +197,14 @@ class Line(Generic[T]):
             place: This caller's key in the queue of waiters.
             before: The keys of the waiters ahead of this caller. They get a grace period to acquire
                 the resource first.
-            leaving: The keys to delete later. If this caller acquires the resource, the waiters
-                still ahead are presumed dead and are added to this list.
-            end: The deadline.
+            leaving: The waiters' keys that this caller deletes when it leaves the queue. If it
+                acquires the resource, the waiters still ahead are presumed dead, and their keys are
+                added to this list.
+            end: The deadline, in `boot_time` seconds.
 
         Returns:
-            The resource, or None at the deadline. Also None after a failed attempt with at least
-            `WATCHERS` waiters ahead: a caller that far back need not keep watching.
+            The resource, or None at the deadline. Also None if an attempt fails while `WATCHERS` or
+            more waiters are ahead, because only the first `WATCHERS` waiters keep watching.
         """
         free: set[Key] = set()
         has_tried = False  # something may have become free before the watch began
@@ -276,8 +277,8 @@ class Line(Generic[T]):
     def _nearest_waiters(self, place: str) -> list[Key]:
         """Return the keys of waiters that are close ahead of the waiter whose key is `place`.
 
-        The search widens towards the front of the queue until it finds at least `WATCHERS` waiters.
-        If it does not find that many, the result is empty.
+        The search widens towards the front of the queue until it finds at least `WATCHERS` waiters
+        (the number of waiters that watch the resource). If it finds fewer, the result is empty.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX
@@ -298,11 +299,11 @@ class Line(Generic[T]):
 
 
 def line_of(key: str) -> str:
-    """Return the key prefix under which the waiters for the resource `key` queue up.
+    """Return the key prefix of the wait queue for the resource (such as a lock) stored at `key`.
 
-    The prefix has a hash tag, so all keys of the waiters share one slot. It does not begin with
-    `key`, so that the waiters' keys do not show up in a scan that finds `key`, such as a scan of
-    ``service:web:``.
+    For ``service:web:1``, the prefix is ``waiting:{service:web:1}:``. The hash tag puts all entries
+    of the queue in one slot. The leading ``waiting:`` keeps them out of scans for the resources
+    themselves, such as a scan of ``service:web:``.
     """
     return f"waiting:{{{quote(key, safe=': /')}}}:"
 

@@ -53,7 +53,8 @@ class FailedJob:
     """A job in the dead-letter list: it failed too often.
 
     Attributes:
-        value: What was put into the queue, not converted to its ``type``: it may not fit.
+        value: The job as it was stored. It is not converted to the queue's ``type``, because it may
+            not fit that type.
         attempts: How often it was tried.
         error: The last error.
     """

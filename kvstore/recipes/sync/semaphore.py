@@ -65,7 +65,8 @@ class Semaphore:
     def check(self, *, tx: Transaction | None = None) -> None:
         """Raise `LeaseLost` unless this thread or task holds the semaphore.
 
-        With ``tx``, that transaction commits only while it is held; see `Lease.check`.
+        If ``tx`` is given, that transaction commits only while the semaphore is still held; see
+        `Lease.check`.
         """
         hold = self._holds.get(caller())
         if hold is None:
