@@ -110,11 +110,12 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Says under which numbers the data that was appended to a large value is stored.
+    """The field of a large value's manifest that locates the data added by appends.
 
-    A large value is stored in numbered *parts* of a fixed size. A stored part is immutable, so an
-    append cannot extend it. If appends leave the last part incomplete, that part is therefore
-    stored as several smaller records, called *pieces*, which are numbered separately.
+    A large value is divided into numbered *parts* of `PART_BYTES`, normally one record each. These
+    records are immutable, so an append cannot extend the last one. If an append leaves the last
+    part incomplete, that part is stored as one or more smaller records, called *pieces*. Pieces
+    have their own numbering: the last part is the concatenation of pieces ``first`` to ``end - 1``.
 
     Attributes:
         from_part: The number of the first part that was written by an append.
@@ -132,7 +133,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The content is stored in separate records, called parts, of up to ``part_bytes`` each. Their
     keys are derived from the id ``upload``. ``sha256`` is empty if the writer did not ask for a
-    digest.
+    digest, and after an append.
     """
 
     upload: bytes

@@ -207,8 +207,8 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
         slots: Slot numbers, packed as 16-bit integers. If given, the request is a *search*: instead
             of keys, the answer says which of these slots have no key with the prefix (`Page`), so
             that a scan can skip them. The search stops early once ``limit`` slots have turned out
-            to have such a key. A node that does not lead all these slots returns an ordinary page
-            of ``slot`` instead.
+            to have such a key. A node that does not lead all these slots, or whose release does not
+            know this field, returns an ordinary page of ``slot`` instead.
         unconfirmed: If set, the primary answers without having other replicas confirm that it still
             leads. This saves a round trip, but the page can be outdated, or show writes that never
             commit.
@@ -326,8 +326,9 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     Attributes:
         keys: The keys.
         records: The record of each key, if the scan asked for values.
-        more: Whether the scan must continue. If this is set but ``keys`` is empty, the caller
-            repeats the request with the same `Scan.after` (see `replication.scan`).
+        more: Whether the scan must continue. If an ordinary page has this set but no keys, the
+            caller repeats the request with the same `Scan.after` (see `replication.scan`). For a
+            search, this is the opposite of ``of_all``.
         of_all: For a search: True if all searched slots were found to have no key with the prefix.
         empty: For a search in which ``of_all`` is False: the slots that were found to have no key
             with the prefix, packed as 16-bit integers.

@@ -41,7 +41,7 @@ def losses(
 
     Returns:
         The number of slots lost for each failure, which is given as a sorted tuple of one or two
-        group names. A slot counts for a pair of groups only if it survives the failure of either
+        group names. A slot counts for a pair of groups only if it survives the failure of each
         group alone. Failures that lose no slot are left out.
 
     >>> from kvstore.cluster.replication.slot_config import SlotConfig

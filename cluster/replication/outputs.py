@@ -89,7 +89,8 @@ class WatchNotice:
 class Finding(NamedTuple):
     """A report that the copy of ``slot`` on ``node`` is damaged.
 
-    ``begin`` is the key at which the damaged data starts, and ``detail`` describes the damage.
+    ``begin`` is the start of the key range in which the damage was found, and ``detail`` describes
+    the damage. ``node`` is 0 if the copies differ and it is unknown which of them is damaged.
     """
 
     slot: int

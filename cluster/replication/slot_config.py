@@ -28,7 +28,7 @@ class SlotConfig(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def members(self) -> tuple[NodeId, ...]:
         """All voting members of the slot, each listed once, in order of preference.
 
-        During a membership change, the new members come first, then those that are being removed.
+        During a membership change, the new member set comes first, then the nodes being removed.
         """
         if len(self.sets) == 1:
             return self.sets[0]

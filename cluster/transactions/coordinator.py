@@ -292,7 +292,10 @@ class Coordinator:
     # -- aborting --------------------------------------------------------------------------------
 
     def abort(self, coordination: Coordination) -> Call:
-        """Abort an undecided transaction, and return the client's call unanswered.
+        """Abort an undecided transaction, and return the client's request (`Call`) that began it.
+
+        This method sends nothing to the client. The code that calls it must answer the request, or
+        pass it on, for example to a new attempt or a queue.
 
         The participants are told once. A participant that misses the message asks for the outcome
         later (`Inquire`). See rules 22 and 28 of `protocol.md`.

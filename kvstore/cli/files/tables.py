@@ -459,7 +459,10 @@ class _Lines:
         """A line to read once more before the next one."""
 
     def begin_row(self) -> None:
-        """Start a new row with the next line."""
+        """Forget the lines recorded for the previous CSV row. Call this before parsing each row.
+
+        One CSV row spans several lines of the file if a cell contains a line break.
+        """
         self.row = []
         self._row_length = 0
 
