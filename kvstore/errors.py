@@ -157,7 +157,10 @@ class DiskFull(Unavailable):
 
 
 class DeadlineExceeded(Unavailable):
-    """The call timed out, and is known to have written nothing. Retry with a longer timeout."""
+    """The call timed out, and is known to have written nothing. Retry with a longer timeout.
+
+    `delete_prefix` works page by page, so it may have deleted the keys of earlier pages.
+    """
 
 
 class OutcomeUnknown(KVError):

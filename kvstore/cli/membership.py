@@ -307,7 +307,7 @@ def _reported_losses(report: ClusterReport) -> list[list[object]]:
 
 
 def _pairs(report: ClusterReport, census: Census, shown: int | None) -> list[list[object]]:
-    """Return table rows for pairs of zones and pairs of nodes, the most harmful failures first.
+    """Return table rows for pairs of zones, then for pairs of nodes; in each list, worst first.
 
     Each row has the number of slots that become unavailable only if both of the pair fail.
     ``shown`` limits the number of zone pairs, and of node pairs; None is no limit.

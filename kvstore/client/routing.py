@@ -195,8 +195,8 @@ class RoutingTable:
     def load(self, routes: Routes, now: float, address: str = NOBODY) -> None:
         """Update the routing table from `routes`, a full table or a delta from the node `address`.
 
-        A slot's known log position is only ever replaced by a newer one. A table without slots is
-        ignored: the node that sent it is still waiting for the cluster to be created.
+        Within one cluster, a slot's known log position never moves backwards. A table without slots
+        is ignored: the node that sent it is still waiting for the cluster to be created.
         """
         self.room_bytes = routes.room_bytes
         self.uses_transactions |= routes.uses_transactions

@@ -556,11 +556,18 @@ def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
 def _next_window(walked: int, used: int, full: float) -> int:
     """Return how many slots a scan should fetch in its next round of requests.
 
+    The number grows while rounds return little data, and shrinks if they return too much. In the
+    examples below, the last round read 32 slots:
+
+    - All were empty, so the next round reads `WINDOW_GROWTH_MIN` times as many: 4 * 32 = 128.
+    - 30 had keys, but only 1% of the target. `WINDOW_GROWTH_MAX` limits the growth: 16 * 30 = 480.
+    - They returned four times the target, so the next round reads a quarter: 32 / 4 = 8.
+
     Args:
         walked: Number of slots that the last round read.
         used: Number of those slots that had keys.
-        full: Amount of data that the last round returned, divided by the target for one round
-            (`WINDOW_KEYS` or `WINDOW_BYTES`, whichever gives the higher ratio).
+        full: How much data those slots returned, as a multiple of the target for one round. 1.0
+            means `WINDOW_KEYS` keys or `WINDOW_BYTES` bytes, whichever is reached first.
 
     >>> _next_window(32, 0, 0.0), _next_window(32, 30, 0.01), _next_window(32, 32, 4.0)
     (128, 480, 8)

@@ -95,8 +95,11 @@ def check_site(
     A request from a page of one of the allowed `origins` always passes. Any other request must meet
     both of these conditions:
 
-    - It comes from this server's own pages, or is a navigation, such as a click on a link.
-    - Its `Host` header names this server or one of the cluster's nodes (`members`).
+    - It comes from this server's own pages, or is a GET navigation, such as a click on a link.
+    - Its `Host` header is an IP address, or names this server, one of the cluster's nodes
+      (`members`) or the host of one of the `origins`.
+
+    Call this only for requests from browsers; other clients are not checked.
 
     Raises:
         ProblemError: status 403, if the request is refused.

@@ -199,7 +199,7 @@ class HttpConnection(BaseProtocol):
         return bool(self._waiting)
 
     def _resume_parsing(self) -> None:
-        """Continue reading pipelined requests, which was paused because too many were queued.
+        """Continue reading pipelined requests, if that was paused because too many were queued.
 
         Pause again if the input that was already buffered fills the queue.
         """

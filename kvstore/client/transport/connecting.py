@@ -169,7 +169,8 @@ def reraise_signal_timeout(error: Exception) -> None:
     """Re-raise `error` if it is a `TimeoutError` from one of the application's signal handlers.
 
     A signal handler can raise a `TimeoutError` at any moment, and it must not be mistaken for a
-    network failure. It is recognised by having no ``errno``, unlike the timeout of a socket.
+    network failure. It is recognised by having no ``errno``, unlike a timeout that the operating
+    system reports.
     """
     if isinstance(error, TimeoutError) and error.errno is None:
         raise error

@@ -394,7 +394,7 @@ class AsyncWatch(Generic[V]):
     def missing_slots(self) -> frozenset[int]:
         """The slots that are not watched yet, because they were unavailable when the watch began.
 
-        The set is empty unless the watch was created with ``skip_stopped=True``.
+        Once the watch has started, the set is empty unless ``skip_stopped=True`` was given.
         """
         return self._session.missing_slots
 
