@@ -86,7 +86,10 @@ def supervise(settings: NodeSettings, program: Sequence[str]) -> int:
 
 
 class Supervisor:
-    """Runs the node processes of one machine, and restarts any that exit or hang."""
+    """Runs the node processes of one machine, and restarts those that exit or hang.
+
+    A process stays down if its node has left the cluster or lost its disk.
+    """
 
     def __init__(self, settings: NodeSettings, count: int, program: Sequence[str]) -> None:
         self._settings = settings

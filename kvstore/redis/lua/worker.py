@@ -70,7 +70,10 @@ class GatewayCursors(Cursors):
         return int(self._ask(CursorQuestion(place)))
 
     def place_of(self, number: int) -> bytes | None:
-        """Ask the gateway for the scan position of a cursor; None if the cursor is unknown."""
+        """Return the scan position for the SCAN cursor ``number``; None if the cursor is unknown.
+
+        This asks the Redis gateway that started this Lua process, which stores the cursors.
+        """
         if not 0 < number <= CURSOR_MAX:  # a huge integer could not be encoded in a message
             return None
         place: bytes | None = self._ask(CursorQuestion(number))

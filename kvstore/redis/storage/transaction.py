@@ -192,6 +192,7 @@ class Transaction:
         """The number of records that this transaction writes or checks when it commits.
 
         The B+ tree pages of new collections do not count, because they can be stored beforehand.
+        Absence records and the notification to other gateways do not count either.
         """
         pages = sum([page[0] not in self.created for page in self.pages]) if self.pages else 0
         return len(self.heads.keys() | self.read_set) + pages + len(self.owners)

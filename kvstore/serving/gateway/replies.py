@@ -67,9 +67,9 @@ class TimeLimits(NamedTuple):
         connect: For connecting to a replica.
         first_text: How long a replica can be silent before the first token of a stream.
         silence: How long a replica can be silent after the first token. Also how long a client can
-            stop reading a stream.
-        whole: For a non-streamed answer. Also how long a stream waits for its next token while the
-            replica is busy answering other requests.
+            stop reading a stream, or stop sending the body of an HTTP request.
+        whole: For a non-streamed answer, and for reading a gRPC request. Also how long a stream
+            waits for its next token while the replica is busy answering other requests.
         health_check: The silence after which a replica is probed, and the timeout of that probe.
     """
 

@@ -157,7 +157,9 @@ class StartFailure:
     Attributes:
         error: What went wrong the last time.
         count: How often the start has failed in a row.
-        retry_at: The earliest time for a retry that would replace a running inference engine.
+        retry_at: When the backoff after the last failure ends, in seconds on the monotonic clock.
+            Until then, a replica that serves another revision does not retry the failed one. A
+            replica without a running inference engine ignores this time.
         is_noted: Whether the failure was recorded in the store. Promoting the revision again
             deletes that record.
         has_cost_an_engine: Whether a working engine was stopped to make room for the revision.
