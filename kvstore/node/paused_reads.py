@@ -64,10 +64,13 @@ class PausedReads:
     Args:
         node: Carries out the reads.
         transactions: Pauses the writers.
-        enable: Returns None if cross-slot transactions are enabled in the cluster. Otherwise it
-            starts enabling them, and returns an error (rule 31 of `protocol.md`).
+        enable: Called before each read, because a paused read needs cross-slot transactions (rule
+            31 of `protocol.md`). Returns None if the cluster has enabled them. Otherwise it returns
+            the error to send to the client, and starts enabling them in the background, unless an
+            attempt is in progress or has just failed.
         tasks: Runs each read as a background task.
-        wake: Schedules the replication core to process its new input.
+        wake: Schedules a step of the node's replication loop. Called when writers are paused or
+            resumed, because that step sends the resulting messages to the other nodes.
         rng: Randomness for the id and the jitter of the internal client that sends the reads.
     """
 

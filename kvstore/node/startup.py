@@ -118,7 +118,8 @@ class Startup:
     def is_founded(self) -> bool:
         """Whether this node has founded or joined a cluster before, according to its disk.
 
-        Such a node can start without waiting for other nodes.
+        Such a node can start without waiting for other nodes. The result is False for a removed
+        node that is started with ``--rejoin``, because it must join again.
         """
         return self.arrival.stored() is not None
 

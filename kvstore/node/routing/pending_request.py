@@ -123,7 +123,7 @@ class PendingRequest(msgspec.Struct, eq=False):
         self.causes[index] = cause
 
     def is_started(self, index: int) -> bool:
-        """Whether operation ``index`` was sent to a primary before, with an unknown outcome.
+        """Whether this node gave operation ``index`` to a primary before, with an unknown outcome.
 
         Sending such an operation again counts as a retry.
         """

@@ -632,7 +632,8 @@ class Router:
         If a retried write is refused, its earlier attempt might still have succeeded (rule 5 of
         `protocol.md`). So the result depends on the kind of refusal:
 
-        - Temporary, such as overload: the write is queued for another retry.
+        - Overload, or a temporary refusal caused by a transaction (such as a locked key): the write
+          is queued for another retry.
         - A wrong-type error: the caller gets that error.
         - Any other: the caller is told that the outcome is unknown.
         """
@@ -703,11 +704,12 @@ class Router:
             pending.has_waited = True
 
     def on_finished(self, keys: Iterable[bytes]) -> None:
-        """Unblock the next client that waits to update each of ``keys``, which were just written.
+        """Unblock the next client that waits to update each of ``keys``.
 
         Clients take turns for a read-modify-write of a contended key (`UpdateTurns`). This is
-        called when a cross-slot transaction has written the keys in a slot other than its
-        coordinating slot (rule 26 of `protocol.md`).
+        called when a committed cross-slot transaction finishes in a slot other than its
+        coordinating slot (rule 26 of `protocol.md`). ``keys`` are the keys that the transaction
+        wrote or checked in that slot.
         """
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))

@@ -296,7 +296,7 @@ def _states(
     A node that has sent a report is alive. So is a node that is not connected to ``asked`` (the
     node that collects the reports), but is connected to another node.
 
-    Every other node gets the state that most reports give it. If that state is "alive", it gets
+    Every other node gets its most frequent state in the reports. If that state is "alive", it gets
     `SILENT` instead, because it did not answer.
     """
     states = {}

@@ -20,7 +20,10 @@ class Subscriptions:
         self.patterns: defaultdict[bytes, dict[Callable[[Push], None], None]] = defaultdict(dict)
 
     def deliver(self, messages: Iterable[tuple[bytes, bytes]]) -> None:
-        """Send each message, a pair ``(channel, text)``, to the subscribers of its channel."""
+        """Send each message to the subscribers of its channel, and of patterns that match it.
+
+        A message is a pair ``(channel, text)``.
+        """
         for channel, text in messages:
             for receive in list(self.channels.get(channel, ())):
                 receive(Push([b"message", channel, text]))
