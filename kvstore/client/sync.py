@@ -507,8 +507,8 @@ class Client:
         """Write several keys atomically, and return their new version.
 
         If all keys have the same hash tag (``{tag}``), the batch is faster and has higher size
-        limits. If the tags differ, the keys can get different versions, and the returned version is
-        only a placeholder. Use `get_entry` to read a key's real version.
+        limits. If the tags differ, the keys are usually in different slots. The returned version is
+        then only a placeholder: use `get_entry` to read each key's own version.
 
         Args:
             puts: The keys to store, with their values.
@@ -572,9 +572,10 @@ class Client:
         higher size limits.
 
         Transactions of one client can be nested. Normally the inner transaction commits separately.
-        The exception is an inner transaction that writes a key which the outer one has read. A
-        separate commit would invalidate that read, so the inner transaction becomes part of the
-        outer one, and is not committed yet when the inner call returns.
+        But if it writes a key that the outer one has read, a separate commit would invalidate that
+        read. So, if possible, the inner transaction becomes part of the outer one, and is not
+        committed yet when the inner call returns. The same applies to a later inner transaction
+        that uses a key with such an uncommitted write.
 
         The outer function might then need that uncommitted write, for example because it accesses
         the key through the client instead of the transaction. In that case the outer function runs

@@ -103,9 +103,10 @@ class Registry:
             exclude: Patterns of files and folders to leave out, such as ``*.pt`` or ``logs``.
                 ``.git`` and ``.cache/huggingface`` in a folder are left out, too, with a warning.
             include: Patterns of files and folders to publish even if they would be left out.
-            check: Whether to check the files first. Truncated ``.safetensors`` files are refused.
-                Git LFS pointers and missing shards are refused too, but cause only a warning if the
-                model has other complete weights. Other faults cause only a warning.
+            check: Whether to check the files first. A ``.safetensors`` file that is truncated or
+                has a damaged header is refused. Git LFS pointers and missing shards are refused
+                too, but cause only a warning if the model has other complete weights. Minor faults,
+                such as an invalid ``checks.jsonl``, cause only a warning.
 
         Raises:
             BadRequest: a file or name cannot be published, or a weights file changed during the
@@ -208,7 +209,7 @@ class Registry:
 
         A model can have a traffic split, which sends a share of its requests to the revision with
         the alias "canary". If the current revision has that alias and this call replaces it, the
-        split is deleted.
+        split is deleted, provided that the caller's access token allows the deletion.
 
         Args:
             name: The name of the model.

@@ -133,9 +133,14 @@ class Cache:
         ``caller`` decides whether to keep waiting. ``hold`` is used to claim the cache key.
 
         Returns:
-            The cached result, or `_NO_RESULT` if this caller must run the function itself. If the
-            stored result is for the same arguments passed in a different way (by position or by
-            name), a `Call` is returned: it has another cache key to look up.
+            One of three things:
+
+            - The cached result.
+            - `_NO_RESULT`, if this caller must run the function itself.
+            - A `Call` with a second cache key, with which the lookup must be repeated. This happens
+              if the function has another decorator, and the stored result is from a call written
+              differently, such as ``f(x=1)`` instead of ``f(1)``. That decorator might treat the
+              two calls differently, so they do not share a result.
         """
         begun = boot_time()
         while True:
