@@ -784,9 +784,9 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether an earlier attempt of a write might have been applied, although this one failed.
+    """Whether `failed` refuses only this attempt of a write, and says nothing about earlier ones.
 
-    This is true of every error code except `Code.WRONG_TYPE`. That code is the final result of the
-    write, for all its attempts (rule 3 of `protocol.md`).
+    If so, an earlier attempt might still have been applied. This is true of every error code except
+    `Code.WRONG_TYPE`, which is the final result of all attempts (rule 3 of `protocol.md`).
     """
     return failed.code is not Code.WRONG_TYPE

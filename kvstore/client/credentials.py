@@ -81,10 +81,11 @@ class ClientCredentials:
         return token if is_safe else ""
 
     def certificate_problem(self) -> str:
-        """Return why a node may have rejected the certificate ``admin.crt``; empty if unknown.
+        """Return why a node may have rejected this client's certificate; empty if unknown.
 
-        A node that rejects the certificate closes the connection right after the TLS handshake,
-        without giving a reason. So this inspects the local certificate files to find one.
+        A node that rejects a client certificate closes the connection right after the TLS
+        handshake, without giving a reason. So this method looks for a cause in the certificate
+        file, ``admin.crt`` in the `certs` folder.
         """
         if self.certs is None or not self.shows_admin_certificate:
             return ""

@@ -60,10 +60,10 @@ class OwnId(NamedTuple):
     Attributes:
         id: The id of the request's first write. Further writes are numbered consecutively
             (`kvstore.client.runs`).
-        settles: True if the id comes from an earlier write whose outcome is unknown, and the
-            request repeats that write to find out (settle) the outcome. If a node rejects the
-            repeat, the outcome is still reported as unknown, because the earlier write might have
-            been applied. False if the caller chose the id itself, to make retries safe.
+        settles: True if the request repeats an earlier write in order to learn (settle) that
+            write's unknown outcome. A rejection of the request is then reported as "outcome
+            unknown", because the earlier write might have been applied. False if the caller chose
+            the id in advance, to make retries safe.
     """
 
     id: OperationId

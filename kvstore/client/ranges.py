@@ -85,6 +85,9 @@ def _bound(name: str, key: Key | None) -> bytes:
 def through_tag(prefix: bytes) -> bytes:
     """Return a key prefix up to the end of its hash tag (``{...}``); empty if it has none.
 
+    In the second example, the brace is not closed. In the third, the first pair of braces is empty.
+    Neither prefix has a hash tag.
+
     >>> through_tag(b"log:{7}:a"), through_tag(b"log:{7"), through_tag(b"{}{7}")
     (b'log:{7}', b'', b'')
     """

@@ -53,7 +53,7 @@ CREDITS_PER_SECOND: Final = 10.0
 def retry_delay_s(attempt: int, chance: Random) -> float:
     """Return the seconds to wait before a retry: exponential backoff with random jitter.
 
-    `attempt` counts from 0, so 1 means the second attempt.
+    `attempt` is the exponent of the backoff, normally the number of attempts made so far.
     """
     ceiling = backoff_s(attempt, first_s=BACKOFF_S_MIN, max_s=BACKOFF_S_MAX)
     return ceiling * chance.random()
@@ -79,6 +79,9 @@ def node_ms(left_s: float, attempt_s: float) -> int:
     Args:
         left_s: Seconds until the caller's deadline.
         attempt_s: The timeout of this attempt, from `attempt_timeout_s`.
+
+    The examples show the three limits on the result: `attempt_s`, `left_s` minus a margin for the
+    reply to travel back, and `REQUEST_TIMEOUT_MS_MAX`.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)

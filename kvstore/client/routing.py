@@ -321,11 +321,12 @@ class RoutingTable:
     def note_unserved(
         self, address: str, slots: list[int], leads: dict[int, int], now: float
     ) -> None:
-        """Avoid for a while the nodes to blame for a request in which no operation was served.
+        """After a request in which no operation was served, avoid the responsible nodes for a time.
 
-        The request went to the node at `address`, with operations for `slots`. `leads` maps each
-        slot whose operation was forwarded to the node id of its primary. For a slot in `leads`,
-        that primary is avoided. For any other slot, the node at `address` is avoided.
+        The request went to the node at `address`, with operations for `slots`. If that node
+        forwarded a slot's operation to the slot's primary, the primary is responsible; `leads` maps
+        each such slot to the primary's node id. For the other slots, the node at `address` is
+        responsible.
         """
         last_nodes = {
             self._address_of_node.get(leads[slot], address) if slot in leads else address
@@ -374,9 +375,9 @@ class RoutingTable:
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
         """Return the address to send a slot's request to: its primary, unless that failed recently.
 
-        A primary that has failed is avoided until its backoff expires. After that, only first
-        attempts go to it. Retries still go to another node, because they have less time left and
-        would wait longer for an unresponsive primary.
+        A primary that has failed is avoided until its backoff expires. After that, new requests go
+        to it again. Retries keep avoiding it until it has served a request, because a retry has
+        less time left to lose on an unresponsive node.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.

@@ -38,7 +38,7 @@ class Run:
     Attributes:
         client: The client's id. An operation id consists of this id and the operation's number.
         numbers: The number of each operation. They are consecutive, unless the caller supplied the
-            operation id (`own_numbers`).
+            operation id; see the function `own_numbers`.
         indices: The index of each operation in the caller's list of outcomes.
         slots: The slot of each operation.
         seen: For each operation, the newest committed log position of its slot that the client knew
@@ -46,12 +46,12 @@ class Run:
             operations are reads.
         primary: The address of the slots' primary, according to the routing table.
         retry: Whether an earlier attempt might have reached a node.
-        ambiguous: Whether an earlier attempt might have been executed. Only the operation's result
-            can settle that.
+        ambiguous: Whether an earlier attempt might have been executed. If so, a rejected retry
+            does not prove that a write was not applied.
         attempts: The number of attempts so far.
         unknowns: How many attempts a node answered with "outcome unknown".
         due: When to send the next attempt, on the client's clock.
-        node_until: The deadline that the last attempt gave to its node.
+        node_until: When the server-side timeout of the last attempt expires, on the client's clock.
         asked: The address of the node at which the last attempt failed.
         why: The error message of the last failure.
         refusals: The errors in the last reply, by the operation's index in this request.
@@ -77,8 +77,8 @@ class Run:
     def part(self, start: int, stop: int, refusals: dict[int, Failed]) -> Run:
         """Return a request with only the operations at offsets `start` to `stop` (exclusive).
 
-        The operations keep their ids, and the new request inherits the retry state, except that its
-        `refusals` are replaced by the argument.
+        The operations keep their ids, and the new request inherits the retry state. `refusals`
+        holds the errors that nodes returned for these operations, by index in the new request.
         """
         return Run(
             self.client,

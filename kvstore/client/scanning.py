@@ -556,8 +556,8 @@ def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
 def _next_window(walked: int, used: int, full: float) -> int:
     """Return how many slots a scan should fetch in its next round of requests.
 
-    The number grows while rounds return little data, and shrinks if they return too much. In the
-    examples below, the last round read 32 slots:
+    Each round aims to return a target amount of data. The number of slots grows while rounds return
+    less than that, and shrinks if they return more. In the examples, the last round read 32 slots:
 
     - All were empty, so the next round reads `WINDOW_GROWTH_MIN` times as many: 4 * 32 = 128.
     - 30 had keys, but only 1% of the target. `WINDOW_GROWTH_MAX` limits the growth: 16 * 30 = 480.

@@ -132,13 +132,16 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether `value` migrates the stored data to a new subclass of the converter's type.
+        """Whether storing `value` is a deliberate schema change, to a subclass of the old type.
 
-        `value` must be an instance of the converter's type, and `packed` is its serialized form.
-        The result is True if all of these hold:
+        The old type is the converter's type. `update` accepts such a value even if it cannot be
+        read back as the old type.
+
+        `value` must be an instance of the old type, and `packed` is its serialized form. The result
+        is True if all of these hold:
 
         - The class of `value` is a record class (see `is_record`), such as a dataclass.
-        - The converter's type is not that class, and does not list it, for example in a union.
+        - The old type is not that class, and does not list it, for example in a union.
         - `packed` can be read back as that class.
         """
         if type(value) is self._kind or not is_record(type(value)):
@@ -160,9 +163,11 @@ def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool 
     Sets, decimals and similar values are accepted only with a type, which is needed to read them
     back.
 
+    With ``must_fit``, a value that is an instance of the type is also checked: its stored form must
+    be readable as that type.
+
     Raises:
-        WrongType: ``must_fit`` is set, and the value is an instance of the type, but its stored
-            form would fail validation when it is read.
+        WrongType: the ``must_fit`` check failed.
     """
     if isinstance(convert, _Converter):
         return convert.storable(value, key, must_fit=must_fit)

@@ -33,8 +33,10 @@ def delete_upload(
     if it still has this version.
 
     The value is in use if the upload is complete and the value's key still refers to this upload.
-    Once the key has been overwritten or deleted, it can never refer to this upload again. An
-    unfinished upload can never complete after its record is deleted.
+
+    After the deletion, the value cannot come into use, so the deletion is safe. A key that was
+    overwritten or deleted never refers to this upload again, and an unfinished upload cannot
+    complete without its record.
     """
     if upload.state is State.PUBLISHED:
         found = yield from core.execute_one(Get(upload.key), upload.key, deadline)

@@ -124,7 +124,7 @@ class Upload:
 
         Args:
             deadline: When to stop trying.
-            size: The size of the value, if it is known.
+            size: The size of the value in bytes; 0 if it is unknown.
 
         Raises:
             VersionConflict: the caller's condition is not met.

@@ -129,11 +129,11 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the attempt that must record a read or write made through the ``tx`` of `attempt`.
+    """Return the attempt to which a read or write on the ``tx`` object of `attempt` belongs.
 
-    This is normally `attempt` itself. But a nested transaction's function can use the ``tx`` object
-    of an enclosing function. If the calling code runs in nested transactions that commit as part of
-    `attempt`, the result is the attempt of the innermost one.
+    This is normally `attempt` itself. The exception is a nested transaction that commits as part of
+    `attempt`, and whose function uses that outer ``tx`` object. The read or write then belongs to
+    the nested transaction's attempt; with several levels of such nesting, to the innermost one.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -179,9 +179,9 @@ def check_middle(parent: Attempt) -> None:
     commits separately, and the middle transaction's function makes the call. Each retry of the
     middle transaction would repeat the call, and add the same writes to `parent` again.
 
-    If possible, the middle transaction is merged into its enclosing transaction: `VersionConflict`
-    is raised to make it run again in that way. If merging is not possible, the middle transaction
-    is marked so that a retry of it also restarts `parent`.
+    If the middle transaction can commit as part of its enclosing transaction, this function raises
+    `VersionConflict`, so that the middle transaction restarts as such a part. Otherwise, it marks
+    the middle transaction so that a retry of that transaction also restarts `parent`.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]

@@ -46,7 +46,10 @@ class SharedKeys:
         return None
 
     def note_commit(self, keys: list[bytes]) -> None:
-        """Add one to the commit count of each key that a transaction has both read and written."""
+        """Count a commit for each of `keys`, which a transaction has both read and written.
+
+        `needing_turn` uses the counts to keep this client from starving other clients.
+        """
         if len(self._commits) >= _KEYS_MAX:
             self._commits = {}
         for key in keys:

@@ -35,7 +35,11 @@ RUN_S_MAX: Final = 1.0
 
 
 class Signal:
-    """An event for threads. Unlike `threading.Event`, no interrupt can make `set` block."""
+    """An event for threads, whose `set` never blocks.
+
+    `threading.Event` cannot guarantee that: an interrupt such as `KeyboardInterrupt` can leave its
+    internal lock held.
+    """
 
     def __init__(self) -> None:
         self._unset = threading.Lock()

@@ -44,8 +44,8 @@ def reply_timeout_s(question: Question, allowance_s: float) -> float:
     """Return how many seconds to wait for a reply on a connection that is transferring no data.
 
     `question` is the request that was sent. `allowance_s` is the time allowed for a network round
-    trip, from `round_trip_allowance_s`. The result is infinite unless `question` is a `Request` or
-    a `RouteQuery`.
+    trip, from `round_trip_allowance_s`. Only a `Request` and a `RouteQuery` have such an idle
+    timeout. For other kinds of request the result is infinite, so the caller's deadline applies.
     """
     if isinstance(question, Request):
         return question.timeout_ms / 1_000 + allowance_s

@@ -157,10 +157,10 @@ class WatchSession:
     def _begin_without_the_rest(self) -> bool:
         """Prepare to start the watch without its unreachable slots; return whether it can start.
 
-        The watch needs a start position (a sequence number) in every slot. An unreachable slot
-        without one gets position 0, so that none of its changes is missed. The result is False if
-        another slot still lacks a position, because its node has not yet answered the subscription
-        request.
+        The watch can start once every slot has a start position (a sequence number). An unreachable
+        slot that has no position yet gets position 0, so that none of its changes is missed. Return
+        False if a slot that is not known to be unreachable still has no position, because its node
+        has not yet answered the subscription request.
         """
         # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
         # slot's recovery and the next attempt to subscribe.
