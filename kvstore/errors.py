@@ -278,7 +278,9 @@ def error_text(number: int) -> str:
 def _refused_certificate(why: str) -> str:
     """Return a message that says why a peer's TLS certificate was refused, and how to fix that.
 
-    `why` is the error text from the TLS library. In the message, "its" refers to the peer.
+    `why` is the error text from the TLS library. The message is meant to follow text that names
+    the peer, so it starts with "its". The example shows the start of the message for a certificate
+    authority that lacks a required extension:
 
     >>> _refused_certificate("CA cert does not include key usage extension")[:54]
     'its authority lacks what Python 3.13 and newer insist '

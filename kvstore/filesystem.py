@@ -193,8 +193,9 @@ class KVFileSystem(AbstractFileSystem):  # type: ignore[misc] # it has no types
         """Download the file `rpath` from the store to the local path `lpath`.
 
         Raises:
-            ValueError: `rpath` and `lpath` both contain a ``..`` component. The local path may then
-                have been built from the key, and could lead out of the destination folder.
+            ValueError: `rpath` and `lpath` both contain a ``..`` component. This guards against
+                path traversal: if `lpath` was built from `rpath`, the download could write outside
+                of the destination folder.
         """
         if isinstance(lpath, str) and all(".." in PurePath(path).parts for path in (rpath, lpath)):
             raise ValueError(f"the key {rpath!r} has '..' in it: name a local file without '..'")

@@ -33,6 +33,9 @@ class HashRing:
     This is consistent hashing: processes that know the same nodes assign each key to the same node,
     without communicating.
 
+    In this example, the key belongs to "cache3". When that node has much more load than the
+    others, the key goes to "cache1" instead.
+
     >>> ring = HashRing(["cache1", "cache2", "cache3"])
     >>> ring.node("user:7")
     'cache3'
@@ -40,9 +43,11 @@ class HashRing:
     'cache1'
 
     Args:
-        nodes: The names of the nodes, in any order. Bytes and enum members are converted to text.
-            A single string such as ``"cache1"`` means one node. However, a string like ``"abc"``
-            or ``"123"`` (all letters or all digits, none repeated) means one node per character.
+        nodes: A list or other iterable of node names, in any order. A name given as bytes or as an
+            enum member is hashed as text. Use a list even for one node, because a bare string is
+            ambiguous: ``"cache1"`` is read as one name, but ``"abc"`` as the three names "a", "b"
+            and "c". A string is split in this way if it consists only of distinct letters, or only
+            of distinct digits.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:

@@ -40,7 +40,8 @@ def former_text(name: object) -> str | None:
     """Return the string that earlier releases put into store keys for ``name``.
 
     ``name`` is the name of a lock, queue, model or similar. Returns None if the current release
-    uses the same string (`name_text`).
+    uses the same string (`name_text`). For example, earlier releases formatted a bytes name with
+    its ``b'...'`` quoting, whereas a string name is stored as before:
 
     >>> former_text(b"report"), former_text("report")
     ("b'report'", None)

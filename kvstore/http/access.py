@@ -92,12 +92,13 @@ def check_site(
 ) -> None:
     """Refuse a browser's request that may be a cross-site attack.
 
-    A request from a page of one of the allowed `origins` always passes. Any other request must meet
-    both of these conditions:
+    A request from a page of one of the allowed `origins` always passes. Any other request must pass
+    two checks:
 
-    - It comes from this server's own pages, or is a GET navigation, such as a click on a link.
-    - Its `Host` header is an IP address, or names this server, one of the cluster's nodes
-      (`members`) or the host of one of the `origins`.
+    - The request comes from this server's own pages, or is a GET navigation, such as a link click.
+    - The request's `Host` header names a trusted host, which prevents DNS rebinding. Trusted are:
+      any IP address, this machine's names, the cluster's nodes (`members`), and the hosts of
+      `origins`.
 
     Call this only for requests from browsers; other clients are not checked.
 

@@ -81,10 +81,10 @@ def structured_type(header: str) -> str | None:
 
 
 def load(form: str, body: bytes) -> Any:
-    """Decode a JSON or MessagePack body.
+    """Decode a request body in the format `form`, which is `JSON` or `MSGPACK`.
 
     Raises:
-        BadRequest: it cannot be decoded.
+        BadRequest: the body cannot be decoded.
     """
     if form == JSON:
         return load_json(body)

@@ -182,6 +182,9 @@ def _summarized(stored: bytes) -> dict[str, Any]:
 def _preview(body: bytes) -> str:
     r"""Return the start of a text value on one line, or "" if the bytes are not text.
 
+    The example shows that whitespace is collapsed, that binary data gives "", and that a long text
+    is cut off with an ellipsis.
+
     >>> _preview(b"one\r\n  two"), _preview(b"\x89PNG"), _preview("é".encode() * 500)[-3:]
     ('one two', '', 'éé…')
     """

@@ -115,11 +115,12 @@ class SharedWatch:
     def _position_of(self, token: str | None) -> int | None:
         """Return the number of the first message after the resume token `token`.
 
-        Returns None if the token's position is not in the buffer of recent messages.
+        Without a token, the reader wants only new changes, so return the number that the next
+        message will get. Return None if this watch cannot serve the reader, in two cases:
 
-        A `token` of None asks for new changes only, so the result is the number of the next
-        message. But if this watch was itself started from a resume token, it may still be replaying
-        old changes, and the result is None.
+        - The token's position is not in the buffer of recent messages.
+        - There is no token, and this watch was itself resumed from one. The watch might then still
+          be replaying old changes.
         """
         if token is None:
             is_caught_up = self._resume is None  # a resumed watch may still be catching up

@@ -222,20 +222,24 @@ class Index(msgspec.Struct, kw_only=True):
         return self.find(None)
 
     def keep(self, count: int, spared: Collection[int] = ()) -> None:
-        """Remove all but the newest ``count`` revisions.
+        """Keep the newest ``count`` revisions, and remove older ones.
 
-        The current revision, its predecessor, those with an alias and the ``spared`` ones stay too.
+        An older revision also stays if it is current, was current just before the current one, has
+        an alias, or has its number in ``spared``.
         """
         kept: set[int | None] = {revision.number for revision in self.revisions[-count:]}
         kept |= {self.current, *self.earlier[-1:], *self.aliases.values(), *spared}
         self._remove({revision.number for revision in self.revisions} - kept)
 
     def delete(self, number: int, served: Collection[int] = ()) -> bool:
-        """Remove a revision, or defer that if replicas serve it. Return whether it is gone.
+        """Remove the revision ``number``; return True if it was removed now.
+
+        ``served`` has the numbers of the revisions that inference replicas are serving. Such a
+        revision is only marked for later removal (`delete_deferred`), and the result is False.
 
         Raises:
             NoSuchRevision: there is no such revision.
-            BadRequest: it is current, or has an alias.
+            BadRequest: the revision is current, or has an alias.
         """
         number = self.find(number).number
         if number == self.current:

@@ -74,7 +74,8 @@ def parts_of_whole(key: str, size: int) -> list[Part]:
 def cut(name: str, file: BinaryIO, size: int | None = None) -> list[range]:
     """Split a file into parts (chunks), and return their byte ranges.
 
-    If ``size`` is given, only the first ``size`` bytes are split.
+    ``name`` is the file's name. If it ends with ``.safetensors``, the file is also split at the
+    boundaries of its large tensors. If ``size`` is given, only the first ``size`` bytes are split.
     """
     if size is None:
         size = file.seek(0, io.SEEK_END)

@@ -161,6 +161,11 @@ def _shard_gaps(
     The expected shards come from an index file, or from file names like ``*-00001-of-00003``. If
     all files that an index lists exist, the count in their names is ignored, because model loaders
     follow the index.
+
+    Args:
+        names: The names of all files to publish.
+        indexes: Maps the name of each index file to the names of the shards that it lists.
+        numbered: The numbered file names, grouped by stem, shard count and suffix.
     """
     indexed = {shard for shards in indexes.values() if shards <= names for shard in shards}
     for name, shards in indexes.items():

@@ -56,7 +56,10 @@ class PeerLinks(Protocol):
         """Use `address` for future connections to a peer, even if the topology lists another."""
 
     def hello(self, role: str) -> Hello:
-        """Build this node's handshake message for a new connection."""
+        """Build this node's handshake message for a new connection.
+
+        `role` is the kind of connection: "node" for data, or "gossip".
+        """
 
     @property
     def dialler(self) -> Dialler:
@@ -199,10 +202,13 @@ class Neighbours:
     def link_up(self, other: NodeId, epoch: int) -> None:
         """Handle a newly opened data connection: tell the peer which slots this node leads.
 
+        A peer that does not know this node might have an outdated topology. So if this node's
+        topology is newer, it is sent to such a peer first.
+
         Args:
             other: The peer.
-            epoch: 0 if the peer's topology lists this node. Otherwise, the epoch (version) of the
-                peer's topology; this node then also sends its own topology, if that is newer.
+            epoch: The epoch (version) of the peer's topology. The peer reports it only if that
+                topology does not list this node; otherwise the value is 0.
         """
         self._starting.discard(other)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have

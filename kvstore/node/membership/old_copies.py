@@ -225,9 +225,10 @@ class OldCopies:
             self._store(keyspace.STARTS, self._starts, lambda: self._mark_is_durable(newest))
 
     def store_remembered(self) -> None:
-        """Write to disk the latest `Start` (run of a node's process) known for each peer.
+        """Write to disk the newest `Start` record that this node knows for each peer.
 
-        Does nothing if no entry has changed since the last write.
+        A `Start` record identifies one run of a node's process. Nothing is written if no record has
+        changed since the last write.
         """
         if not self._is_stored:
             self._is_stored = True
