@@ -63,8 +63,10 @@ def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> se
     - Fewer machines are running than a slot has replicas.
     - The machine has more than one node.
 
-    Each running machine then already has a replica of every slot, and additional replicas could
-    fill its disk. ``dead`` are the nodes that are down.
+    Each running machine then already has a replica of every slot. Reassigning the slots would put
+    second replicas on these machines, which could fill their disks.
+
+    ``dead`` has the ids of the nodes that are down.
     """
     running = {node.machine for node in topology.nodes if node.is_active and node.id not in dead}
     if len(running) >= topology.replicas or not is_spread_by_machine(topology):

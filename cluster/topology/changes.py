@@ -189,7 +189,10 @@ class EnableTransactions(msgspec.Struct, frozen=True):
 
 
 class NodesUnable(TopologyError):
-    """Cross-slot transactions were not enabled, because ``nodes`` are not known to support them."""
+    """Raised if cross-slot transactions cannot be enabled, because some nodes might lack support.
+
+    ``nodes`` lists the nodes that are not known to support such transactions.
+    """
 
     def __init__(self, nodes: list[Node]) -> None:
         names = ", ".join(sorted(node.name for node in nodes))
@@ -392,7 +395,7 @@ def _remove(topology: Topology, node: Node, *, force: bool) -> Topology:
 
 
 def _check_voters_allow_removal(topology: Topology, node: Node) -> None:
-    """Refuse to remove a node immediately if it is one of only two voters.
+    """Refuse the immediate removal of ``node`` if it is one of only two voters.
 
     Voters are the nodes that replicate the topology. Each topology change needs a majority of them,
     so removing one of two would block all later changes.

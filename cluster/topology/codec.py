@@ -52,9 +52,9 @@ def found_topology(
 def encode_topology(topology: Topology) -> bytes:
     """Encode a topology as MessagePack; equal topologies give equal bytes.
 
-    Earlier releases refuse a document that has the last two fields, `Topology.primary_zone` and
-    `Topology.transactions`, or one of them. So ``transactions`` is omitted if it is unset, and
-    ``primary_zone`` is omitted if both are unset.
+    The fields are encoded as an array that ends with `Topology.primary_zone` and
+    `Topology.transactions`. Earlier releases refuse a document with fields that they do not know.
+    So each of these two is omitted if it is unset and no field follows it.
     """
     fields = msgspec.structs.astuple(topology)
     if not topology.transactions:

@@ -75,8 +75,8 @@ class Node(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     (topology version) in which the node joined the cluster.
 
     ``seat`` is a small number that stands for the node in the table of slot owners and on the hash
-    ring. A node that replaces another node takes over its seat, and so exactly its slots. The
-    replaced node then has seat 0.
+    ring. A replacement node takes over the old node's seat, so it gets exactly the same slots. The
+    old node's ``seat`` becomes 0, which means no seat.
     """
 
     id: NodeId

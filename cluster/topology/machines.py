@@ -20,7 +20,10 @@ separate machines, so that several machines can be simulated on one."""
 
 @lru_cache(maxsize=2 * NODES_MAX)
 def machine_of(address: str) -> str:
-    """Return the machine of the node at ``host:port``.
+    """Return the name of a node's machine: the normalised host of its ``host:port`` address.
+
+    Host names are put in lower case, and IPv6 addresses in their short form. ``localhost`` and
+    ``::1`` become ``127.0.0.1``, so that all three count as one machine.
 
     >>> machine_of("DB1:7401"), machine_of("[::1]:7401"), machine_of("[FD00:0::1]:7401")
     ('db1', '127.0.0.1', 'fd00::1')

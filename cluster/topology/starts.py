@@ -62,6 +62,8 @@ def next_starts(
         restored: Whether an operator has declared a rolled-back directory valid. The history then
             begins anew with a much higher start number, so that peers accept it.
 
+    The example records the first two starts on a new disk:
+
     >>> first = next_starts((), nonce=77)
     >>> next_starts(first, nonce=88)
     (Start(number=1, nonce=77, marks=0), Start(number=2, nonce=88, marks=0))
@@ -79,6 +81,9 @@ def is_old_copy(starts: tuple[Start, ...], remembered: Start) -> bool:
     latest start of this node that a peer knows. The directory was rolled back if the history lacks
     that start, or has a lower progress counter (`Start.marks`) for it. The history has a limited
     length, so a start from before its first entry is no sign of a rollback.
+
+    In the example, each start is ``Start(number, nonce, marks)``. The first two remembered starts
+    match the history. The third has a higher counter, and the fourth has another nonce (random id).
 
     >>> starts = (Start(4, 77, 9), Start(5, 88))
     >>> is_old_copy(starts, Start(4, 77, 9)), is_old_copy(starts, Start(5, 88))

@@ -39,9 +39,11 @@ FOUNDING_VERSION: Final = pack_version(NO_BALLOT, 0)
 
 
 def voters(topology: Topology) -> tuple[NodeId, ...]:
-    """Return the nodes that should replicate the topology (voters), the preferred primary first.
+    """Return the voters: the nodes that should replicate the topology document.
 
-    The longest-serving node of each zone is chosen, then the second of each zone, and so on. Nodes
+    The first voter is the preferred primary of the slot that stores the document.
+
+    The oldest member of each zone is chosen, then the second oldest of each zone, and so on. Nodes
     on machines with fewer voters are preferred. So once the cluster has enough nodes, a new node
     changes the voters only if it is in a new zone or on a new machine.
 

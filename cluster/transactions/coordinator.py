@@ -63,9 +63,10 @@ _LOCKING = (Phase.LOCKING, Phase.LOCKING_IN_ORDER)
 
 
 class Coordinator:
-    """Runs two-phase commit up to the decision, for the coordinating slots that this node leads.
+    """Coordinates the first phase of two-phase commit: locking, voting and deciding.
 
-    A transaction's coordinating slot (its *home*) is the lowest slot among its keys.
+    A transaction's coordinating slot (its *home*) is the lowest-numbered slot that has one of its
+    keys. The primary of that slot coordinates the transaction. `Decisions` runs the second phase.
     """
 
     def __init__(
@@ -416,7 +417,8 @@ class Coordinator:
         `protocol.md`). For a first attempt, a quorum first confirms that this node is still the
         primary (rule 3 of `protocol.md`).
 
-        ``expired`` are expired keys that the check came across. They are deleted.
+        ``expired`` has the expired keys that were found while the conditions were checked. These
+        keys are deleted.
         """
         self.conflicts_total += 1
         if reject(home.slot, home.primary, call, conflict, expired, self._ctx) is not None:

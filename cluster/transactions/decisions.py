@@ -44,7 +44,11 @@ CLEAN_UP_AFTER_MS = 500
 
 
 class Decisions:
-    """Runs two-phase commit from the decision on, for the coordinating slots of this node."""
+    """Replicates the commit decisions of two-phase commit, and tells the participants.
+
+    This class handles the transactions whose coordinating slot has this node as its primary.
+    `Coordinator` runs the earlier steps: locking and voting.
+    """
 
     def __init__(self, ctx: Context, delivery: Delivery) -> None:
         self._ctx = ctx
@@ -139,9 +143,9 @@ class Decisions:
     def on_inquire(self, home: Home, inquire: Inquire) -> None:
         """Answer a participating slot that asks for the outcome of a two-phase commit.
 
-        ``home`` is the state of the coordinating slot. A transaction that it does not know is
-        reported as aborted. No answer is sent while the outcome is open or not yet replicated. See
-        rule 28 of `protocol.md`.
+        ``home`` is the state of the coordinating slot. If that slot has no record of the
+        transaction, the answer is "aborted". No answer is sent until the outcome is decided and
+        replicated. See rule 28 of `protocol.md`.
         """
         coordination = home.coordinations.get(inquire.id)
         if coordination is None:

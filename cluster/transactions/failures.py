@@ -57,7 +57,11 @@ def too_many_queued(slot: int) -> Failed:
 
 
 def unreachable(slot: int, part: Atomic, host: Host, why: str) -> Failed:
-    """Return the error for a transaction in which a participating slot is unavailable."""
+    """Return the error for a transaction in which a participating slot is unavailable.
+
+    ``part`` is the part of the transaction in that slot. ``why`` is the reason for the error
+    message, such as "it has no quorum".
+    """
     return refused(slot, part, Failed(Code.UNAVAILABLE, why + _missing(slot, host), RETRY_AFTER_MS))
 
 

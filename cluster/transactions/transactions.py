@@ -76,9 +76,10 @@ class Transactions:
     """Runs two-phase commit, as coordinator and participant, in the slots that this node leads.
 
     Args:
-        host: The node's slots.
+        host: Gives access to this node's slots, and to routing.
         ctx: The node's context.
-        first_number: A random number. The ids of write pauses (see `pause`) count up from it.
+        first_number: The number from which the ids of write pauses (see `pause`) count up. It is
+            random, so that a message from before a restart matches no new pause.
     """
 
     def __init__(self, host: Host, ctx: Context, first_number: int) -> None:
@@ -212,11 +213,11 @@ class Transactions:
     # -- paused reads (R29) ----------------------------------------------------------------------
 
     def pause(self, keys: list[bytes]) -> int:
-        """Briefly delay writes to these keys while they are read; return an id for `resume`."""
+        """Briefly delay writes to the keys that a transaction reads; return an id for `resume`."""
         return self.pauses.pause(keys)
 
     def resume(self, number: int) -> None:
-        """End a delay of writes; ``number`` is the id that `pause` returned."""
+        """Let the writes that `pause` has delayed proceed; ``number`` is the id from `pause`."""
         self.pauses.resume(number)
 
     def peer_down(self, node: NodeId) -> None:
@@ -376,10 +377,10 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return the receiving slot's ballot (election round) as a transaction message reports it.
+    """Return the ballot (election round) that a message's sender knows for the receiving slot.
 
-    If the receiving primary's own ballot is lower than the result, another primary has been elected
-    since. Return `NO_BALLOT` if the message contains no ballot of the receiving slot.
+    A result higher than the receiver's own ballot shows that the slot has elected a newer primary.
+    Return `NO_BALLOT` if the message contains no ballot of the receiving slot.
     """
     if type(body) is Inquire:
         return body.id.ballot
