@@ -219,8 +219,9 @@ def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> byte
     This applies only if the value was appended to after a forced recovery (`kvstore accept-loss`).
     Any other record is returned unchanged.
 
-    ``change(upload_id, suffix)`` returns the new id. The suffix contains the record's version,
-    which keeps the names of backup files unique (see `as_in_backup`).
+    ``change(upload_id, suffix)`` adds or removes the suffix, and returns the new id. The suffix
+    contains the record's version. A backup names a large value's file after the upload id, so the
+    suffix keeps these file names unique (see `as_in_backup`).
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

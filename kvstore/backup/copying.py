@@ -63,15 +63,17 @@ async def back_up(
 ) -> Backup:
     """Back up the cluster into a folder, and return the new backup's metadata.
 
-    The backup is partial if some slots have no leader for a while.
+    If some slots have no reachable primary for `LEADER_WAIT_S`, they are left out, and the backup
+    is partial.
 
     Args:
         target: The cluster.
         folder: Where to store the backup.
         show: Called with the progress, from 0 to 1.
         say: Called with the reason when the backup has to wait.
-        backup_format: By default that of the folder's newest backup, so that the release which
-            wrote it can still use the folder. In a new folder it is the newest format.
+        backup_format: The version of the file format to write. The default is the format of the
+            folder's newest backup, so that the kvstore release which wrote that backup can still
+            use the folder. For a folder without backups, the default is the newest format.
 
     Raises:
         KVError: the cluster cannot be read, or the folder cannot be used.

@@ -238,7 +238,7 @@ def _begin_to_store(file: IO[bytes]) -> None:
     """Start writing the file's buffered data to disk, and release its page cache.
 
     Otherwise the final sync would write everything at once, and block nodes that use the same disk.
-    With a file of 500 MB, they were blocked for seconds.
+    For a file of 500 MB, that can take seconds.
     """
     file.flush()
     release_pages(file.fileno())
@@ -276,7 +276,8 @@ def data_files(folder: BackupFolder) -> set[str]:
 def backup_names(folder: BackupFolder, *endings: str) -> list[str]:
     """Return the names of the folder's complete backups, the oldest first.
 
-    ``endings`` are further file suffixes to include, such as `PARTIAL`.
+    Files whose names end with one of ``endings`` are listed too. For example, pass `PARTIAL` to get
+    both the complete and the partial backups.
 
     Raises:
         SetupError: the folder cannot be read.

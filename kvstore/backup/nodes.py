@@ -87,8 +87,9 @@ class Nodes:
     async def take_snapshot(self, say: Callable[[str], None]) -> Snapshot:
         """Ask the nodes to take a consistent snapshot of the cluster, retrying if necessary.
 
-        The snapshot can be incomplete. It lists the nodes from which each slot can be read, and
-        that list is empty for a slot without a leader.
+        For each slot, the result lists the nodes from which the slot can be read. If no complete
+        snapshot is possible within `LEADER_WAIT_S`, an incomplete one is accepted. The list is then
+        empty for each slot without a reachable primary.
 
         Args:
             say: Called with a message for the user when there is a new reason for a delay.

@@ -87,7 +87,7 @@ def files_of(folder: BackupFolder, file: SlotFile) -> list[str]:
 
 
 def piece_with(pieces: Sequence[Piece], key: bytes) -> int:
-    """Return the index of the piece (chunk of a slot's records) whose key range has ``key``.
+    """Return the index of the piece (chunk of a slot's records) that covers ``key``.
 
     Return -1 if ``key`` is below the range of the first piece.
     """

@@ -304,9 +304,8 @@ async def ask_nodes(
     is retried once with ``timeout``, unless the node is known to be down.
 
     Returns:
-        The answers by node id, and the error messages by node name. A node that is known to be down
-        is not reported as an error. So an error means that data of a possibly running node is
-        missing.
+        The answers by node id, and the error messages by node name. The errors leave out the nodes
+        that are known to be down, so each error is about a node that might be running.
     """
     listed = sorted(nodes, key=lambda node: name_order(node.name))
     first = await ask_http([node.http_address for node in listed], target, timeout)

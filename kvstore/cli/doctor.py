@@ -304,7 +304,11 @@ def memory_check(available_bytes: int) -> Check:
 
 
 def python_check(build: str) -> Check:
-    """Check that this Python build can run a node. A slow build still counts as ok."""
+    """Check that the running Python installation can run a node.
+
+    ``build`` is the description from `python_build`. If it says that Python was compiled without
+    optimisations, the result is still "ok", but recommends a faster build.
+    """
     if reason := why_no_engine():
         return Check("python", "warn", f"{build} cannot run a node", reason)
     if build.endswith(PLAIN_BUILD):

@@ -127,8 +127,8 @@ def leave(
 
     This also works if NODE is dead: its data is then copied from the other nodes.
 
-    The command first checks that the remaining nodes can reach each other, and that enough of them
-    remain: one for each copy of a key. With --machine, one machine must remain for each copy.
+    The command first checks that the remaining nodes can reach each other, and that there are at
+    least as many of them as a key has copies. With --machine, that many machines must remain.
     --force skips these checks. If too few nodes remain, each key has fewer copies until more nodes
     join.
     """

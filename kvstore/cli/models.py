@@ -59,7 +59,7 @@ def models() -> None:
     """Publish, promote and fetch revisions of trained models.
 
     A revision never changes. One revision of a model is the current one: services load it, and
-    switch when you promote another. Others can have an alias, such as canary.
+    switch when you promote another revision. You can also give a revision an alias, such as canary.
     """
 
 
@@ -189,8 +189,8 @@ def promote(
 def demote(url: str, timeout: float, name: str, alias: str) -> None:
     """Remove an alias, such as canary, from a model.
 
-    Programs that watch the alias keep the revision that they have loaded. A model server that runs
-    as a canary stops serving.
+    Programs that watch the alias keep the revision that they have loaded. But a model server that
+    runs as a canary stops serving.
     """
     with _registry(url, timeout) as registry:
         registry.demote(name, alias)
@@ -204,8 +204,8 @@ def demote(url: str, timeout: float, name: str, alias: str) -> None:
 def delete(url: str, timeout: float, name: str, revisions: tuple[int, ...], whole: bool) -> None:
     """Delete the given REVISIONS of the model NAME.
 
-    You cannot name the current revision, or one that has an alias. If model replicas still serve a
-    revision, its deletion is postponed, with a warning.
+    REVISIONS must not include the current revision, or a revision that has an alias. If model
+    replicas still serve a revision, its deletion is postponed, with a warning.
     """
     if bool(revisions) == whole:
         raise BadRequest("name the revisions to delete, or write --all for the whole model")

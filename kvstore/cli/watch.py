@@ -53,10 +53,12 @@ def watch(
 ) -> None:
     """Print each change to the keys that begin with PREFIX, or to all keys, until Ctrl-C.
 
-    Each change is printed once, also when nodes fail: "put", "delete", "superseded" (the key
-    changed again before this change could be sent) or "reset" (changes were missed; the current
-    keys follow). -o json prints one JSON object per line, -o name only the keys, -o wide versions
-    and whole values.
+    Each change is printed once, even if nodes fail. Its type is "put", "delete", "superseded" (the
+    key changed again before this change could be sent) or "reset" (changes were missed; the current
+    keys follow).
+
+    -o json prints one JSON object per line. -o name prints only the keys. -o wide also prints
+    versions, and does not shorten values.
     """
     with (
         connect(url, timeout) as client,

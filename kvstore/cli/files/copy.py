@@ -30,9 +30,11 @@ SCHEME: Final = "kv:"
 def cp(url: str, timeout: float, recursive: bool, source: str, target: str) -> ExitStatus:
     """Copy a file to a key, or a key to a file. Keys are written as kv:KEY.
 
-    With -r, copy a folder to the keys below kv:PREFIX/, or these keys into a folder. If you run
-    an interrupted command again, it copies the finished files again, and resumes a partly copied
-    large file.
+    With -r, copy a folder to kv:PREFIX/, or kv:PREFIX/ to a folder. Each file corresponds to one
+    key that begins with PREFIX/.
+
+    If you repeat an interrupted command, a partly copied large file is resumed. Files that were
+    already complete are copied again.
     """
     to_key = target.startswith(SCHEME)
     from_key = source.startswith(SCHEME)

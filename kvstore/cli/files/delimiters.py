@@ -73,9 +73,9 @@ def find_delimiter(
     def is_in_keys(other: str) -> bool:
         """Return whether the character ``other`` occurs in the first cell of every sample line.
 
-        The cells are split at ``chosen``, the best delimiter so far. Text from a double quote on is
-        ignored. A key rarely contains a delimiter, so True suggests that ``other`` is the real
-        delimiter.
+        The first cell is the text before ``chosen``, the best delimiter so far, and before any
+        double quote. That cell is usually the row's key, and keys rarely contain a delimiter
+        character. So True suggests that ``other`` is the real delimiter.
         """
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 

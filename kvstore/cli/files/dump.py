@@ -61,8 +61,9 @@ class Position(NamedTuple):
     """The progress of a dump: the bytes and keys written, and the scan cursor of the next page.
 
     ``left_out`` counts the keys that were skipped, because their values are unreadable or do not
-    fit the file format. ``large`` is set while a large value is partly written. It is the tuple
-    (the value's version, its bytes written so far, the file offset after them).
+    fit the file format. ``large`` is set while a large value is partly written. It has the value's
+    version, the number of the value's bytes that are written, and the offset in the dump file after
+    those bytes.
     """
 
     bytes: int = 0
@@ -260,8 +261,8 @@ class _Writer:
     def walk(self, position: Position) -> Iterator[Position]:
         """Dump the keys from ``position`` on, and yield a resume position after each page of keys.
 
-        If a page has a large value, the page is read again with a lower limit, until that value is
-        alone in its page. The value is written in chunks of `PIECE_BYTES`. If the output is a
+        A large value gets a page of its own: a page that has other keys too is read again with
+        fewer keys. The large value is written in chunks of `PIECE_BYTES`. If the output is a
         regular file, a position is also yielded after each chunk.
         """
         limit = PAGE_KEYS

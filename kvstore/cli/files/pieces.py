@@ -82,12 +82,12 @@ def value_rows(
 
 
 class Assembly:
-    """Reassembles large values from the pieces in a dump, and stores them.
+    """Stores the large values of a dump file, each of which is split over several rows (pieces).
 
     Args:
         client: The client of the cluster.
-        if_absent: Do not overwrite existing keys. An interrupted upload then restarts from the
-            beginning instead of resuming.
+        if_absent: Whether to skip keys that already exist. If True, an interrupted upload restarts
+            from the beginning instead of resuming.
     """
 
     def __init__(self, client: Client, *, if_absent: bool = False) -> None:

@@ -78,7 +78,7 @@ class Options(NamedTuple):
 
 
 class Header(NamedTuple):
-    """The header of a table, and how its cells are separated."""
+    """The layout of a CSV-like input file: its column names, and how its cells are separated."""
 
     names: list[str]
     """The columns' names. An empty name stands for a column that is not part of the table."""
