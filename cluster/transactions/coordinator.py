@@ -215,7 +215,7 @@ class Coordinator:
             self._host.scrub.answer_damaged(home.slot, call, damage)
 
     def _on_busy(self, coordination: Coordination) -> None:
-        """Abort a transaction because a participant's keys are locked, and retry it.
+        """Abort and retry a transaction that found its keys busy in a participating slot.
 
         The retry locks one slot at a time, from the highest slot number down. With this fixed
         order, transactions can wait for locks without a deadlock. See rule 24 of `protocol.md`.

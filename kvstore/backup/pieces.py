@@ -92,7 +92,7 @@ class StoredPiece(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return PIECES + self.digest.hex()
 
     def read(self, folder: BackupFolder) -> list[Row]:
-        """Read this piece (a run of a slot's records), and return its rows in key order."""
+        """Read this piece's backup file, and return its (key, record) pairs in key order."""
         with reading(self.name):
             return decode_rows(self.content(folder))
 

@@ -147,10 +147,10 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
     ``values`` are the file's top-level JSON values. If the file has any other content, they are
     yielded unchanged.
 
-    The object is not split into its members in these cases, which are checked in order:
+    There are two exceptions, in which the object is not split. They are checked in this order:
 
-    - It looks like one key-value entry: it has a member "key" or "value", and few other members.
-      The object itself is yielded, or an error if it is not a valid entry.
+    - The object looks like one key-value entry: it has a member "key" or "value", and at most
+      `_ROW_FIELDS_MAX` members. The object itself is yielded, or an error if it is invalid.
     - ``form``, the file's format, is "jsonl". An error is yielded that asks the user to choose how
       to read the object.
     """
