@@ -166,7 +166,7 @@ class PausedReads:
 
 
 class _TooLarge(Exception):
-    """The records of a paused read exceed the size limit, `_LimitedTransport.bytes_left`."""
+    """Raised when the records read for a `PausedRead` request are too large for one response."""
 
 
 class _LimitedTransport(InProcessTransport):
@@ -187,7 +187,7 @@ class _LimitedTransport(InProcessTransport):
 
 
 def _refusal_of(caller: Caller, question: PausedRead) -> Failed | None:
-    """Return the error for a paused read that is invalid or forbidden to the caller, else None."""
+    """Return the error for an invalid or forbidden `PausedRead` request, or None to accept it."""
     keys = question.keys
     if not 0 < question.timeout_ms <= REQUEST_TIMEOUT_MS_MAX:
         detail = f"a timeout of {question.timeout_ms} ms; it must be 1 to {REQUEST_TIMEOUT_MS_MAX}"

@@ -73,7 +73,10 @@ def stored_slots(engine: Engine) -> Iterator[tuple[int, SlotRow, int]]:
 
 
 def store_founding(engine: Engine, store: TickStore, topology: Topology, me: NodeId) -> None:
-    """Store a new cluster's topology and initial slot metadata atomically and durably (R16)."""
+    """Store a new cluster's topology and initial slot metadata atomically and durably.
+
+    See rule 16 of `protocol.md`.
+    """
     if me in first_voters(topology):
         prefix = store.prefix(topology.system_slot, 0)
         store.write(prefix + TOPOLOGY_KEY, founding_record(topology))

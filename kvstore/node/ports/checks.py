@@ -198,7 +198,10 @@ def check_operation(op: Operation | Check, slot_count: int) -> Failed | None:
 
 
 def check_system_operation(op: Operation) -> Failed | None:
-    """Return the error for an invalid operation on the cluster's metadata slot, or None (R17)."""
+    """Return the error for an invalid operation on the system slot, or None if it is valid.
+
+    The system slot stores the cluster's metadata (rule 17 of `protocol.md`).
+    """
     if not isinstance(op, Get | Put) or op.key not in _SYSTEM_KEYS:
         return Failed(Code.BAD_REQUEST, f"{type(op).__name__} is not for the system slot")
     if isinstance(op, Get):
@@ -332,7 +335,10 @@ def _check_atomic(op: Atomic, slot_count: int) -> Failed | None:
 
 
 def _check_across_slots(op: Atomic, slots: Sequence[int]) -> Failed | None:
-    """Return the error if an otherwise valid batch breaks a rule for cross-slot batches (R22)."""
+    """Return the error if an atomic batch breaks the restrictions on cross-slot batches, or None.
+
+    The batch has passed the other checks already. See rule 22 of `protocol.md`.
+    """
     if not slots[0] == min(slots) < max(slots):
         detail = "a batch across slots needs two slots, and its first key in the lowest"
         return Failed(Code.BAD_REQUEST, detail)

@@ -79,12 +79,13 @@ class Dispatcher:
         self._gathered: list[tuple[LocalCall, Request]] = []
 
     def dispatch(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
-        """Start the requests that one caller has sent together. Some may be answered at once.
+        """Start the requests that one caller has sent together, and return those not started.
 
-        Several get requests are served as one batch if possible. Otherwise they are not started.
+        If there are several requests, the gets among them are started only if they can be served as
+        one batch. All other requests are started. Some may be answered before this method returns.
 
         Returns:
-            The get requests that were not started. Call `dispatch` again for each one separately,
+            The get requests that could not be batched. Pass them to `dispatch` again one at a time,
             because their responses can be large.
         """
         first = requests[0]

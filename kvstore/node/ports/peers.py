@@ -258,9 +258,10 @@ class PeerLink:
         return connection
 
     def release_refusal(self) -> str:
-        """Return why the peer's software version is not accepted, or "" if it is (R31).
+        """Return why the peer's software version is not accepted, or "" if it is.
 
-        The version is taken from the peer's last handshake reply (`Welcome`).
+        The version is taken from the peer's last handshake reply (`Welcome`). See rule 31 of
+        `protocol.md`.
         """
         return "" if self._welcome is None else self._peers.release_refusal(self._welcome)
 
@@ -407,9 +408,10 @@ class Peers:
                 link.break_connection(GIVEN_UP)
 
     def break_earlier_releases(self) -> None:
-        """Break the links to nodes whose release is not accepted any more (R31).
+        """Break the links to nodes whose software version is no longer accepted.
 
-        Nothing more is sent over them. They are reported as down in a later event loop iteration.
+        Nothing more is sent over these links. They are reported as down in a later event loop
+        iteration. See rule 31 of `protocol.md`.
         """
         for link in (*self._data.values(), *self._gossip.values()):
             if link.up and (why := link.release_refusal()):

@@ -337,7 +337,10 @@ class Port:
                 connection.refuse("auth", WRONG_TOKEN)
 
     def break_earlier_releases(self) -> None:
-        """Close the connections from nodes whose software version is no longer accepted (R31)."""
+        """Close the connections from nodes whose software version is no longer accepted.
+
+        See rule 31 of `protocol.md`.
+        """
         for connection in list(self._connections):
             hello = connection.peer
             if connection.is_client or not isinstance(hello, Hello):

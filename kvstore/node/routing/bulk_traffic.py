@@ -86,7 +86,13 @@ _NOT_MEASURED_MS: Final = 1 << 30
 
 
 class WriteWindow:
-    """Limits the bytes of large writes that are in progress.
+    """An adaptive limit on the total size of the large writes that are in progress.
+
+    The limit shrinks when large writes get slow, so that they do not delay small requests.
+
+    In the example, two writes fill the window. The first takes 5 ms. The second takes 100 ms, and
+    a small request is served meanwhile. So the limit shrinks, and new large writes pause for
+    another 100 ms.
 
     >>> now_ms = 0
     >>> window = WriteWindow(lambda: now_ms)

@@ -190,11 +190,11 @@ class RouteTable:
         self._check_from = part.stop if part.stop < count else 0
 
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
-        """Return the slots whose leader is one of ``nodes``.
+        """Return the slots whose routes may change when one of ``nodes`` goes down or comes back.
 
-        Two sources count: the leader in this routing table, and the node that last announced that
-        it leads the slot. If ``nodes`` includes this node, all slots are returned, because the
-        announcements cover only the slots of other nodes.
+        These are the slots for which this routing table, or the latest leadership announcement,
+        names one of ``nodes`` as the leader. If ``nodes`` includes this node, all slots are
+        returned, because this node receives no announcements about its own slots.
         """
         if self._me in nodes:
             return set(range(len(self._leaders)))

@@ -228,11 +228,13 @@ class Router:
             self._begin(others)
 
     def _begin(self, requests: Sequence[PendingRequest]) -> None:
-        """Start executing requests; `submit` passes all of them here except single small puts.
+        """Start executing requests. `submit` calls this for all requests except single small puts.
 
-        So that the event loop is not blocked, a request is executed in small batches (`BulkQueue`)
-        if it is large or has several operations. Once this call has read `SLICE_BYTES` from the
-        store, the remaining reads go to that queue too.
+        To avoid blocking the event loop, these requests go to the `BulkQueue`, which executes them
+        in small batches:
+
+        - Requests that are large or have several operations.
+        - The remaining reads, once this call has read more than `SLICE_BYTES` from the store.
         """
         reads = self._table.reads
         writes = []
@@ -528,11 +530,11 @@ class Router:
                 self.answer(ticket, result)
 
     def peer_lost(self, node: NodeId) -> None:
-        """Retry the operations that were forwarded to a node that is now unreachable (R5).
+        """Retry the operations that were forwarded to a node that is now unreachable.
 
         Operations that were queued for that node but not sent yet are routed again, and do not
         count as retries. Operations that wait for a leader are retried at once too, because other
-        nodes take over the slots of the unreachable node (R10).
+        nodes take over the slots of the unreachable node. See rules 5 and 10 of `protocol.md`.
         """
         unsent = self._withdraw_outgoing_to(node)
         lost = [key for key, (leader, _) in self._forwarded.items() if leader == node]
@@ -559,7 +561,10 @@ class Router:
         self._wake()
 
     def on_moved(self, moved: Redirect) -> None:
-        """Reroute an operation because this node has stopped leading its slot (R4)."""
+        """Reroute an operation because this node has stopped leading the operation's slot.
+
+        See rule 4 of `protocol.md`.
+        """
         pending, index = moved.ticket
         if pending.results[index] is not None:
             return
@@ -570,7 +575,10 @@ class Router:
 
     @staticmethod
     def _mark_started(ticket: Ticket) -> None:
-        """Record that a primary may have received an operation, so any resend is a retry (R5)."""
+        """Record that a primary may have received an operation.
+
+        Sending the operation again then counts as a retry (rule 5 of `protocol.md`).
+        """
         pending, index = ticket
         if pending.started is None:
             pending.started = set()
@@ -754,11 +762,11 @@ class Router:
         return found
 
     def _fail_unfinished(self, over: Collection[PendingRequest]) -> None:
-        """Fail all unfinished operations of the requests in ``over``, and answer them (R4).
+        """Fail all unfinished operations of the requests in ``over``, and answer the requests.
 
         A write fails as "unknown" if a primary may have received it. Every other operation fails as
         "unavailable". Operations that are still queued on this node, to wait for a primary or to be
-        forwarded, are removed and will never be executed.
+        forwarded, are removed and will never be executed. See rule 4 of `protocol.md`.
         """
         slots: set[int] = set()
         for pending in over:

@@ -115,10 +115,11 @@ class UpdateTurns:
         return [ticket for key in keys if key in self.open for ticket in self._pass_turn(key)]
 
     def overdue(self) -> list[Ticket]:
-        """End the turns of `Client.update` callers that read a key but did not write it in time.
+        """End the expired turns to update a key, and return the reads that can now run.
 
-        The next waiting caller of each such key gets its turn. Return the tickets (request handles)
-        of those callers' reads, which can now run.
+        `Client.update` callers that contend for a key take turns to read and write it. When a turn
+        expires, the next waiting caller gets one. The result has the tickets (request handles) of
+        the reads that were waiting for these new turns.
         """
         now_ms = self._now_ms()
         over = [key for key, turn in self.open.items() if turn.until_ms <= now_ms]

@@ -564,6 +564,9 @@ def returns_needed(stopped: Sequence[StoppedSlots], missing: set[str]) -> int:
 
     This is the worst case: the number is enough whichever of the nodes come back.
 
+    In the examples, 7 slots are on n1, n2 and n3, so they need n2 or n3 back. If n4 is missing too,
+    two nodes must come back, because the first one might be n4, which does not help.
+
     >>> from kvstore.node.views.cluster_report import StoppedSlots
     >>> returns_needed([StoppedSlots([["n1", "n2", "n3"]], 7)], {"n2", "n3"})
     1

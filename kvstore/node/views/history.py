@@ -203,7 +203,8 @@ def quantile_ms(counts: list[int], part: float) -> float:
     """Estimate a latency quantile in milliseconds from a histogram; 0 if the histogram is empty.
 
     ``counts`` has the count of each bucket, and ``part`` is the quantile, such as 0.5 for the
-    median.
+    median. The buckets' upper bounds are `LATENCY_BOUNDS_S`. In the example, all 100 latencies are
+    in the bucket from 0.5 to 1 ms, so the median is estimated as the middle of that bucket.
 
     >>> quantile_ms([0, 100, 0, 0, 0, 0, 0, 0, 0, 0, 0], 0.5)
     0.75

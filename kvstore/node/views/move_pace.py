@@ -34,6 +34,11 @@ class MovedSoFar(NamedTuple):
 class MovePace:
     """Estimates the speed and the remaining time of a node's slot moves from samples.
 
+    The examples show three estimates, each as (bytes per second, seconds left), after 2 seconds of
+    moving. In the first, few slots have moved, so the time left is computed from bytes. In the
+    second, at least `SLOTS_MIN` slots have moved, so it is computed from slots. In the third, no
+    bytes are left to send, so it is computed from slots too.
+
     >>> pace = MovePace()
     >>> pace.record(MovedSoFar(0, 0, 0), moving=True)
     >>> pace.estimate(MovedSoFar(2_000, 8_000, 2), bytes_left=12_000, slots_left=7)

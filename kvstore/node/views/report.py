@@ -28,9 +28,9 @@ class NodeReport(msgspec.Struct, frozen=True):
 
     Attributes:
         stops: For each node, by name, how many of the slots led by this node would become
-            unavailable if that node failed. This is the fallback for reports of older releases, in
-            which ``members`` is None; otherwise it is ignored.
-        members: The slots that this node leads, grouped by the nodes that replicate them.
+            unavailable if that node failed. Used only if ``members`` is None.
+        members: The slots that this node leads, grouped by the nodes that replicate them. None if
+            the node is not in a cluster, or runs an older release.
         is_full: Whether this node's disk is full, so that it takes part in no writes.
         slots: The slots of which this node has a copy. None if the node is not in a cluster yet,
             has left its cluster, or runs an older release.

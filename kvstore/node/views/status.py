@@ -225,13 +225,16 @@ class StatusBoard:
     def not_ready_reason(self) -> str:
         """Return why this node is not ready to serve, or "" if it is ready.
 
-        A slot with no known primary can make the node unready if the node has a copy of that slot
-        and reaches a quorum of its replicas. Other unavailable slots do not, unless the node is too
-        isolated to serve any slot. Taking nodes out of a load balancer would not help those slots,
-        and could take out every node.
+        The node is not ready in these cases:
 
-        The node also stays ready if its connection to a primary is broken, as long as requests
-        reach that primary through another node.
+        - It is no longer a member of the cluster, or runs on an outdated copy of its data.
+        - It reaches too few other nodes to serve any slot.
+        - It has a copy of a slot and reaches a quorum of that slot's replicas, but cannot reach a
+          primary, either directly or through another node. A node that was ready tolerates this for
+          `HANDOVER_GRACE_MS`.
+
+        Other unavailable slots do not affect readiness. Taking nodes out of a load balancer would
+        not help those slots, and could take out every node.
         """
         reason = self._reason()
         self._is_ready = not reason
