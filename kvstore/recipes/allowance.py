@@ -34,6 +34,10 @@ def seconds_to_wait(
         share: How much of the current window has passed, from 0 to 1.
         amount: For how many calls the caller asked, up to ``limit``.
 
+    In both examples the limit is 10, so one more call fits once the weighted count is down to 9.
+    In the first, that happens within the current window. In the second, the current window is full,
+    so the caller waits until a tenth of the next window has passed.
+
     >>> seconds_to_wait(10, 64, before=16, now=0, share=0.25)  # until only 9 of the 16 count
     12.0
     >>> seconds_to_wait(10, 60, before=0, now=10, share=0.5)  # in the next window, 9 of these 10

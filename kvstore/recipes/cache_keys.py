@@ -40,15 +40,15 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return a second cache key for this call, for when it cannot use the result at `self.key`.
+        """Return an alternative cache key, for a call that must not use the result at `self.key`.
 
-        ``f(1)`` and ``f(x=1)`` have the same `self.key`. But if the function has another decorator,
-        that decorator might treat the two calls differently. So a call that finds the result of the
-        other form uses this second key instead.
+        ``f(1)`` and ``f(x=1)`` have the same `self.key`. But if ``f`` has a second decorator, that
+        decorator might return different results for them. So if ``f(1)`` has stored its result at
+        `self.key`, ``f(x=1)`` uses the alternative key, and vice versa.
 
         Args:
-            version: The version of the entry at `self.key`. It is hashed into the second key, so
-                that invalidation or expiry of that entry also invalidates the second one.
+            version: The version of the entry at `self.key`. It is hashed into the alternative key,
+                so that invalidation or expiry of that entry also invalidates the alternative entry.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")
@@ -82,14 +82,14 @@ class Keys:
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the cache key for a call with these arguments: a hash of their contents.
 
-        Some objects, such as connections, have no readable contents and cannot be hashed.
+        An *opaque* object, such as a connection, has no readable contents and cannot be hashed.
 
         Raises:
-            BadRequest: an argument is such an object, or contains one as an item or a declared
-                field (such as a dataclass field).
-            NoExactKeyError: an argument contains such an object only in an undeclared attribute.
-                Also raised if the arguments are nested too deeply, or if reading them raises an
-                exception.
+            BadRequest: an argument is opaque, or has an opaque item or declared field (such as a
+                dataclass field).
+            NoExactKeyError: the call must run uncached, for one of three reasons. An argument has
+                an opaque object in an attribute that its class does not declare as a field. Or the
+                arguments are nested too deeply. Or reading them raises an exception.
         """
         if self._key is not None:
             return Call(self.key(self._key(*args, **kwargs)), "")

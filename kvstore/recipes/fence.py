@@ -92,7 +92,8 @@ def acquire_with_fence(
 def fence_key_of(key: bytes, slot_count: int) -> bytes:
     """Return the key that stores the last fencing token of `key`.
 
-    It is in the same slot as `key`, but has another prefix.
+    The returned key starts with ``fence:``, and has a hash tag, ``{...}``, that puts it in the same
+    slot as `key`. The second example shows that this works even if `key` contains a brace.
 
     >>> fence_key_of(b"lock:nightly", 4096)
     b'fence:{lock:nightly}'
