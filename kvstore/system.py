@@ -260,11 +260,11 @@ def after_fork_in_child(function: Callable[[], None]) -> None:
 def open_files_limits(process: int = 0) -> tuple[int, int]:
     """Return the soft and the hard limit on a process's open files.
 
-    Both are at most `OPEN_FILES_MAX`. Windows has no such limit.
+    Both are capped at `OPEN_FILES_MAX`. On Windows, which has no such limits, both are that value.
 
     Args:
-        process: The id of another process. Works only on Linux; elsewhere the limits of this
-            process are returned.
+        process: A process id; 0 means the calling process. Only Linux can report on another
+            process, so other systems ignore this argument.
 
     Raises:
         OSError: there is no such process, or it belongs to another user.

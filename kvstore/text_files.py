@@ -135,7 +135,10 @@ def readings(data: bytes) -> dict[str, str]:
 
     The result maps each encoding to a few non-ASCII words of ``data``, decoded with it.
 
-    If most of the text is UTF-8, it is taken as damaged UTF-8, and only that encoding is returned.
+    If the non-ASCII part of ``data`` is mostly valid UTF-8, the text counts as damaged UTF-8, and
+    the result has only "utf-8".
+
+    In this example, three encodings are plausible, and each gives the name a different last letter:
 
     >>> readings("id,name\n1,Zoë\n".encode("windows-1252"))
     {'windows-1252': 'Zoë', 'mac_roman': 'ZoÎ', 'cp850': 'ZoÙ'}

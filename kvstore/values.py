@@ -241,9 +241,8 @@ def pack_value(value: Any) -> bytes:
     """Convert a value to MessagePack.
 
     Raises:
-        BadRequest: it contains something that MessagePack cannot hold; the message names type and
-            place.
-        ValueTooLarge: it exceeds `VALUE_BYTES_MAX` once packed.
+        BadRequest: a part of the value cannot be stored as MessagePack; the message says why.
+        ValueTooLarge: the packed value exceeds `VALUE_BYTES_MAX`.
     """
     try:
         packed: bytes = _packers.pack(value)
@@ -284,10 +283,11 @@ def pack_field(value: Any, *, of_model: bool) -> bytes:
 
 
 def unpack_value(packed: bytes) -> Any:
-    """Convert MessagePack to a value.
+    """Decode MessagePack into a Python value.
 
     Raises:
-        CorruptValue: it is not MessagePack, or exceeds the limits.
+        CorruptValue: ``packed`` is not valid MessagePack, or exceeds a size limit:
+            `VALUE_BYTES_MAX` for a string or bytes, `VALUE_ITEMS_MAX` for a list or map.
     """
     try:
         return msgpack.unpackb(packed, **_UNPACK_OPTIONS)
@@ -385,7 +385,10 @@ def _too_deep_message(path: str) -> str:
 
 
 class _ParentClass(Enum):
-    """Whether a field belongs to a Pydantic class, which can store more types, such as URLs."""
+    """The kind of class whose field is being serialized: a Pydantic class, or another one.
+
+    The kind matters because the fields of Pydantic classes can have more types, such as URLs.
+    """
 
     MODEL = "a model or a dataclass of Pydantic"
     OTHER = "a dataclass, an attrs class or a struct"
@@ -484,7 +487,11 @@ def _plain_record(record: Any, path: str, depth: int, parent: _ParentClass | Non
 
 
 def _text_of_field(value: Any, parent: _ParentClass) -> str | None:
-    """Convert a UUID, a decimal, a date or the like to its stored string; None for other types."""
+    """Convert a UUID, a decimal, a date or the like to its stored string; None for other types.
+
+    ``value`` is in a field of a dataclass or model, and ``parent`` is the kind of that class. In a
+    Pydantic class, more types are converted, such as URLs and paths.
+    """
     if isinstance(value, str):
         return None
     converters = [msgspec.to_builtins]

@@ -84,12 +84,12 @@ class ContentFiles:
     def write(self, contents: list[bytes], seldom_read: Container[int] = ()) -> list[bytes]:
         """Write each item to a new file, and return the file numbers once all files are durable.
 
-        The contents at the indexes in `seldom_read` are evicted from the page cache, to leave room
-        for data that is read.
+        ``seldom_read`` has indexes into ``contents``. Those files are evicted from the page cache,
+        to leave room for data that is read more often.
 
         Raises:
-            EngineError: they could not be written, and nothing is left of them.
-            EngineSyncError: it is unknown what is on the disk.
+            EngineError: a file could not be written; the files of this call have been removed.
+            EngineSyncError: an fsync failed, so it is unknown which files are on the disk.
         """
         files: dict[bytes, int] = {}
         try:

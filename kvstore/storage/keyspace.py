@@ -86,6 +86,8 @@ def record_prefix(slot: int, generation: int) -> bytes:
     `generation` numbers the copies of the slot's data on this node: to replace all the data, the
     node writes a new copy under a new number.
 
+    For example, this is the storage key of the key ``user`` in generation 1 of slot 7:
+
     >>> (record_prefix(7, 1) + b"user").hex(" ", 2)
     '0007 0000 0001 7573 6572'
     """
@@ -99,6 +101,9 @@ table."""
 
 def log_key(prefix: bytes, sequence: int) -> bytes:
     """Return the storage key of an entry in a slot's key log (its log of recent writes).
+
+    The key is the log's ``prefix``, followed by the entry's ``sequence`` number. For example, this
+    is the key of entry 258 (hex 102) in generation 1 of slot 7:
 
     >>> log_key(log_prefix(7, 1), 258).hex(" ", 2)
     '0007 0000 0001 0000 0000 0000 0102'

@@ -62,14 +62,16 @@ Heartbeats are counted instead of measuring time, so a pause of the whole machin
 
 
 def supervise(settings: NodeSettings, program: Sequence[str]) -> int:
-    """Run the processes until SIGTERM or SIGINT, or until none can run; return the exit status.
+    """Run this machine's node processes, and return the supervisor's exit status.
+
+    The call ends after SIGTERM or SIGINT, or when none of the node processes can run any more.
 
     Args:
         settings: The settings for the whole machine.
         program: The command that runs `kvstore`.
 
     Raises:
-        SetupError: the settings, the ports or the directory do not allow these processes.
+        SetupError: the processes cannot start with these settings, ports or data directory.
     """
     count = plan.process_count(settings)
     plan.check_settings(settings, count)

@@ -194,7 +194,7 @@ class Checkpoints:
             return Record({}, [])
 
     def _change(self, change: Callable[[Record], Record]) -> None:
-        """Replace the list of checkpoints (a `Record`) with the result of ``change(old_record)``.
+        """Update the stored index of checkpoints: ``change`` maps the old index to the new one.
 
         The update is atomic on a ``kv://`` path, but not in a local folder.
         """

@@ -42,7 +42,7 @@ _ONE_PER_SLOT = msgspec.Meta(max_length=SLOT_COUNT_MAX)
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
     """The handshake request: the first frame sent by the side that opens a connection.
 
-    Each boolean field is False if the sender runs a release from before that feature.
+    Each boolean field announces a feature. It is False if the sender's release lacks the feature.
 
     Attributes:
         role: "client", "node" or "gossip".
@@ -55,7 +55,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
         knows_primary_zone: Whether the sender supports the topology's primary zone field.
         knows_long_logs: Whether the sender supports slot logs that keep more than the usual
             number of recent writes (rule 20 of `protocol.md`).
-        knows_transactions: Whether the sender supports cross-slot transactions (rule 31).
+        knows_transactions: Whether the sender supports cross-slot transactions (rule 31 of
+            `protocol.md`).
     """
 
     version: int
@@ -77,13 +78,15 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
 
     Attributes:
-        epoch: 0 if the sender's topology lists the connecting node. Otherwise the version number of
-            that topology, so that the connecting node can send a newer one (`TopologyDocument`).
+        epoch: The version number of the sender's topology, if that topology does not list the
+            connecting node; otherwise 0. The topology might be out of date, and the number tells
+            the connecting node whether to send a newer one (`TopologyDocument`).
         remembered: Identifies the latest run of the connecting node's process that the sender knows
             of. With it, the connecting node can detect that it runs on an old copy of its data
             directory (`topology.starts`).
         given_up: The nodes that an operator has declared lost (rule 19 of `protocol.md`).
-        knows_transactions: Whether the sender supports cross-slot transactions (rule 31).
+        knows_transactions: Whether the sender supports cross-slot transactions (rule 31 of
+            `protocol.md`).
     """
 
     version: int
@@ -159,10 +162,11 @@ class Response(msgspec.Struct, frozen=True, array_like=True, tag=71):
 class PausedRead(msgspec.Struct, frozen=True, array_like=True, tag=78):
     """A request to read keys at one point in time, while writes to those keys are paused.
 
-    The `Response` has `Found` or `Absent` for each key. If the read fails, it has a single result
-    instead: `Conflict` if a key has changed during the read, or else `Failed`. A key can still
-    change because the pause is not a lock: it ends after a second, for example. See rule 29 of
-    `protocol.md`.
+    The pause is not a lock: for example, it ends by itself after a second. So a key can still
+    change during the read (rule 29 of `protocol.md`).
+
+    On success, the `Response` has `Found` or `Absent` for each key. On failure, it has a single
+    result: `Conflict` if a key changed during the read, or `Failed` for any other error.
     """
 
     id: Annotated[int, msgspec.Meta(ge=0)]
@@ -290,9 +294,9 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: One byte for each slot; 0 if the node is not the slot's primary. Otherwise the byte
-            is a quorum size: how many of the slot's replicas, including this node, must confirm
-            that this node is still the primary. Releases up to 0.5 send 1 in place of that size.
+        leads: One byte for each slot, which is nonzero if this node is the slot's primary. The
+            byte is then a quorum size: how many of the slot's replicas, including this node, must
+            confirm that it is still the primary. Releases up to 0.5 send 1 instead of that size.
         held_ms: The longest pause of writes on this node since it last took a snapshot.
     """
 
@@ -402,15 +406,15 @@ class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
 
 
 class Leads(msgspec.Struct, frozen=True, array_like=True, tag=80):
-    """Tells a peer for which slots the sender is the primary.
+    """A message that lists the slots whose primary is the sending node.
 
-    It is sent when a connection to the peer opens, and after each change.
+    A node sends it to a peer when their connection opens, and after the list has changed.
 
     Attributes:
-        complete: Whether ``slots`` lists all such slots, rather than only the new ones.
+        complete: True if ``slots`` is the whole list; False if it has only the additions.
         slots: The slot numbers, two bytes each.
         positions: Each slot's log position (ballot and committed sequence number), 20 bytes each.
-        lost: The slots for which the sender is no longer the primary.
+        lost: The slots for which the sender is no longer the primary, two bytes each.
     """
 
     complete: bool

@@ -238,7 +238,10 @@ class Replicas:
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
-    """Choose a replica for ``key`` by consistent hashing; return its number of open requests."""
+    """Return the number of open requests at the replica to which ``key`` would be routed.
+
+    ``key`` is the routing value of a request. Consistent hashing maps it to one of ``replicas``.
+    """
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())
     if len(loads) <= 1:  # no need to hash

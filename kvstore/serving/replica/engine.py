@@ -207,7 +207,11 @@ class Engine:
             ended.cancel()
 
     def watch(self, on_change: Callable[[], None]) -> None:
-        """Start monitoring the engine, and call ``on_change`` when `failure` or `names` change."""
+        """Start background tasks that monitor the inference engine.
+
+        ``on_change`` is called when the engine exits or fails its health checks (see `failure`),
+        and when the additional model names that it accepts change (see `names`).
+        """
 
         async def note(failure: Coroutine[None, None, str]) -> None:
             why = await failure

@@ -331,8 +331,10 @@ class Replica:
         this replica served last.
 
         A revision is *refused* if it has failed to start and has never run on any replica. Refused
-        revisions come last in the list. The list is cut to `_EARLIER_TRIED_MAX` items, unless the
-        wanted revision is itself refused.
+        revisions come last in the list.
+
+        If the wanted revision is refused, the whole list is returned. Otherwise the list is cut to
+        `_EARLIER_TRIED_MAX` items: if those fail as well, this machine is probably at fault.
         """
         machine = self._machine
         try:

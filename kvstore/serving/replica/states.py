@@ -214,7 +214,8 @@ class StateMachine:
     def may_fall_back(self) -> bool:
         """Whether this replica is allowed to serve an earlier revision if the new one cannot start.
 
-        It is not allowed for a replica that serves an alias, or that has an external engine.
+        False if the replica follows an alias, such as "canary": it serves that revision or nothing.
+        Also False if somebody else starts the inference engine, since there are then no revisions.
         """
         return not self.alias and not self.is_external
 
