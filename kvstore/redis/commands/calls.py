@@ -37,15 +37,14 @@ class Calls:
     remaining commands still run, so that one request can fetch all missing records.
     `Transaction.carry_out` raises the collected misses at the end.
 
-    The whole sequence can run several times, for example after waiting for a Lua script in it. The
+    If the sequence has to wait for a Lua script, all its commands run again afterwards. The
     script's result can be reused only if the commands before it write the same data again. So
-    reruns are made repeatable: given the same data, each run makes the same random choices and
-    writes the same revisions of B+ tree pages.
+    reruns are made repeatable:
 
-    Expiry times and ids of stream entries also depend on the clock. So a rerun of a command uses
-    the same time as its previous run, if its keys are unchanged. These times are saved only from
-    the second wait for a script on, because the first wait might just be for a Lua process to
-    start.
+    - Given the same data, each run makes the same random choices.
+    - A command whose keys are unchanged reuses its timestamp, on which expiry times and stream
+      entry ids depend. The first run's timestamps are not reused, because that run might only have
+      waited for a Lua process to start.
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:

@@ -199,7 +199,10 @@ def seconds_at(index: int) -> Callable[[Sequence[bytes]], float]:
 
 
 class Options:
-    """Parser for the options that follow a command's fixed arguments. Each is consumed once.
+    """Parser for the options that follow a Redis command's fixed arguments.
+
+    Looking up an option removes it from the arguments. The example finds the flag NX, given in
+    lower case, and the value of EX. PX is absent, and `end` checks that no argument is left.
 
     >>> options = Options((b"nx", b"EX", b"10"))
     >>> options.flag("NX"), options.value("EX"), options.value("PX"), options.end()

@@ -86,8 +86,8 @@ class Group:
     def pending_script(self) -> ScriptPending | None:
         """The unfinished Lua script that this group of commands must wait for, or None.
 
-        Only a group that locks its partition (shard) to run a single command or MULTI block waits
-        for a script. Any other group commits without the unfinished script, and gets None here.
+        A group waits for a script only if it consists of one command or MULTI block that needs the
+        partition's lock (`sole_unit`). Other groups commit without their unfinished scripts.
         """
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None

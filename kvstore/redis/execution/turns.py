@@ -97,9 +97,9 @@ class Turns:
         self._contended_until = time.monotonic() + CONTENDED_S
 
     async def may_lock(self) -> bool:
-        """Return whether the access token may take the lock that blocks other gateways' writes.
+        """Return whether the Redis client's access token has permission to lock this partition.
 
-        The lock covers one partition (shard) of a Redis database.
+        The lock blocks other gateways' writes to the partition (a shard of a Redis database).
         """
         if self._may_lock is None:
             try:
@@ -123,8 +123,10 @@ class Turns:
         """Acquire the lock that stops other gateways from writing to this Redis partition.
 
         First wait for a turn: an advisory lease that the primary grants to one gateway at a time.
-        If the store refuses to write the lock record, return without the lock, as soon as no other
-        gateway holds it. Otherwise the lock's lease is renewed until the lock is released.
+        Then write the lock record, and keep renewing it until the lock is released.
+
+        That write can fail, for example if the access token lacks permission or the disk is full.
+        In that case, wait until no other gateway holds the lock, and return without it.
 
         Args:
             attempt_s: The duration of the last commit attempt that ended in a conflict; 0 if there
@@ -151,8 +153,8 @@ class Turns:
         """Commit `writes` atomically, and release this gateway's turn and lock in the same batch.
 
         The turn is an advisory write lease, and the lock blocks other gateways' writes to the
-        partition. Each is stored as a record. If the access token has no permission for those
-        records, `writes` are committed without checking or deleting the records.
+        partition. If the access token lacks permission to check or release them, `writes` are
+        committed anyway. That is safe: turns and locks only make gateways fair to each other.
 
         Returns:
             The version of the written keys. None if a condition of `writes` failed, or if another

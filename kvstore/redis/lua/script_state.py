@@ -112,16 +112,16 @@ class ScriptState:
         self.phase = TRANSITIONS[self.phase][event]
 
     def start(self, inputs: State, *, is_speculative: bool) -> bool:
-        """Record that a run of the Lua script starts.
+        """Record that a run of the Lua script starts, and decide how to handle its cache misses.
 
         Args:
             inputs: The data that the script gets at its start.
-            is_speculative: Whether `inputs` may be wrong, because they show a record as absent when
-                the gateway has merely not loaded it.
+            is_speculative: Whether `inputs` lack records that the gateway has not loaded. The
+                script treats those records as absent, which might be wrong.
 
         Returns:
-            Whether the gateway should load each uncached record that this run requests, while the
-            script waits.
+            True if the gateway should load uncached records on request, while the script waits.
+            False if it should answer the script's requests from memory only.
         """
         self._apply(Event.START)
         self.inputs = inputs
@@ -179,13 +179,13 @@ class ScriptState:
     def lose_process(self, error: RedisError | None) -> None:
         """Handle the death of the Lua process: either run the script again, or fail with `error`.
 
-        The script runs again if it had not begun (`error` is None). It also runs again if wrong
-        inputs might have caused the death, for example through an endless loop:
+        If `error` is None, the script had not begun, so it runs again. It also runs again in two
+        cases where wrong inputs might have killed the process, for example by an endless loop:
 
-        - The run was speculative: the script was told that records which the gateway had not loaded
-          do not exist.
-        - The run read keys from different snapshots. The call fails, however, once `MIXED_RUNS_MAX`
-          runs of this kind have died.
+        - The script was told that some records do not exist, although the gateway had merely not
+          loaded them.
+        - The script read keys from different snapshots. After `MIXED_RUNS_MAX` such deaths, the
+          EVAL call fails.
         """
         if error is None or self.is_speculative:
             self.discard()
@@ -233,7 +233,7 @@ class ScriptState:
     def record_use(self) -> None:
         """Record that a transaction has used the result of the Lua script.
 
-        This resets the count of runs with cache misses, which `start` compares with
-        `INCOMPLETE_RUNS_MAX`.
+        This resets the count of runs that had cache misses. (After `INCOMPLETE_RUNS_MAX` such runs,
+        `start` tells the gateway to load missing records while the script waits.)
         """
         self._incomplete_runs = 0

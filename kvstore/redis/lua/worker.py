@@ -81,7 +81,13 @@ class GatewayCursors(Cursors):
 
 
 class Worker:
-    """The code in a Lua process that runs scripts, and the Redis commands that they call."""
+    """Runs Lua scripts inside a child process of the Redis gateway.
+
+    It also executes the Redis commands that a script issues, as with ``redis.call``.
+
+    Args:
+        channel: The connection to the gateway, from which the worker requests stored data.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -231,9 +237,10 @@ class Worker:
         return counts[channel]
 
     def _ask(self, question: Needs | Guess | CursorQuestion) -> Any:
-        """Send a message to the Redis gateway, and return its reply; a `Guess` has no reply.
+        """Send a message to the Redis gateway, and return its reply.
 
-        The time spent waiting does not count against the running script's time limit.
+        A `Guess` only says which keys the script assumes to be absent. It gets no reply, so the
+        result is None. Time spent waiting does not count against the running script's time limit.
         """
         seconds, _ = signal.setitimer(signal.ITIMER_REAL, 0)
         try:

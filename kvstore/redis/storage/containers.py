@@ -344,6 +344,8 @@ def _revision_of(node: Node) -> int:
 def _check_length(revision: int, node: Node) -> None:
     """Raise `RedisError` if a B+ tree node is too large to be stored as one value.
 
+    The node is stored together with its `revision` (a hash of its content), so both count.
+
     Commands are committed in batches. Without this check, the store would reject the whole batch,
     and the other commands in it would fail too.
     """

@@ -77,10 +77,10 @@ async def prepare(store: Store, tag: bytes, gateway: bytes, tx: Transaction) -> 
 
 
 def decode(value: Any) -> Notification:
-    """Convert the value of a watch event to a `Notification`.
+    """Build a `Notification` from the value that a Redis gateway has written to the store.
 
-    A notification tells other Redis gateways about published messages, and about keys that have
-    new items for blocked commands such as BRPOP.
+    A notification tells other gateways about published messages, and about keys that have new items
+    for blocked commands such as BRPOP.
     """
     origin, messages, filled = value
     return Notification(origin if type(origin) is bytes else Overflow(*origin), messages, filled)

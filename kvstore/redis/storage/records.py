@@ -83,10 +83,10 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The size of this B+ tree node for checks against size limits: `size_bytes`, or 0.
+        """The `size_bytes` of this B+ tree node if it could be larger than a page; otherwise 0.
 
-        It is 0 for a leaf with several entries, which needs no check: such a leaf is split before
-        it exceeds the page size. Inner nodes and leaves with a single entry can exceed that size.
+        Inner nodes and leaves with a single entry can be larger than a page. A leaf with several
+        entries is split before it gets that large, so size checks can skip it.
         """
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 
@@ -176,9 +176,10 @@ def page_suffix(page: PageId) -> bytes:
 
 
 def partition_of(name: bytes) -> int:
-    """Return the partition number of a key, computed like a hash slot of Redis Cluster.
+    """Return the partition number of a Redis key, computed like a hash slot of Redis Cluster.
 
-    Only a database that is spread over all nodes has more than one partition.
+    Only a database that is spread over all nodes has more than one partition. If the key contains a
+    hash tag in braces, only that tag is hashed, so these two keys share a partition:
 
     >>> partition_of(b"{cart:7}total") == partition_of(b"cart:7") == 9_546
     True

@@ -35,8 +35,13 @@ async def remove_draft(store: Store, tag: bytes, draft: bytes) -> None:
     """Delete the records that an uncommitted write of large Redis collections has left behind.
 
     Before it commits, such a write stores the collections' pages (B+ tree nodes), and a marker
-    record that lists the collections. `draft` is the key of that marker. This function deletes the
-    pages and then the marker. It does nothing if the write was committed.
+    record that lists the collections. This function deletes the pages and then the marker. It does
+    nothing if the write was committed.
+
+    Args:
+        store: The client of the cluster.
+        tag: The key prefix under which the pages are stored.
+        draft: The key of the marker record.
     """
     if collections := await claim(store, draft):
         for collection in collections:

@@ -41,8 +41,9 @@ REPAIRS_MAX: Final = 3
 class Repair(Enum):
     """Which records `repair` rereads in one atomic read, to get a consistent snapshot.
 
-    `NEW_AND_ABSENT` rereads the recently written records, and the keys that were absent. `NEW` does
-    the same, but leaves out the absent keys if the total exceeds `SLICE_RECORDS`.
+    Both members select the recently written records and the keys that were absent. They differ if
+    these are more than one atomic read can hold (`SLICE_RECORDS`): with `NEW_AND_ABSENT` the repair
+    fails, whereas `NEW` leaves out the absent keys.
     """
 
     NEW_AND_ABSENT = auto()
@@ -84,9 +85,10 @@ async def repair(
     Args:
         store: The client of the cluster.
         records: The result of a first read, by key; None for an absent key.
-        newest_before: A version that the slot had reached before that read. A record might have
-            changed if it is newer than this version, or absent.
-        kind: Whether absent keys can be left out of the atomic read if there are too many records.
+        newest_before: A version that the records' slot had reached before that read. A record might
+            have changed if it is absent, or newer than this version.
+        kind: What to do if there are too many records for one atomic read. `Repair.NEW` leaves out
+            the absent keys, and `Repair.NEW_AND_ABSENT` gives up.
 
     Returns:
         The snapshot. None on failure, for example if a node cannot read so many records atomically.
@@ -115,7 +117,7 @@ async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
     """Return whether each store key in `versions` still has the given version.
 
     The version `ABSENT` means that the key must not exist. If the keys do not fit into one request,
-    several are sent. A result of True then holds for the time of the first request.
+    several are sent in turn. True then means that the versions were current when the first one ran.
     """
     # Absent keys go first: a later batch would not notice a key that was created and deleted again
     # since the first batch.

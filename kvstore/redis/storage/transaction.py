@@ -191,8 +191,11 @@ class Transaction:
     def size(self) -> int:
         """The number of records that this transaction writes or checks when it commits.
 
-        The B+ tree pages of new collections do not count, because they can be stored beforehand.
-        Absence records and the notification to other gateways do not count either.
+        Not counted are:
+
+        - The B+ tree pages of new collections, because they can be stored before the commit.
+        - The markers that WATCH uses for absent keys.
+        - The notification to other gateways.
         """
         pages = sum([page[0] not in self.created for page in self.pages]) if self.pages else 0
         return len(self.heads.keys() | self.read_set) + pages + len(self.owners)
@@ -235,8 +238,7 @@ class Transaction:
     def find(self, name: bytes) -> Head | None:
         """Look up a Redis key, and add it to the read set.
 
-        Returns the key's `Head`, the record with its string or the root of its collection, or None
-        if the key does not exist.
+        Return the key's main record (`Head`), or None if the key does not exist.
         """
         layer: Transaction | None = self
         while layer is not None:
@@ -250,10 +252,10 @@ class Transaction:
         return head
 
     def peek(self, name: bytes) -> Head | None:
-        """Look up a Redis key like `find`, but without adding the key to the read set.
+        """Look up a Redis key without adding it to the read set.
 
-        Return the record with the key's string or the root of its collection. Return None if the
-        key is absent, and `UNKNOWN` if it is not cached.
+        Return the key's main record (`Head`), or None if the key does not exist. On a cache miss,
+        return the sentinel `UNKNOWN` instead of raising `Missing`.
         """
         layer: Transaction | None = self
         while layer is not None:
@@ -273,8 +275,7 @@ class Transaction:
     def find_all(self, names: Iterable[bytes]) -> list[Head | None]:
         """Look up several Redis keys, and add them to the read set.
 
-        Return for each key the record with its string or the root of its collection, or None if the
-        key is absent.
+        Return the main record (`Head`) of each key, with None for a key that does not exist.
 
         Raises:
             Missing: some keys are not cached. It lists them all, so that one request can load them.
