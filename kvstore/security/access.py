@@ -103,7 +103,10 @@ def access_of(token: Token) -> Access:
 
 
 def visible(access: Access, prefix: bytes) -> tuple[bytes, ...]:
-    """Return the prefixes of all keys under ``prefix`` that the caller may read, in order.
+    """Narrow ``prefix`` to the key prefixes that the caller may read, and return them sorted.
+
+    In the first example, the empty prefix (all keys) is narrowed to the caller's two read prefixes.
+    In the second, the caller may read every key under ``prefix``, so it is returned unchanged.
 
     >>> visible(Access("a", read=(b"run:", b"tmp:")), b"")
     (b'run:', b'tmp:')

@@ -38,12 +38,14 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether `key` is the store key of a file list or lease that a token has access to.
+    """Return whether an access token has a prefix for the model to which store key `key` belongs.
 
-    In the model registry, a file list names the files of a model's revision, and a lease protects
-    those files from deletion. The keys of both contain a hash of the model's name instead of the
-    name, so the token's key prefixes (`prefixes`) cannot select them by model. The result is True
-    if `prefixes` includes ``model-files:parts/NAME:``, where NAME is the model of `key`.
+    That is the case if the token's `prefixes` include ``model-files:parts/NAME:``, where NAME is
+    the model's name.
+
+    This check is for two kinds of records in the model registry: file lists, which name the files
+    of a revision, and leases, which protect those files from deletion. Their keys contain a hash
+    of the model's name instead of the name, so a key prefix cannot select them by model.
     """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners
@@ -54,14 +56,15 @@ def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> 
 
     `read` and `write` are the token's key prefixes. Normally `key` must be under a write prefix.
 
-    File lists (which name a revision's files) and leases (which protect those files from deletion)
-    have extra rules, if `key` shows which model it belongs to. The first matching rule holds:
+    There are two exceptions if `key` shows which model it belongs to, and is the key of a file list
+    (the files of a revision) or of a lease (which protects those files from deletion):
 
-    - The token can write that model by the model's own prefix: allowed.
-    - `key` is a lease, and the token can download that model: the normal rule applies.
-    - The token can write only other models: refused, even if a write prefix matches. (Such a token
-      can have the prefix of all file lists, for revisions made by earlier releases.)
-    - Otherwise the normal rule applies.
+    - If `write` has that model's prefix, ``model-files:parts/NAME:``, the write is allowed.
+    - If `write` limits the token to other models, the write is refused even if a prefix matches.
+      This exception does not apply to a lease on a model that the token can download.
+
+    The second exception is needed because such a token can have the prefix of all file lists, for
+    revisions made by earlier releases.
     """
     owner = model_keys.owner_of_key(key)
     if owner is None:

@@ -97,9 +97,10 @@ class _ValidKey:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the API key was last validated at least `_CACHE_TTL_S` seconds ago.
+        """Whether the API key must be validated again before a request can use it.
 
-        Always False while the store is unavailable.
+        This is true `_CACHE_TTL_S` seconds after the last validation. It is False while the store
+        is unavailable, because valid API keys stay valid during an outage.
         """
         return (
             not self._is_store_unavailable and time.monotonic() - self._confirmed_at >= _CACHE_TTL_S
@@ -107,10 +108,13 @@ class _ValidKey:
 
     @property
     def needs_rechecks(self) -> bool:
-        """Whether a background task must keep checking that this API key is still valid.
+        """Whether a background task must keep checking that this API key has not been revoked.
 
-        True if an earlier check has granted the API key access to something, such as a model. Also
-        True while the store is unavailable, so that client requests need not wait for a check.
+        True if the API key has been granted access to something, such as a model. Other API keys
+        are checked only when they are used, because each denied read goes into the audit log.
+
+        During an outage of the store, this is True for every API key, so that client requests need
+        not wait for a check.
         """
         return self._is_store_unavailable or any(self.may_read.values())
 

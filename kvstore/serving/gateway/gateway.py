@@ -136,7 +136,10 @@ class Gateway:
             self._record(caller, model, status, exchange.use())
 
     async def models(self, key: str) -> list[str]:
-        """List the models that the API key ``key`` may use, and their additional names."""
+        """List the model names that a caller with the API key ``key`` may use in requests.
+
+        Each model is followed by its additional names, such as those of its LoRA adapters.
+        """
         found = []
         for model in self._replicas.models():
             with suppress(Problem):
