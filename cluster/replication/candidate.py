@@ -45,16 +45,16 @@ if TYPE_CHECKING:
 
 
 def next_ballot(slot: Slot, ctx: Context) -> Ballot:
-    """Return a ballot higher than all that this node has seen (R9)."""
+    """Return a ballot higher than all that this node has seen (rule 9 of `protocol.md`)."""
     return Ballot(max(slot.promised.round, slot.round_seen) + 1, ctx.me)
 
 
 def ask(slot: Slot, ctx: Context) -> None:
-    """Start an election with a pre-vote: ask whether a quorum would vote for this node (R9).
+    """Start an election with a pre-vote: ask whether a quorum would vote for this node.
 
     The pre-vote changes no durable state. It is skipped, and the election starts at once, if this
     node is the slot's first member (its preferred primary) and all other members have announced
-    that they do not lead the slot.
+    that they do not lead the slot. See rule 9 of `protocol.md`.
     """
     assert slot.holds_state
     assert slot.role is None
@@ -95,10 +95,12 @@ def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) 
 
 
 def on_ask(slot: Slot, sender: NodeId, message: Ask, ctx: Context) -> None:
-    """Grant a pre-vote (`Ask`), unless a primary is reachable or the ballot is too low (R10).
+    """Grant a pre-vote (`Ask`), unless a primary is reachable or the ballot is too low.
 
     If this node can still reach the primary, it stores the `Ask` instead of answering: the sender
     may simply be the first to notice that the primary died (`answer_delayed_ask`).
+
+    See rule 10 of `protocol.md`.
     """
     leader = ctx.leaders.of(slot.number)
     led = isinstance(slot.role, Primary) or leader not in (None, sender)
@@ -140,7 +142,10 @@ def on_willing(slot: Slot, sender: NodeId, message: Willing, ctx: Context) -> No
 
 
 def prepare(slot: Slot, ctx: Context) -> Candidate:
-    """Start the prepare phase: durably promise a new ballot, then ask the members to do so (R9)."""
+    """Start the prepare phase: durably promise a new ballot, then ask the members to do so.
+
+    See rule 9 of `protocol.md`.
+    """
     assert slot.may_lead
     step_down(slot, ctx)
     ballot = next_ballot(slot, ctx)
@@ -157,11 +162,11 @@ def prepare(slot: Slot, ctx: Context) -> Candidate:
 
 
 def on_promise(slot: Slot, sender: NodeId, promise: Promise, ctx: Context) -> None:
-    """Count a replica's vote (`Promise`) for this candidate, and take over with a quorum (R9).
+    """Count a replica's vote (`Promise`) for this candidate, and take over with a quorum.
 
     Replicas can disagree about who the slot's members are. The quorum is counted with the member
     list of the most up-to-date replica that has voted. If the candidate is behind that replica, it
-    fetches the replica's data before it becomes primary.
+    fetches the replica's data before it becomes primary. See rule 9 of `protocol.md`.
     """
     candidate = slot.role
     if not isinstance(candidate, Candidate) or candidate.ballot != promise.ballot:
@@ -192,14 +197,16 @@ def on_promise(slot: Slot, sender: NodeId, promise: Promise, ctx: Context) -> No
 
 
 def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
-    """Return the most up-to-date undamaged replica among those that voted for a candidate (R9).
+    """Return the most up-to-date undamaged replica among those that voted for a candidate.
 
     Replicas are compared by the ballot (term of leadership) of their data, then by their last
     sequence number. ``me`` wins ties. A damaged replica votes too, and reports how far it had come,
-    but is never chosen (R18).
+    but is never chosen (rule 18 of `protocol.md`).
 
     Returns None if the candidate must wait for another undamaged replica. That is the case if a
     damaged replica is ahead of all undamaged ones, and the undamaged ones alone are no quorum.
+
+    See rule 9 of `protocol.md`.
     """
     best = me
     position = promises[me].position
@@ -213,7 +220,10 @@ def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
 
 
 def pull(slot: Slot, best: NodeId, promise: Promise, ctx: Context) -> None:
-    """Ask the most up-to-date replica to send its state to this candidate (R11)."""
+    """Ask the most up-to-date replica to send its state to this candidate.
+
+    See rule 11 of `protocol.md`.
+    """
     theirs = outline(promise.runs, promise.position.sequence, promise.long_begin)
     common = common_sequence(theirs, slot.log)
     keys = None if common is None else touched_keys(slot, common, ctx)
@@ -222,10 +232,12 @@ def pull(slot: Slot, best: NodeId, promise: Promise, ctx: Context) -> None:
 
 
 def on_pull(slot: Slot, sender: NodeId, message: Pull, ctx: Context) -> None:
-    """Answer a candidate for primary that asks for this replica's data to catch up (R11).
+    """Answer a candidate for primary that asks for this replica's data to catch up.
 
     The data is sent only if this replica's copy is complete and undamaged, and the candidate's
     ballot (election round) is still the highest that this replica has promised.
+
+    See rule 11 of `protocol.md`.
     """
     # R21: the copy may have become incomplete since it promised
     if slot.holds_state and not slot.damaged and slot.promised == message.ballot:
@@ -235,9 +247,11 @@ def on_pull(slot: Slot, sender: NodeId, message: Pull, ctx: Context) -> None:
 
 
 def on_pulled(slot: Slot, sender: NodeId, message: Pulled, ctx: Context) -> None:
-    """Install the state fetched from the most up-to-date replica, and become primary (R9, R11).
+    """Install the state fetched from the most up-to-date replica, and become primary.
 
     The state is installed in one atomic step, once all its pages have arrived.
+
+    See rules 9 and 11 of `protocol.md`.
     """
     candidate = slot.role
     if not isinstance(candidate, Candidate) or candidate.ballot != message.ballot:
@@ -254,7 +268,7 @@ def on_pulled(slot: Slot, sender: NodeId, message: Pulled, ctx: Context) -> None
 
 
 def establish(slot: Slot, ctx: Context) -> None:
-    """Make this node the slot's primary after it has won the election (R9).
+    """Make this node the slot's primary after it has won the election (rule 9 of `protocol.md`).
 
     This replica's current data becomes the starting state of the new ballot (term of leadership).
     Each peer is sent an `Establish` message, which asks it to adopt that state.
@@ -278,9 +292,11 @@ def establish(slot: Slot, ctx: Context) -> None:
 
 
 def on_refuse(slot: Slot, sender: NodeId, refuse: Refuse, ctx: Context) -> None:
-    """Handle a `Refuse`: step down if the sender has promised a ballot higher than ours (R4).
+    """Handle a `Refuse`: step down if the sender has promised a ballot higher than ours.
 
     The round number of the sender's ballot is recorded, so that this node's next ballot is higher.
+
+    See rule 4 of `protocol.md`.
     """
     slot.round_seen = max(slot.round_seen, refuse.promised.round)
     if slot.role is not None and refuse.promised > slot.role.ballot:
@@ -288,9 +304,11 @@ def on_refuse(slot: Slot, sender: NodeId, refuse: Refuse, ctx: Context) -> None:
 
 
 def send_establish(slot: Slot, primary: Primary, peer: NodeId, ctx: Context) -> bool:
-    """Send the primary's ballot and log position to a peer again, if that peer is behind (R9).
+    """Send the primary's ballot and log position to a peer again, if that peer is behind.
 
     The message (`Establish`) makes the peer catch up. Returns whether it was sent.
+
+    See rule 9 of `protocol.md`.
     """
     if primary.durable.get(peer, -1) >= slot.sequence:
         return False

@@ -38,7 +38,10 @@ if TYPE_CHECKING:
 
 
 def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
-    """Store a page of a full copy of the slot, then fetch the next page or finish (R11)."""
+    """Store a page of a full copy of the slot, then fetch the next page or finish.
+
+    See rule 11 of `protocol.md`.
+    """
     if slot.promised > chunk.ballot:
         slot.copy = None
         ctx.out.send[sender].append(Refuse(slot.number, slot.promised))
@@ -216,7 +219,10 @@ def _store_log_entries(copy: Copy, entries: list[tuple[int, bytes]], ctx: Contex
 
 
 def switch(slot: Slot, copy: Copy, ctx: Context) -> None:
-    """Replace the slot's data with a fully received copy, in the current write batch (R11)."""
+    """Replace the slot's data with a fully received copy, in the current write batch.
+
+    See rule 11 of `protocol.md`.
+    """
     content = copy.content
     candidate = slot.role
     taking_over = isinstance(candidate, Candidate) and candidate.copying == copy.source

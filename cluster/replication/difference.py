@@ -113,9 +113,11 @@ def is_too_long(entries: int) -> bool:
 
 
 def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) -> Content | None:
-    """Collect one page of the changes that a lagging replica needs to catch up (R11).
+    """Collect one page of the changes that a lagging replica needs to catch up.
 
     The caller must have checked that the transfer starts from this replica's current position.
+
+    See rule 11 of `protocol.md`.
 
     Returns:
         All pages merged into one if the transfer is now complete, otherwise None.
@@ -165,9 +167,11 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
     """Return whether the disk has room for the changes that a lagging slot is receiving.
 
-    Several slots can be receiving changes at once. If this slot's transfer fits on the disk alone
-    but not together with the others, the oldest transfer has priority. If this slot's transfer is
-    the oldest, the others are discarded and the result is True. Otherwise the result is False.
+    Several slots can be receiving changes at once. If this slot's changes would fit alone, but not
+    together with those of the other slots, the transfer that started first has priority:
+
+    - If that is this slot's transfer, the other transfers are discarded and the result is True.
+    - If that is another slot's transfer, the result is False.
 
     Args:
         slot: The slot that is catching up.

@@ -126,11 +126,13 @@ def _delete(op: Delete, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
 
 
 def _delete_if_expired(key: bytes, live: bytes | None, prefix: bytes, ctx: Context) -> list[Change]:
-    """Return a change that deletes ``key`` if its record is still stored but has expired (R7).
+    """Return a change that deletes ``key`` if its record is still stored but has expired.
 
     Call this after checking a condition on the key, because the check treats an expired key as
     absent. Without the delete, a later primary with a slower clock could see the key again.
     ``live`` is the key's record, or None if the key is absent or has expired.
+
+    See rule 7 of `protocol.md`.
     """
     has_expired = live is None and ctx.store.read(prefix + key) is not None
     return [(key, None)] if has_expired else []  # R7
@@ -197,12 +199,12 @@ def _atomic(op: Atomic, version: bytes, prefix: bytes, ctx: Context) -> Evaluati
 
 
 def live_record(prefix: bytes, key: bytes, ctx: Context) -> bytes | None:
-    """Return the stored record of ``key``; None if the key is absent or has expired (R7).
+    """Return the stored record of ``key``; None if the key is absent or has expired.
 
-    ``prefix`` is the prefix of the slot's keys in the store.
+    ``prefix`` is the prefix of the slot's keys in the store. See rule 7 of `protocol.md`.
 
     Raises:
-        Damage: the record fails its checksum (R18).
+        Damage: the record fails its checksum (rule 18 of `protocol.md`).
     """
     record = ctx.store.read(prefix + key)
     if record is None:
@@ -212,7 +214,10 @@ def live_record(prefix: bytes, key: bytes, ctx: Context) -> bytes | None:
 
 
 def expired_keys(op: Write, prefix: bytes, ctx: Context) -> list[bytes]:
-    """Return the keys of the operation whose records are stored but have expired (R7)."""
+    """Return the keys of the operation whose records are stored but have expired.
+
+    See rule 7 of `protocol.md`.
+    """
     keys = [write.key for write in op.writes] if isinstance(op, Atomic) else [op.key]
     records = [(key, ctx.store.read(prefix + key)) for key in keys]
     return [key for key, record in records if record and is_expired(record, ctx.unix_ms)]

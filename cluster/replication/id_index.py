@@ -104,7 +104,10 @@ def _rows_below(bucket: bytearray, sequence: int) -> int:
 
 
 class IdIndexes:
-    """Builds the operation id indexes of the slots that this node leads."""
+    """Builds the indexes that detect retried writes, for the slots that this node leads.
+
+    Each index (`IdIndex`) finds a write in one slot's log by the write's operation id.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store

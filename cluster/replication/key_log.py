@@ -93,7 +93,11 @@ class LoggedIds:
 
 
 class Outline(NamedTuple):
-    """A summary of a key log: its first and last sequence, and the ballots of its entries."""
+    """A summary of which entries a replica has in its key log (a slot's log of recent writes).
+
+    ``begin`` and ``sequence`` are the sequence numbers of the oldest and the newest entry. ``runs``
+    has each ballot (term of leadership) in the log, with the first sequence number written in it.
+    """
 
     runs: tuple[Run, ...]
     begin: int
@@ -101,15 +105,19 @@ class Outline(NamedTuple):
 
 
 def log_begin(sequence: int, long_begin: int = 0) -> int:
-    """Return the sequence number of the oldest entry in a slot's key log (R20).
+    """Return the sequence number of the oldest entry in a slot's key log.
 
     The key log lists the slot's latest operations, without their values.
+
+    See rule 20 of `protocol.md`.
 
     Args:
         sequence: The sequence number of the newest entry.
         long_begin: 0 if the log has its default length, so that its start follows from
             ``sequence``. Otherwise the start that the primary has chosen to keep more history,
             which is returned as it is.
+
+    A log of the default length drops its oldest 64 entries whenever it would exceed 320 entries:
 
     >>> log_begin(5), log_begin(320), log_begin(321), log_begin(321, long_begin=7)
     (1, 1, 65, 7)
@@ -184,7 +192,7 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 
 
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
-    """Return the sequence number after which one replica must send its log to another (R11).
+    """Return the sequence number after which one replica must send its log to another.
 
     ``source`` summarizes the sending replica's log, and ``receiver`` that of the replica that is
     catching up. Normally the result is the sequence number of the newest entry that both logs hold.
@@ -195,7 +203,9 @@ def common_sequence(source: Outline, receiver: Outline) -> int | None:
       a full copy.
     - The logs share an entry, but the source still has old entries that the receiver has deleted.
       The result is the number before the source's oldest entry, so that the whole log is sent:
-      replicas that are equally up to date must have equal logs (R20).
+      replicas that are equally up to date must have equal logs (rule 20 of `protocol.md`).
+
+    See rule 11 of `protocol.md`.
     """
     ours = _spans(source)
     others = _spans(receiver)

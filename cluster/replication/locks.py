@@ -167,7 +167,8 @@ class SlotLocks:
         while a transaction reads a consistent snapshot of the same key.
 
         Raises:
-            Damage: a damaged record makes it impossible to tell which keys are locked (R32).
+            Damage: a damaged record makes it impossible to tell which keys are locked (rule 32 of
+                `protocol.md`).
         """
         if self.damage is not None:
             raise Damage(str(self.damage), self.damage.key)
@@ -218,11 +219,11 @@ class SlotLocks:
         return None
 
     def _waiter_ahead(self, lock: Lock) -> Obstacle | None:
-        """Check whether the lock request ``lock`` must queue behind an earlier request (R23).
+        """Check whether the lock request ``lock`` must queue behind an earlier request.
 
         It must if a waiting request uses one of its keys; otherwise new transactions could starve
         that request. Return the common key and the transaction that the earlier request waits for,
-        or None if ``lock`` need not queue.
+        or None if ``lock`` need not queue. See rule 23 of `protocol.md`.
         """
         keys = dict.fromkeys(write.key for write in lock.writes)
         for waiter in self.waiters:

@@ -77,6 +77,9 @@ def awaited_nodes(
     If the slot has no quorum, these are its unreachable members. Otherwise they are the nodes in
     ``wanted`` that are not members yet, and are unreachable or have a full disk (``full``).
 
+    In the examples, a slot moves from nodes 1, 2, 3 to nodes 1, 2, 4. If nodes 1 and 2 are
+    reachable, the move waits for node 4. If only node 1 is reachable, the slot has no quorum:
+
     >>> from kvstore.cluster.replication.slot_config import SlotConfig
     >>> awaited_nodes(SlotConfig(((1, 2, 3),)), (1, 2, 4), {1, 2})
     {4}

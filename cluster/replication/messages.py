@@ -39,11 +39,11 @@ Change = tuple[bytes, bytes | None]
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """The primary's request to a replica to store the next operation (R1).
+    """The primary's request to a replica to store the next operation (rule 1 of `protocol.md`).
 
     ``entry`` is the operation's encoded entry for the key log, the slot's log of recent writes. If
     the operation changes where that log begins, ``long_begin`` is the new first sequence number;
-    otherwise it is None (R20).
+    otherwise it is None (rule 20 of `protocol.md`).
     """
 
     slot: SlotNumber
@@ -56,9 +56,9 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """A replica's acknowledgement that it has all operations up to ``sequence`` on disk (R2).
+    """A replica's acknowledgement that it has all operations up to ``sequence`` on disk.
 
-    It is sent to the primary of ``ballot``.
+    It is sent to the primary of ``ballot``. See rule 2 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -79,9 +79,11 @@ class Acks(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """A replica's rejection of a primary or candidate whose ballot is too low (R2, R9).
+    """A replica's rejection of a primary or candidate whose ballot is too low.
 
     ``promised`` is the higher ballot (election round) that the replica has promised to follow.
+
+    See rules 2 and 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -89,12 +91,15 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """A replica's report that it has missed operations and needs a state transfer (R11).
+    """A replica's report that it has missed operations and needs a state transfer.
+
+    See rule 11 of `protocol.md`.
 
     Attributes:
         position: How up to date the sender's copy is; None if it has no valid copy.
         runs: Each ballot (election round) in the sender's log, with its first sequence number.
-        left_at: If the sender has no copy, its position when it was removed from the slot (R15).
+        left_at: If the sender has no copy, its position when it was removed from the slot (rule 15
+            of `protocol.md`).
     """
 
     slot: SlotNumber
@@ -106,10 +111,12 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Ask(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A candidate's pre-vote request, which asks whether it would get the receiver's vote (R9).
+    """A candidate's pre-vote request, which asks whether it would get the receiver's vote.
 
     ``ballot`` is the election round that the candidate wants to start. The request changes no
     state, so a candidate can find out that it would lose without disturbing the slot.
+
+    See rule 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -129,9 +136,9 @@ class Willing(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """A candidate's request for a vote (`Promise`) to become primary in ``ballot`` (R9).
+    """A candidate's request for a vote (`Promise`) to become primary in ``ballot``.
 
-    The candidate sends it only after its own promise is on disk.
+    The candidate sends it only after its own promise is on disk. See rule 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -139,10 +146,12 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """A replica's vote for a candidate: it promises to reject ballots below ``ballot`` (R9).
+    """A replica's vote for a candidate: it promises to reject ballots below ``ballot``.
 
     This answers `Prepare`, once the promise is on disk. The other fields describe the replica's
     copy of the slot, so that the candidate can find the most up-to-date copy.
+
+    See rule 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -156,10 +165,12 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """A candidate's request to the most up-to-date replica to send its state (R9, R11).
+    """A candidate's request to the most up-to-date replica to send its state.
 
     ``common`` is the sequence number of the last log entry that both replicas have, or None if the
     candidate needs a full copy. ``keys`` are the keys that the candidate changed after that entry.
+
+    See rules 9 and 11 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -170,10 +181,12 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 
 class TailQuery(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Ask a replica which keys it changed after its log diverged from the primary's log (R11).
+    """Ask a replica which keys it changed after its log diverged from the primary's log.
 
     ``common`` is the sequence number of the last entry that both logs have. It was computed for a
     replica at the log position ``base``, so a replica that has moved on does not answer.
+
+    See rule 11 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -196,7 +209,9 @@ class Tail(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
 
 
 class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One page of an incremental state transfer: changes that another replica lacks (R11).
+    """One page of an incremental state transfer: changes that another replica lacks.
+
+    See rule 11 of `protocol.md`.
 
     Attributes:
         common: The sequence number of the last log entry that both replicas have.
@@ -224,9 +239,11 @@ class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Pulled(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """Changes that a candidate for primary lacks, sent in answer to its `Pull` (R9).
+    """Changes that a candidate for primary lacks, sent in answer to its `Pull`.
 
     The candidate applies them only if its copy of the slot is still at the position ``base``.
+
+    See rule 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -236,10 +253,10 @@ class Pulled(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """Changes that a replica lacks, sent by the primary as an incremental state transfer (R11).
+    """Changes that a replica lacks, sent by the primary as an incremental state transfer.
 
     The replica, a member or a learner, applies them only if its copy of the slot is still at the
-    position ``base``.
+    position ``base``. See rule 11 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -249,7 +266,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 
 
 class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Ask for the next page of an incremental state transfer (R11).
+    """Ask for the next page of an incremental state transfer (rule 11 of `protocol.md`).
 
     ``after`` is the sequence number of the last log entry received. If it is None, the transfer has
     turned out too large, and this message asks for a full copy instead. ``read_at`` is the newest
@@ -265,7 +282,7 @@ class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The metadata in the first page of a full copy of a slot (R11).
+    """The metadata in the first page of a full copy of a slot (rule 11 of `protocol.md`).
 
     ``entries`` are the oldest entries of the slot's log of recent writes, as many as fit into a
     message.
@@ -279,7 +296,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """One page of a full copy of a slot (R11).
+    """One page of a full copy of a slot (rule 11 of `protocol.md`).
 
     The primary of ``ballot`` sends it to a replica, or a replica sends it to the candidate of
     ``ballot``.
@@ -305,7 +322,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """A request for the next page of a full copy of a slot (R11).
+    """A request for the next page of a full copy of a slot (rule 11 of `protocol.md`).
 
     A full copy sends the slot's log of recent writes first, then its records. If ``logged`` is set,
     the request is for the log entries after that sequence number. If ``logged`` is None, the
@@ -319,11 +336,11 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
 
 
 class Establish(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
-    """A primary's announcement that it leads the slot in ``ballot``, sent to a replica (R9).
+    """A primary's announcement that it leads the slot in ``ballot``, sent to a replica.
 
     ``base`` is the position of the data with which that ballot began. A replica at that position
     can follow the primary at once. ``newest`` is the primary's last sequence number, from which the
-    replica can tell whether it needs to catch up.
+    replica can tell whether it needs to catch up. See rule 9 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -333,10 +350,10 @@ class Establish(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """A primary's request to a replica to confirm that the primary still leads some slots (R6).
+    """A primary's request to a replica to confirm that the primary still leads some slots.
 
     The replica confirms a slot if it has a copy and has promised no higher ballot (election round).
-    One message serves all reads of a tick.
+    One message serves all reads of a tick. See rule 6 of `protocol.md`.
 
     Attributes:
         number: Identifies the request; the answer (`Confirmed`) repeats it.
@@ -362,10 +379,10 @@ class Confirmed(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
 
 
 class HandOver(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """The primary's request to the receiver to become the slot's primary now (R10).
+    """The primary's request to the receiver to become the slot's primary now.
 
     ``ballot`` is the sender's term of leadership. All of the sender's writes are committed, and it
-    queues new requests until the receiver has taken over.
+    queues new requests until the receiver has taken over. See rule 10 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -373,18 +390,20 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 
 
 class Retiring(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """A node's notice that it is shutting down, and so must not be made primary of a slot (R10).
+    """A node's notice that it is shutting down, and so must not be made primary of a slot.
 
-    The node hands the slots that it leads over to other nodes.
+    The node hands the slots that it leads over to other nodes. See rule 10 of `protocol.md`.
     """
 
     node: NodeId
 
 
 class Drop(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Tell a node to delete its copy of a slot, because it is no longer a replica (R15).
+    """Tell a node to delete its copy of a slot, because it is no longer a replica.
 
     ``config`` is the slot's committed membership, which does not include that node.
+
+    See rule 15 of `protocol.md`.
     """
 
     slot: SlotNumber
@@ -393,19 +412,21 @@ class Drop(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
 
 
 class Surplus(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """Ask a slot's leader whether the sender is no longer a member and may drop its copy (R15).
+    """Ask a slot's leader whether the sender is no longer a member and may drop its copy.
 
-    A node asks this when the topology does not assign the slot to it.
+    A node asks this when the topology does not assign the slot to it. See rule 15 of `protocol.md`.
     """
 
     slot: SlotNumber
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, tag=31, gc=False):
-    """The primary's request to a replica to hash a range of a slot's data (R18).
+    """The primary's request to a replica to hash a range of a slot's data.
 
     The primary compares the replicas' hashes to find damaged copies. A replica computes its hash
     only if it is at the primary's log position, given by ``ballot`` and ``sequence``.
+
+    See rule 18 of `protocol.md`.
 
     Attributes:
         begin: The first key of the range. A pseudo-key from `scheduling.digest.log_range` selects a
@@ -439,7 +460,9 @@ class Compared(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
 
 
 class Condemn(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
-    """The primary's notice to a replica that its copy is damaged and will be replaced (R18).
+    """The primary's notice to a replica that its copy is damaged and will be replaced.
+
+    See rule 18 of `protocol.md`.
 
     Attributes:
         number: Increases with each such notice, so that the replica can ignore a delayed one that

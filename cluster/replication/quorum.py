@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 def is_quorum(nodes: Container[NodeId], config: SlotConfig) -> bool:
-    """Return whether these nodes are a majority of every member set; False without member sets.
+    """Return whether ``nodes`` include a majority of each member set in a slot's ``config``.
+
+    A slot normally has one member set. During a membership change it has two, the old and the new
+    one, as in the second example. The result is False if ``config`` has no member set.
 
     >>> from kvstore.cluster.replication.slot_config import SlotConfig
     >>> is_quorum({1, 2}, SlotConfig(((1, 2, 3),)))

@@ -43,8 +43,10 @@ def next_config(config: SlotConfig, wanted: tuple[NodeId, ...]) -> SlotConfig | 
     """Return a slot's next membership on the way from ``config`` to the members ``wanted``.
 
     The steps are: add the new nodes as learners (non-voting replicas), use the old and the new
-    member set together (joint consensus), and keep only the new set (R13, R14). Returns None if no
-    step is left.
+    member set together (joint consensus), and keep only the new set (rules 13 and 14 of
+    `protocol.md`). Returns None if no step is left.
+
+    The example goes through these steps to replace node 2 with node 3:
 
     >>> next_config(SlotConfig(((1, 2),)), (1, 3))
     SlotConfig(sets=((1, 2),), learners=(3,))
@@ -69,14 +71,14 @@ def next_config(config: SlotConfig, wanted: tuple[NodeId, ...]) -> SlotConfig | 
 def is_config_committed(primary: Primary) -> bool:
     """Return whether the slot's latest membership change is committed.
 
-    Until then, no other change may be proposed (R14), and no removed node may be told to drop its
-    copy (R15).
+    Until then, no other change may be proposed (rule 14 of `protocol.md`), and no removed node may
+    be told to drop its copy (rule 15 of `protocol.md`).
     """
     return primary.serving and primary.committed >= primary.config_at
 
 
 def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bool:
-    """Return whether a slot's primary may now propose ``step`` as its next membership (R14).
+    """Return whether a slot's primary may now propose ``step`` as its next membership.
 
     If ``step`` is a joint membership, which needs a quorum of both the old and the new members, two
     conditions must hold:
@@ -85,8 +87,11 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
     - A quorum of the new members is up to date and reachable. Otherwise the slot could lose its
       quorum as soon as ``step`` is applied.
 
-    Older releases do not support a log of writes that exceeds the default length. While the slot
-    keeps such a log, ``step`` may add only nodes that are known to support it (R20).
+    One more condition applies to any ``step`` if the slot's log of writes is allowed to exceed the
+    default length. Older releases do not support such a log, so every node that ``step`` adds must
+    be known to run a release that does.
+
+    See rules 14 and 20 of `protocol.md`.
     """
     newcomers = set(step.everyone).difference(slot.config.everyone)
     # R20: the log must be made short first.
@@ -100,7 +105,7 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
 
 
 def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None:
-    """Propose the membership config ``step`` for the slot (R14).
+    """Propose the membership config ``step`` for the slot (rule 14 of `protocol.md`).
 
     As in Raft, each replica uses the new config as soon as it applies the operation, without
     waiting for the commit.
@@ -111,10 +116,10 @@ def change(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> None
 
 
 def on_surplus(slot: Slot, sender: NodeId, ctx: Context) -> None:
-    """Answer a node that asks whether it may delete its copy of the slot (`Surplus`, R15).
+    """Answer a node that asks whether it may delete its copy of the slot (`Surplus`).
 
     The primary replies with `Drop` if the slot's committed membership does not include the sender.
-    Otherwise there is no reply.
+    Otherwise there is no reply. See rule 15 of `protocol.md`.
     """
     primary = slot.role
     if (
@@ -127,10 +132,10 @@ def on_surplus(slot: Slot, sender: NodeId, ctx: Context) -> None:
 
 
 def on_drop(slot: Slot, drop: Drop, ctx: Context) -> None:
-    """Handle `Drop`: delete this node's copy of a slot that it no longer replicates (R15).
+    """Handle `Drop`: delete this node's copy of a slot that it no longer replicates.
 
     An outdated message is ignored. The node keeps only the highest ballot that it has promised, and
-    the log position at which it was removed from the slot.
+    the log position at which it was removed from the slot. See rule 15 of `protocol.md`.
     """
     if not slot.holds_state or slot.position > drop.position or ctx.me in drop.config.everyone:
         return

@@ -31,18 +31,21 @@ if TYPE_CHECKING:
 def send_gap(
     slot: Slot, sender: NodeId, message: Accept | Establish | Compare | Condemn, ctx: Context
 ) -> None:
-    """Tell the primary how far this replica's log goes, so that it sends what is missing (R11)."""
+    """Tell the primary how far this replica's log goes, so that it sends what is missing.
+
+    See rule 11 of `protocol.md`.
+    """
     position = slot.position if slot.holds_state and not slot.damaged else None  # R18
     gap = Gap(slot.number, message.ballot, position, slot.runs, slot.left_at, slot.long_begin)
     ctx.out.send[sender].append(gap)
 
 
 def on_prepare(slot: Slot, sender: NodeId, prepare: Prepare, ctx: Context) -> None:
-    """Handle a candidate's request to become the slot's primary (Paxos phase 1, R9).
+    """Handle a candidate's request to become the slot's primary (Paxos phase 1).
 
     A ballot (election round) below the one already promised is refused. Otherwise this replica
     promises to reject lower ballots, and replies once that promise is on disk. A node that holds no
-    state for the slot does not reply.
+    state for the slot does not reply. See rule 9 of `protocol.md`.
     """
     ballot = prepare.ballot
     if not slot.holds_state:  # R9: a node without state never promises
@@ -75,10 +78,11 @@ def promise_of(slot: Slot) -> Promise:
 
 
 def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context) -> None:
-    """Handle a primary's announcement that it leads the slot (`Establish`, R9).
+    """Handle a primary's announcement that it leads the slot (`Establish`).
 
     This replica follows the primary if it has the data with which the primary's term began. If it
-    is behind, it asks for the missing data. If it has promised a higher ballot, it refuses.
+    is behind, it asks for the missing data. If it has promised a higher ballot, it refuses. See
+    rule 9 of `protocol.md`.
     """
     ballot = establish.ballot
     if slot.promised > ballot:
@@ -99,9 +103,9 @@ def on_establish(slot: Slot, sender: NodeId, establish: Establish, ctx: Context)
 
 
 def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
-    """Become a follower of the primary that was elected in round ``ballot`` (R9).
+    """Become a follower of the primary that was elected in round ``ballot``.
 
-    This replica must already have the same data as that primary.
+    This replica must already have the same data as that primary. See rule 9 of `protocol.md`.
     """
     step_down(slot, ctx)
     slot.copy = None
@@ -112,7 +116,10 @@ def enter_ballot(slot: Slot, ballot: Ballot, ctx: Context) -> None:
 
 
 def step_down(slot: Slot, ctx: Context) -> None:
-    """Stop being candidate or primary. Unfinished operations go to the next primary (R4)."""
+    """Stop being candidate or primary. Unfinished operations go to the next primary.
+
+    See rule 4 of `protocol.md`.
+    """
     role = slot.role
     slot.role = None
     if not isinstance(role, Primary):

@@ -111,12 +111,11 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return a snapshot of the counters of a slot's log of recent writes.
+    """Return the running totals of a slot's log of recent writes, stored in a `Segment` tuple.
 
-    The counters are the slot's next sequence number, the time, and the bytes that ``primary`` has
-    logged so far on one replica. The size of a segment (a range of log entries) is computed from
-    the snapshots at its start and its end. The result is not a segment itself; it only reuses the
-    fields of `Segment`.
+    The tuple has the slot's next sequence number, the current time, and the bytes that ``primary``
+    has logged so far on one replica. The caller subtracts two such results to measure the entries
+    that were logged between them.
     """
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
@@ -153,7 +152,7 @@ class Retention:
 
         Return the sequence number of the oldest entry to keep, or None for no change. The caller
         must replicate that number with the slot's next operation, in the field ``long_begin``
-        (R20).
+        (rule 20 of `protocol.md`).
         """
         primary.review_at = slot.sequence + 1 + key_log.KEY_LOG_EVICTION_STEP
         if not slot.long_begin:
@@ -173,11 +172,11 @@ class Retention:
         return oldest.end if is_too_long or now_ms - oldest.ended_ms > self.age_ms_max else None
 
     def may_be_long(self, slot: Slot) -> bool:
-        """Return whether all nodes of the slot run a release that supports long key logs (R20).
+        """Return whether all nodes of the slot run a release that supports long key logs.
 
         A key log lists a slot's recent writes. A long one is limited by age and disk space, and can
         grow beyond `KEY_LOG_ENTRIES_MAX` entries. While the cluster has any node of an earlier
-        release, the result is False.
+        release, the result is False. See rule 20 of `protocol.md`.
         """
         return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
 
@@ -187,7 +186,7 @@ class Retention:
         All of these must hold:
 
         - This node serves the slot as its primary.
-        - The log is *long*: it is allowed to exceed the default length (R20).
+        - The log is *long*: it is allowed to exceed the default length (rule 20 of `protocol.md`).
         - The log has entries before ``begin``, and keeps at least the default length without them.
         - At least `entries_min` entries remain.
 

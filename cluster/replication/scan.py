@@ -53,7 +53,7 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     `protocol.md`).
 
     Raises:
-        Damage: a record on the page fails its checksum (R18).
+        Damage: a record on the page fails its checksum (rule 18 of `protocol.md`).
     """
     begin, stop = op.bounds()
     limit = op.keys_max

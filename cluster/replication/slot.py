@@ -325,9 +325,9 @@ class Slot:
     def may_lead(self) -> bool:
         """Whether this replica may become primary.
 
-        It must hold the slot's data, undamaged (R18). If this node knows that an operator has
-        forced the slot's recovery after the loss of a quorum, the data must not be older than that
-        recovery (R19).
+        It must hold the slot's data, undamaged (rule 18 of `protocol.md`). If this node knows that
+        an operator has forced the slot's recovery after the loss of a quorum, the data must not be
+        older than that recovery (rule 19 of `protocol.md`).
         """
         gap = max(self.promised.round, self.round_seen) - self.established.round
         return self.holds_state and not self.damaged and gap < ERA_ROUNDS // 2
@@ -348,7 +348,7 @@ class Slot:
         )
 
     def restore(self, row: SlotRow, prefix: bytes, sequence: int) -> None:
-        """Load the slot's durable state after a restart (R12).
+        """Load the slot's durable state after a restart (rule 12 of `protocol.md`).
 
         A replica that was primary or candidate before the restart does not get that role back.
 

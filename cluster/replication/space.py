@@ -191,7 +191,12 @@ class Disks:
         self.spare_bytes -= size
 
     def wait(self, number: int, needs_bytes: int, begun_ms: int, now_ms: int) -> None:
-        """Record that a slot's state transfer, begun at ``begun_ms``, must wait for disk space."""
+        """Record that the state transfer of slot ``number`` to this node must wait for disk space.
+
+        The transfer may be tried again once there is room for ``needs_bytes``. Because the slot can
+        shrink, it may also be tried again after a delay. That delay is longer if the failed
+        attempt, which began at ``begun_ms``, took long (`RECOUNT_FACTOR`).
+        """
         pause_ms = max(RECOUNT_MS, RECOUNT_FACTOR * (now_ms - begun_ms))
         self.waiting[number] = Waiting(needs_bytes, now_ms + pause_ms, now_ms)
 

@@ -40,10 +40,12 @@ class CoordinationId(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """The prepare request of two-phase commit: check the conditions and lock the keys (R22).
+    """The prepare request of two-phase commit: check the conditions and lock the keys.
 
     The participant stores ``writes`` as pending writes (an intent). If a key is locked already, the
-    participant waits if ``may_wait`` is set, and otherwise votes "busy" (R24).
+    participant waits if ``may_wait`` is set, and otherwise votes "busy" (rule 24 of `protocol.md`).
+
+    See rule 22 of `protocol.md`.
     """
 
     id: CoordinationId
@@ -54,8 +56,13 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """A participant's answer to the prepare request (`Lock`) of two-phase commit.
 
-    A ``result`` of `Done` means yes, and has the version of the stored pending writes (the intent).
-    None means "busy": a key is locked.
+    ``result`` is one of:
+
+    - `Done`: yes. Its version is that of the record in which the participant stored the
+      transaction's pending writes (the intent).
+    - `Conflict`: no, because a condition of the transaction is not met.
+    - `Failed`: no, because of an error.
+    - None: no, because the keys are busy, for example locked by another transaction.
     """
 
     id: CoordinationId
@@ -64,11 +71,11 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Finish(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """The commit or abort message of two-phase commit, sent to a participant (R26).
+    """The commit or abort message of two-phase commit, sent to a participant.
 
     To commit, ``version`` is the version under which the participant stored its pending writes (the
     intent). To abort, it is empty. The participant applies the pending writes only if the version
-    matches, and deletes the intent in either case.
+    matches, and deletes the intent in either case. See rule 26 of `protocol.md`.
     """
 
     id: CoordinationId
@@ -76,23 +83,31 @@ class Finish(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Finished(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """A participant's acknowledgement that it has durably carried out a commit (`Finish`, R26)."""
+    """A participant's acknowledgement that it has durably carried out a commit (`Finish`).
+
+    See rule 26 of `protocol.md`.
+    """
 
     id: CoordinationId
     participant: _SlotNumber
 
 
 class Inquire(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A participant's request for the outcome of a transaction that it has prepared (R28)."""
+    """A participant's request for the outcome of a transaction that it has prepared.
+
+    See rule 28 of `protocol.md`.
+    """
 
     id: CoordinationId
     participant: _SlotNumber
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Ask a slot's primary to delay writes to ``keys`` while a transaction reads them (R29).
+    """Ask a slot's primary to delay writes to ``keys`` while a transaction reads them.
 
     ``node`` is the node that runs the read, and ``number`` identifies the read on that node.
+
+    See rule 29 of `protocol.md`.
     """
 
     node: NodeId
@@ -101,9 +116,11 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Resume(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Ask a slot's primary to resume the writes that an earlier `Pause` delayed (R29).
+    """Ask a slot's primary to resume the writes that an earlier `Pause` delayed.
 
     ``node`` and ``number`` are those of the `Pause`, and identify the read that needed it.
+
+    See rule 29 of `protocol.md`.
     """
 
     node: NodeId

@@ -71,7 +71,9 @@ def held_copy(slot: Slot | None) -> HeldCopy | None:
 def plan_rescues(
     survivors: Mapping[NodeId, Sequence[HeldCopy]], slot_count: int
 ) -> tuple[list[Rescue], list[int]]:
-    """Choose the copy from which to recover each slot that can no longer elect a primary (R19).
+    """Choose the copy from which to recover each slot that can no longer elect a primary.
+
+    See rule 19 of `protocol.md`.
 
     Args:
         survivors: For each surviving node, the slot copies that it holds.
@@ -106,10 +108,12 @@ def plan_rescues(
 
 
 def _can_elect(held: Mapping[NodeId, HeldCopy]) -> bool:
-    """Return whether these copies of a slot can still elect a primary in the normal way (R9).
+    """Return whether these copies of a slot can still elect a primary in the normal way.
 
     An election needs a candidate whose copy is undamaged. It also needs a quorum of the members in
     the candidate's replica configuration, none of which may have a newer copy than the candidate.
+
+    See rule 9 of `protocol.md`.
     """
     return any(
         is_quorum({node for node in held if held[node].position <= best.position}, best.config)
@@ -119,11 +123,11 @@ def _can_elect(held: Mapping[NodeId, HeldCopy]) -> bool:
 
 
 def rescue(slot: Slot, order: Rescue, ctx: Context) -> None:
-    """Force a slot that lost its quorum to restart from this node's records (R19).
+    """Force a slot that lost its quorum to restart from this node's records.
 
     The nodes in ``order.members`` become the slot's replicas. The slot's ballot (election term) and
     sequence number jump far above any that the lost nodes can have used, which starts a new *era*.
-    All these changes are written to the store in one atomic batch.
+    All these changes are written to the store in one atomic batch. See rule 19 of `protocol.md`.
     """
     ballot = Ballot(order.era * ERA_ROUNDS, ctx.me)
     assert ballot > slot.promised

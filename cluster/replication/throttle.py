@@ -20,6 +20,9 @@ class Throttle:
     Args:
         bytes_per_s: The limit in bytes per second, or None for no limit.
 
+    In the example, the bucket starts with 100,000 bytes (`BURST_MS` at the given rate). A message
+    of 600,000 bytes overdraws it by 500,000, so the next message must wait for 500 ms:
+
     >>> throttle = Throttle(1_000_000)
     >>> throttle.has_room(0)
     True

@@ -106,7 +106,7 @@ def _decode(record: bytes, decoder: msgspec.msgpack.Decoder[_Value]) -> _Value:
 
 
 def finished_changes(intent: Intent, version: bytes) -> list[Change]:
-    """Return the changes to apply when a prepared transaction commits (R26).
+    """Return the changes to apply when a prepared transaction commits (rule 26 of `protocol.md`).
 
     These are its pending writes (``intent``), with ``version`` set as each record's version.
     """

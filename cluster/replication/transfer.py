@@ -86,8 +86,11 @@ def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[t
     """Read the next entries of a slot's log, to send to another replica in one message.
 
     The result has (sequence number, encoded entry) pairs, starting after the sequence number
-    ``above``. The log is read in batches, until it ends or the result reaches `PAGE_BYTES` or
-    ``max(count, KEY_LOG_ENTRIES_MAX)`` entries. The last batch can exceed these limits.
+    ``above``. The log is read in batches. Reading stops at the end of the log, or after the batch
+    that reaches one of two limits:
+
+    - `PAGE_BYTES` bytes in total.
+    - ``count`` entries. A ``count`` below `KEY_LOG_ENTRIES_MAX` is raised to that number.
     """
     entries: list[tuple[int, bytes]] = []
     # The minimum keeps large entries from taking a round trip each.
@@ -103,7 +106,9 @@ def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[t
 def content_for(
     slot: Slot, common: int, their_keys: list[bytes], ctx: Context, more: More | None = None
 ) -> Content | None:
-    """Build one page of the changes that bring another replica of a slot up to date (R11).
+    """Build one page of the changes that bring another replica of a slot up to date.
+
+    See rule 11 of `protocol.md`.
 
     Args:
         slot: This node's replica, which is the source of the changes.
@@ -118,7 +123,7 @@ def content_for(
         enough, or too much has changed.
 
     Raises:
-        Damage: a record fails its checksum (R18).
+        Damage: a record fails its checksum (rule 18 of `protocol.md`).
     """
     after, read_at = (None, slot.sequence) if more is None else (more.after, more.read_at)
     above = common if after is None else after
@@ -168,7 +173,10 @@ def _add_records(
 
 
 def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> None:
-    """Start a full copy of the slot by sending its first page to the peer (R11)."""
+    """Start a full copy of the slot by sending its first page to the peer.
+
+    See rule 11 of `protocol.md`.
+    """
     entries = next_entries(slot, 0, ctx)
     is_all = slot.sequence == (entries[-1][0] if entries else 0)
     changes, more = page(slot, b"", ctx) if is_all else ([], True)
@@ -179,7 +187,7 @@ def send_first_chunk(slot: Slot, ballot: Ballot, peer: NodeId, ctx: Context) -> 
 
 
 def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -> bool:
-    """Return whether this node may keep sending a slot's data to ``peer`` (R9, R11).
+    """Return whether this node may keep sending a slot's data to ``peer``.
 
     It may in two cases:
 
@@ -187,6 +195,8 @@ def _continue_transfer(slot: Slot, peer: NodeId, ballot: Ballot, ctx: Context) -
       replica) of the slot.
     - The peer is the candidate for primary in ``ballot``. This node has an undamaged copy, and
       ``ballot`` is still the highest ballot that it has promised.
+
+    See rules 9 and 11 of `protocol.md`.
     """
     primary = slot.role
     if isinstance(primary, Primary) and primary.ballot == ballot:
@@ -229,9 +239,11 @@ def on_fetch(slot: Slot, sender: NodeId, fetch: Fetch, ctx: Context) -> None:
 
 
 def note_copied(slot: Slot, peer: NodeId, changes: list[Change], ctx: Context) -> None:
-    """Count data sent to ``peer`` towards the copy rate limit and the progress reports (R13).
+    """Count data sent to ``peer`` towards the copy rate limit and the progress reports.
 
     Does nothing unless the peer is a learner, a new replica that has no vote yet.
+
+    See rule 13 of `protocol.md`.
     """
     primary = slot.role
     if isinstance(primary, Primary) and peer in slot.config.learners:
@@ -248,7 +260,7 @@ def page(slot: Slot, after: bytes, ctx: Context) -> tuple[list[Change], bool]:
         The (key, record) pairs, and whether another page must follow.
 
     Raises:
-        Damage: a record fails its checksum (R18).
+        Damage: a record fails its checksum (rule 18 of `protocol.md`).
     """
     begin = after + b"\0" if after else b""
     rows = ctx.store.scan(slot.prefix, begin, CHUNK_ROWS_MAX, CHUNK_BYTES, hidden=True)
@@ -262,11 +274,11 @@ def page(slot: Slot, after: bytes, ctx: Context) -> tuple[list[Change], bool]:
 def install(
     slot: Slot, content: Content, promised: Ballot, established: Ballot, ctx: Context
 ) -> None:
-    """Update this replica with records and log entries received from another replica (R11).
+    """Update this replica with records and log entries received from another replica.
 
     ``promised`` and ``established`` become the slot's fields of those names: the highest ballot
     that it has promised, and the ballot that its data belongs to. They are stored in one atomic
-    batch with the data.
+    batch with the data. See rule 11 of `protocol.md`.
     """
     store = ctx.store
     sequence = content.position.sequence
@@ -286,7 +298,10 @@ def install(
 
 
 def on_gap(slot: Slot, sender: NodeId, gap: Gap, ctx: Context) -> None:
-    """Start a state transfer to a peer that has missed some of this primary's operations (R11)."""
+    """Start a state transfer to a peer that has missed some of this primary's operations.
+
+    See rule 11 of `protocol.md`.
+    """
     primary = slot.role
     if not isinstance(primary, Primary) or primary.ballot != gap.ballot:
         return
@@ -382,7 +397,10 @@ def send_content(
 
 
 def on_install(slot: Slot, sender: NodeId, message: Install, ctx: Context) -> None:
-    """Apply a state transfer from the primary and adopt its ballot, in one atomic step (R11)."""
+    """Apply a state transfer from the primary and adopt its ballot, in one atomic step.
+
+    See rule 11 of `protocol.md`.
+    """
     ballot = message.ballot
     content = message.content
     if slot.promised > ballot:

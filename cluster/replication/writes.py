@@ -71,16 +71,17 @@ _UNKNOWN = Failed(
 
 
 def write(slot: Slot, primary: Primary, call: Call, ctx: Context) -> Result | Obstacle | None:
-    """Execute a write at most once, however often it is sent (R1, R5).
+    """Execute a write at most once, however often it is sent (rules 1 and 5 of `protocol.md`).
 
     Returns:
         None if the caller has nothing more to do: the reply is already sent or queued.
 
         A `Result` if the write is refused because of the stored data, such as a version conflict.
-        Before sending it, the caller must have a quorum confirm that this node still leads (R3).
+        Before sending it, the caller must have a quorum confirm that this node still leads (rule 3
+        of `protocol.md`).
 
         An `Obstacle` if the write must wait, because a transaction has locked one of its keys or
-        has paused writes to that key (R23).
+        has paused writes to that key (rule 23 of `protocol.md`).
     """
     op = call.operation
     client = call.client
@@ -115,7 +116,7 @@ def is_retried(primary: Primary, call: Call) -> bool:
     """Return whether the call is a retry, or an original request that arrived after its retry.
 
     To recognise the second case, the primary remembers the operation ids of all retries that it has
-    received since it was elected (R5).
+    received since it was elected (rule 5 of `protocol.md`).
     """
     # `write` has a copy of this check, to save a function call.
     return call.retry or (call.client, call.number) in primary.retried_ids
@@ -126,14 +127,14 @@ def reject(
 ) -> Result | None:
     """Reject a write whose condition has failed, and delete those of its keys that have expired.
 
-    ``result`` is the rejection for the client, and ``expired`` lists the keys to delete (R7). If
-    the client has retried this write, the rejection is replicated like a write, so that no other
-    attempt can still succeed (R5).
+    ``result`` is the rejection for the client, and ``expired`` lists the keys to delete (rule 7 of
+    `protocol.md`). If the client has retried this write, the rejection is replicated like a write,
+    so that no other attempt can still succeed (rule 5 of `protocol.md`).
 
     Returns:
         None if the rejection is replicated: it is sent automatically once it is committed.
         Otherwise ``result``, which the caller must send once a quorum has confirmed that this node
-        still leads (R3).
+        still leads (rule 3 of `protocol.md`).
     """
     if is_retried(primary, call):
         # R5: log the result even without a change, so that no other attempt can still succeed
@@ -188,7 +189,9 @@ def answer_or_hold(
 
 
 def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
-    """Return where to search the slot's log for an earlier attempt of the write ``call`` (R5).
+    """Return where to search the slot's log for an earlier attempt of the write ``call``.
+
+    See rule 5 of `protocol.md`.
 
     Returns:
         The sequence numbers ``(seen, above)``. ``seen`` is the newest one that the client knew when
@@ -222,7 +225,9 @@ def _can_look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> bool
 
 
 def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int, Result] | None:
-    """Search the slot's log of recent writes for an earlier attempt of ``call`` (R5).
+    """Search the slot's log of recent writes for an earlier attempt of ``call``.
+
+    See rule 5 of `protocol.md`.
 
     Returns:
         None if the write must be executed. If an earlier attempt is found, its sequence number and
@@ -271,19 +276,22 @@ def must_renew(primary: Primary) -> bool:
     """Return whether the primary must start a new ballot (term of leadership) to free memory.
 
     To detect duplicate writes, the primary remembers the operation id of each retry that it
-    receives (R5). It may forget these ids only when a new ballot begins, so it must start one once
-    it holds `RETRIED_OPERATIONS_MAX` of them.
+    receives (rule 5 of `protocol.md`). It may forget these ids only when a new ballot begins, so it
+    must start one once it holds `RETRIED_OPERATIONS_MAX` of them.
     """
     return len(primary.retried_ids) >= RETRIED_OPERATIONS_MAX
 
 
 def note_expiry(number: int, at_ms: int, ctx: Context) -> None:
-    """Note that a record of a slot expires at this time, in Unix ms (R7)."""
+    """Note that a record of a slot expires at this time, in Unix ms (rule 7 of `protocol.md`)."""
     ctx.expiries[number] = min(at_ms, ctx.expiries.get(number, at_ms))
 
 
 def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context) -> None:
-    """Delete these expired keys on all replicas, in one internal operation of the primary (R7)."""
+    """Delete these expired keys on all replicas, in one internal operation of the primary.
+
+    See rule 7 of `protocol.md`.
+    """
     if slot.number in ctx.locks:
         assert not any(map(ctx.locks[slot.number].is_locked, keys)), "R23: expiry is a write"
     deletes: list[Change] = [(key, None) for key in keys]
@@ -291,10 +299,12 @@ def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context
 
 
 def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> None:
-    """Start a replicated operation that deletes old entries from the slot's log of writes (R20).
+    """Start a replicated operation that deletes old entries from the slot's log of writes.
 
     ``long_begin`` is the sequence number of the oldest entry to keep. The special value 0 cuts the
     log to its minimum length, and keeps it at that length from then on.
+
+    See rule 20 of `protocol.md`.
     """
     propose(
         slot, primary, client=0, number=0, changes=[], result=None, ctx=ctx, long_begin=long_begin
@@ -312,10 +322,12 @@ def propose(
     config: SlotConfig | None = None,
     long_begin: int | None = None,
 ) -> None:
-    """Give an operation the slot's next sequence number, store it and send it to all peers (R1).
+    """Give an operation the slot's next sequence number, store it and send it to all peers.
 
     All operations pass through here: client writes, deletes of expired keys and membership changes.
     ``client`` and ``number`` together are the operation id. Both are 0 for an internal operation.
+
+    See rule 1 of `protocol.md`.
     """
     ballot = primary.ballot
     sequence = slot.sequence + 1
@@ -361,7 +373,10 @@ def propose(
 
 
 def accept(slot: Slot, sender: NodeId, message: Accept, ctx: Context) -> None:
-    """Store the primary's next operation, or answer why this replica cannot (R2)."""
+    """Store the primary's next operation, or answer why this replica cannot.
+
+    See rule 2 of `protocol.md`.
+    """
     ballot = message.ballot
     sequence = message.sequence
     in_ballot = slot.established == ballot == slot.promised and not slot.damaged  # R18
@@ -382,10 +397,12 @@ def accept(slot: Slot, sender: NodeId, message: Accept, ctx: Context) -> None:
 
 
 def apply(slot: Slot, operation: Accept, ctx: Context) -> None:
-    """Add an operation's records and log entry to the store's pending atomic batch (R1, R2).
+    """Apply the next operation to this node's copy of a slot.
 
-    If the operation changes the slot's members (``config``) or where its log starts
-    (``long_begin``), the caller must save the slot's metadata in the same batch.
+    The operation's records and log entry are added to the store's pending atomic batch. An
+    operation can also change the slot's members (``operation.config``) or where the slot's log
+    starts (``operation.long_begin``). The caller must then save the slot's metadata in the same
+    batch. See rules 1 and 2 of `protocol.md`.
     """
     sequence = operation.sequence
     assert sequence == slot.sequence + 1
@@ -406,10 +423,10 @@ def apply(slot: Slot, operation: Accept, ctx: Context) -> None:
 
 
 def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context) -> None:
-    """Apply a new write from the primary to a copy of the slot that is still being received (R11).
+    """Apply a new write from the primary to a copy of the slot that is still being received.
 
     This keeps the copy up to date during the transfer. An incomplete copy does not count for a
-    quorum, so the write is not acknowledged.
+    quorum, so the write is not acknowledged. See rule 11 of `protocol.md`.
     """
     content = copy.content
     if message.sequence == content.sequence + 1 and ctx.me not in ctx.disks.without_reserve:
@@ -425,7 +442,9 @@ def follow(slot: Slot, copy: Copy, sender: NodeId, message: Accept, ctx: Context
 def acknowledge(
     slots: Sequence[Slot | None], sender: NodeId, acks: list[tuple[int, int, int]], ctx: Context
 ) -> bool:
-    """Record a replica's acknowledgements; commit and answer the writes that have a quorum (R3).
+    """Record a replica's acknowledgements; commit and answer the writes that have a quorum.
+
+    See rule 3 of `protocol.md`.
 
     Args:
         slots: All slots of this node.
@@ -480,9 +499,9 @@ def acknowledge(
 def answer_when(
     slot: Slot, primary: Primary, needs: int, ticket: Ticket, result: Result, ctx: Context
 ) -> None:
-    """Send ``result`` to the caller ``ticket`` once sequence number ``needs`` is committed (R3).
+    """Send ``result`` to the caller ``ticket`` once sequence number ``needs`` is committed.
 
-    If it is committed already, the answer is sent at once.
+    If it is committed already, the answer is sent at once. See rule 3 of `protocol.md`.
     """
     if needs <= primary.committed:
         ctx.out.answers.append((ticket, result))
