@@ -77,7 +77,7 @@ def dispatch(  # noqa: C901 - one line per message
 
     Raises:
         Damage: a stored record that the handler needs is damaged. Nothing was changed, because
-            every handler reads before it changes anything (R18).
+            every handler reads before it changes anything (rule 18 of `protocol.md`).
     """
     match message:
         case Promise():

@@ -243,7 +243,9 @@ def upload_key(upload: bytes) -> bytes:
 def part_key(upload: bytes, number: int) -> bytes:
     """Return the key that stores part ``number`` of the large value with the id ``upload``.
 
-    The key has no hash tag (``{...}``), so the parts of one value are spread over all slots.
+    The id starts with a hash tag (``{...}``), which would put all parts into one slot. The returned
+    key leaves out the braces, so that the parts are spread over all slots. It ends with ``number``
+    in hexadecimal:
 
     >>> part_key(b"{1f}a0-7", 10)[len(PARTS):]
     b'1f.a0-7.0000000a'
@@ -280,6 +282,10 @@ def is_garbage(upload: Upload, *, refers: bool, unchanged_ms: int) -> bool:
         upload: The upload record, which names the user key that the value was uploaded to.
         refers: Whether that user key currently refers to this upload.
         unchanged_ms: How long the record has been both unchanged and unreferenced by the user key.
+
+    An unfinished upload is garbage once it has been unchanged for `ABANDONED_AFTER_MS`. A published
+    upload is garbage once the user key has not referred to it for `READERS_MS`, which gives clients
+    time to finish reading it. The example shows a published upload:
 
     >>> replaced = Upload(b"model", State.PUBLISHED)
     >>> is_garbage(replaced, refers=False, unchanged_ms=READERS_MS)

@@ -103,7 +103,9 @@ def unpack_ballot(packed: bytes) -> Ballot:
 
 
 def version_numbers(version: bytes) -> tuple[int, int, int]:
-    """Return the ballot's round, its node, and the sequence of a version.
+    """Decode a record's version into three numbers: (round, node id, sequence number).
+
+    The first two are the ballot (term of leadership) in which the record was written.
 
     Raises:
         RecordError: the argument does not have 20 bytes.
@@ -116,8 +118,9 @@ def version_numbers(version: bytes) -> tuple[int, int, int]:
 def era_of(version: bytes) -> int:
     """Return a version's era: a number that is 0 until a forced recovery of its slot raises it.
 
-    An operator forces a recovery after the slot has lost its quorum (R19). The argument may also be
-    a replica's encoded log position, which begins with the same bytes as a version.
+    An operator forces a recovery after the slot has lost its quorum (rule 19 of `protocol.md`). The
+    argument may also be a replica's encoded log position, which begins with the same bytes as a
+    version.
     """
     return int.from_bytes(version[:4], "big") // ERA_ROUNDS
 
@@ -209,7 +212,7 @@ def are_intact(records: list[bytes]) -> bool:
 
 
 def is_expired(record: bytes, unix_ms: int) -> bool:
-    """Return whether the record has expired (R7).
+    """Return whether the record has expired (rule 7 of `protocol.md`).
 
     A record with a wrong checksum never counts as expired: the damage may be in the expiry itself,
     and a damaged record must be repaired, not deleted.

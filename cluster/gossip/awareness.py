@@ -18,7 +18,10 @@ class Awareness:
         self.score = 0
 
     def add(self, points: int) -> None:
-        """Add ``points`` to this node's health score, which stays from 0 (healthy) to a limit."""
+        """Add ``points`` to this node's health score: positive is worse, negative is better.
+
+        The score is clamped between 0 (healthy) and ``score_max``.
+        """
         self.score = min(max(self.score + points, 0), self._score_max)
 
     def stretch_ms(self, time_ms: int) -> int:

@@ -37,9 +37,10 @@ class PingAck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
 
 
 class PingNack(msgspec.Struct, frozen=True, array_like=True, tag=43, gc=False):
-    """The reply to a `PingReq` when the target did not answer; it shows that the sender is alive.
+    """The reply to an indirect probe (`PingReq`) whose target did not answer in time.
 
-    This is the negative acknowledgement of Lifeguard.
+    The requesting node learns that its own network connection works, so the fault is probably the
+    target's. This message is part of Lifeguard, an extension of the SWIM gossip protocol.
     """
 
     number: int

@@ -20,8 +20,12 @@ def suspicion_timeout_ms(
 ) -> int:
     """Return how long after the first accusation a suspected member is declared dead.
 
-    ``confirmations`` is the number of further nodes that suspect the member too. The timeout is
-    ``timeout_ms_max`` with none, and falls to ``timeout_ms_min`` once there are ``expected``.
+    ``confirmations`` is the number of further nodes that suspect the member too. Without
+    confirmations, the timeout is ``timeout_ms_max``. It falls logarithmically, and reaches
+    ``timeout_ms_min`` at ``expected`` confirmations.
+
+    The first example shows the timeout for 0 to 4 confirmations. The second shows that the minimum
+    applies from the start if no confirmations are expected:
 
     >>> [
     ...     suspicion_timeout_ms(n, expected=3, timeout_ms_min=1_000, timeout_ms_max=6_000)

@@ -134,7 +134,10 @@ class Swim:
         return self._members[node].state
 
     def take_events(self) -> list[MemberEvent]:
-        """Return the changes of state since the last call, in order."""
+        """Return the changes of members' states, such as alive to dead, since the last call.
+
+        The oldest change comes first.
+        """
         events = self._events
         self._events = []
         return events

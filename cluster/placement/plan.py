@@ -73,6 +73,9 @@ def plan(before: Sequence[tuple[NodeId, ...]], after: Sequence[tuple[NodeId, ...
 
     A placement lists the owners of each slot, with the primary first. Takes O(slots) time.
 
+    In the example, node 3 replaces node 2 as an owner of the first slot. So one slot changes, one
+    copy is sent, and node 3 receives it:
+
     >>> found = plan([(1, 2), (2, 1)], [(1, 3), (2, 1)])
     >>> found.slots, found.copies, [share.node for share in found.shares if share.receives]
     (1, 1, [3])

@@ -101,7 +101,10 @@ def quotas(shares: Mapping[K, float], held: Mapping[K, int], total: int) -> dict
 
 
 def fill(weights: Sequence[float], capacities: Sequence[float], total: float) -> list[float]:
-    """Divide ``total`` in proportion to ``weights``, each share up to its capacity; O(n log n).
+    """Divide ``total`` into shares in proportion to ``weights``, capped by ``capacities``.
+
+    What a capped share cannot take is divided among the others. Takes O(n log n) time. In the
+    example, the third share would be 4.5 but is capped at 3, so the first two split the other 6:
 
     >>> fill([1, 1, 2], [10, 10, 3], 9)
     [3.0, 3.0, 3.0]

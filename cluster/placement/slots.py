@@ -38,7 +38,11 @@ def slots_of(keys: Iterable[bytes], count: int) -> list[int]:
 
 
 def slot_of(key: bytes, count: int = SLOT_COUNT_DEFAULT) -> int:
-    """Return the slot of ``key`` among ``count`` slots; 0.1 us for a short key.
+    """Return the number of the slot that stores ``key``, in a cluster with ``count`` slots.
+
+    If the key has a hash tag (text between its first ``{`` and the next ``}``), only the tag is
+    hashed, so keys with the same tag share a slot. Empty braces do not count as a tag: the whole
+    key is hashed. A call takes about 0.1 microseconds for a short key.
 
     >>> slot_of(b"city:2950159")
     3352

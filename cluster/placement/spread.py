@@ -74,8 +74,8 @@ class Spread:
     def allows(self, seats: Iterable[Seat]) -> bool:
         """Whether one slot may have copies on all these nodes, given the zone and machine limits.
 
-        ``seats`` are the placement numbers of distinct nodes. They may be fewer than the slot
-        needs.
+        ``seats`` identifies the nodes by number (`PlacedNode.seat`), without duplicates. It can be
+        a partial choice, with fewer nodes than the slot needs.
         """
         counts: dict[Group, int] = {}
         for seat in seats:
@@ -137,13 +137,13 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return how many copies of a slot each of ``groups`` (zones or machines) holds at least.
+    """Spread a slot's ``copies`` evenly over ``groups``; return the fullest group's count minus 1.
 
-    The ``copies`` are spread evenly, so each group holds this base number or one copy more. A group
-    with too few nodes holds one copy per node instead.
+    The groups are zones or machines. Each group holds the returned number of copies or one more,
+    except that a group with too few nodes holds one copy per node.
 
-    The base is chosen so that at least one group holds one copy more. For example, with three large
-    groups, the base is 1 for 5 copies (2, 2, 1), and also for 6 copies (2, 2, 2).
+    For example, with three large groups, 5 copies are spread as (2, 2, 1) and 6 copies as
+    (2, 2, 2). The result is 1 in both cases.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

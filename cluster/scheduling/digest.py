@@ -164,6 +164,9 @@ def examine(slot: Slot, begin: bytes, end: bytes, rows: int, ctx: Context) -> Ra
 def judge(found: Mapping[NodeId, RangeDigest]) -> Verdict:
     """Decide from the replicas' digests of a range which replicas are correct and which damaged.
 
+    A replica is damaged if it reports damage itself, or if its digest differs from that of the
+    majority. In the example, nodes 1 and 3 outvote node 2:
+
     >>> a, b = RangeDigest(b"a", ""), RangeDigest(b"b", "")
     >>> verdict = judge({1: a, 2: b, 3: a})
     >>> sorted(verdict.right), sorted(verdict.damaged)

@@ -75,9 +75,9 @@ class Expiry:
         """Whether the last step left work undone."""
 
     def tick(self, ctx: Context) -> None:
-        """Delete a batch of expired keys, and extend the expiry index if it is incomplete (R7).
+        """Delete a batch of expired keys, and extend the expiry index if it is incomplete.
 
-        The index is incomplete in a store that an older release wrote.
+        The index is incomplete in a store that an older release wrote. See rule 7 of `protocol.md`.
         """
         if not ctx.store.has_expiry_index and ctx.me not in ctx.disks.without_reserve:
             with suppress(Damage):

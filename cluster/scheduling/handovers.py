@@ -60,11 +60,11 @@ class Handovers:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any handover is planned or in progress."""
+        """Whether a transfer of any slot's leadership is planned or in progress."""
         return bool(self._planned or self.active)
 
     def tick(self) -> None:
-        """Start the next handovers, and cancel those that take too long."""
+        """Cancel the leadership transfers that take too long, and start the next planned ones."""
         if self.active:
             self._cancel_late()
         if self._planned:
@@ -74,7 +74,8 @@ class Handovers:
         """Plan to transfer the leadership of a slot from this node to its preferred leader.
 
         Nothing is planned if this node is the preferred leader. Nor is anything planned during a
-        change of the slot's members, unless this node is about to shut down (R14).
+        change of the slot's members, unless this node is about to shut down (rule 14 of
+        `protocol.md`).
         """
         ctx = self._ctx
         if len(slot.config.sets) > 1 and ctx.me not in ctx.retiring:
@@ -115,7 +116,10 @@ class Handovers:
                 self._planned[number] = None  # try it again after the others
 
     def begin(self, slot: Slot, primary: Primary, successor: NodeId) -> None:
-        """Start a handover: hold new requests until the successor has taken over (R10)."""
+        """Start transferring the leadership of a slot from this node to ``successor``.
+
+        New requests for the slot are queued during the transfer. See rule 10 of `protocol.md`.
+        """
         primary.handing_to = successor
         self.active[slot.number] = self._ctx.now_ms
         self.advance(slot, primary)
@@ -134,13 +138,17 @@ class Handovers:
             self._ctx.out.send[successor].append(HandOver(slot.number, primary.ballot))
 
     def end(self, number: int) -> None:
-        """Note that this node no longer leads the slot, and start the next handovers."""
+        """Record that this node no longer leads slot ``number``, which ends any transfer of it.
+
+        If a leadership transfer has ended, and at most half of `HANDOVER_SLOTS_MAX` transfers are
+        still running, the next planned ones start.
+        """
         ended = self.active.pop(number, None) is not None
         if ended and len(self.active) <= HANDOVER_SLOTS_MAX // 2:
             self._start()
 
     def cancel_to(self, node: NodeId) -> None:
-        """Cancel handovers to a peer that is about to stop or cannot be reached."""
+        """Cancel the leadership transfers to a peer that is about to stop or cannot be reached."""
         for number in list(self.active):
             slot = self._slots[number]
             if slot and isinstance(slot.role, Primary) and slot.role.handing_to == node:

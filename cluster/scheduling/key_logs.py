@@ -72,9 +72,11 @@ class KeyLogs:
         self._has_trimmed = False
 
     def set_releases(self, upgraded: Iterable[NodeId], *, has_earlier: bool) -> None:
-        """Record which nodes run a release that can keep a long history of writes (R20).
+        """Record which nodes run a release that can keep a long history of writes.
 
         ``upgraded`` lists such nodes. ``has_earlier`` says whether any node runs an older release.
+
+        See rule 20 of `protocol.md`.
         """
         self.retention.upgraded.update(upgraded)
         self.retention.has_earlier = has_earlier

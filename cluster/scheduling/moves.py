@@ -232,7 +232,10 @@ class Moves:
             self.advance(slot)
 
     def advance(self, slot: Slot) -> None:
-        """Propose the next membership change towards the slot's target nodes, when ready (R14)."""
+        """Propose the next membership change towards the slot's target nodes, when ready.
+
+        See rule 14 of `protocol.md`.
+        """
         primary = slot.role
         if not isinstance(primary, Primary) or not primary.serving:
             self._stop_tracking(slot.number)
@@ -288,7 +291,10 @@ class Moves:
         return missing <= self._ctx.reachable - self._ctx.disks.full
 
     def on_content_request(self, slot: Slot, sender: NodeId, message: Gap | Fetch | More) -> None:
-        """Answer or defer a request for a state transfer; learners are rate-limited (R13)."""
+        """Answer or defer a request for a state transfer; learners are rate-limited.
+
+        See rule 13 of `protocol.md`.
+        """
         waiting = self._deferred.get((slot.number, sender))
         if waiting is not None or not self._may_send(slot, sender):
             if not isinstance(waiting, Fetch | More):  # a Gap must not restart a copy

@@ -96,7 +96,7 @@ class Takeovers:
         return bool(self.orphans or self.active)
 
     def tick(self) -> None:
-        """Start the takeovers that are due, and check those that are in progress."""
+        """Start the due elections for slots without a leader, and check the running elections."""
         if self.orphans:
             self.start()
         for number in list(self.active):
@@ -212,9 +212,9 @@ class Takeovers:
     def expect_requests(self) -> None:
         """Lower the limit on concurrent elections for the next `REQUESTED_MS`.
 
-        This speeds up the elections of slots for which client requests wait, on this node or
-        another: hundreds of other elections would delay them. Called when a peer becomes
-        unreachable, or when a request waits for a slot.
+        Client requests, on this node or another, may be waiting for the election of some slots.
+        Those urgent elections finish sooner if hundreds of others do not run at the same time.
+        Called when a peer becomes unreachable, or when a request waits for a slot.
         """
         self._requested_ms = self._ctx.now_ms
 

@@ -75,6 +75,10 @@ class Waves:
             urgent_page_bytes: Given only if the slots to move are under-replicated: the average
                 size of one message (page) of a slot transfer.
 
+        The example shows three things. The limit drops for one second after a user's request.
+        During that second, larger slots lower the limit further. For under-replicated slots, the
+        size of a page counts instead of the size of a slot.
+
         >>> waves = Waves()
         >>> waves.slow_down(asked_ms=5_000)
         >>> waves.size(128, 0, now_ms=5_999), waves.size(128, 0, now_ms=6_000)
