@@ -571,15 +571,17 @@ class Client:
         order. If all keys have the same hash tag (``{tag}``), the transaction is faster and has
         higher size limits.
 
-        Transactions of one client can be nested. Normally the inner transaction commits separately.
-        But if it writes a key that the outer one has read, a separate commit would invalidate that
-        read. So, if possible, the inner transaction becomes part of the outer one, and is not
-        committed yet when the inner call returns. The same applies to a later inner transaction
-        that uses a key with such an uncommitted write.
+        Transactions can be nested: `function` may call `transact` on the same client. Without `tx`,
+        the inner transaction normally commits separately. In two cases it is merged into the outer
+        transaction if possible, so that its writes stay uncommitted until the outer one commits:
 
-        The outer function might then need that uncommitted write, for example because it accesses
-        the key through the client instead of the transaction. In that case the outer function runs
-        again, and in the new run the inner transaction commits separately.
+        - It writes a key that the outer transaction has read. A separate commit would invalidate
+          that read.
+        - It uses a key that an earlier merged transaction has written.
+
+        After a merge, the outer function might need such a write to be committed already, for
+        example because it reads the key through the client instead of the transaction. The outer
+        function then runs again, and in the new run the inner transaction commits separately.
 
         Args:
             function: Receives the transaction, and reads and writes through it.
@@ -857,12 +859,13 @@ class Client:
     ) -> ScanPage[Any]:
         """Return one page of a scan, with a cursor that can continue the scan at any later time.
 
-        A page can be assembled from several reads, and is then not a snapshot. It is a snapshot
-        only if all of these conditions hold:
+        A page is a point-in-time snapshot if all of the conditions below hold. Otherwise, the
+        client may need several reads to fill the page, and keys can change between those reads.
 
         - The prefix contains a complete hash tag (``{tag}``).
         - The page's keys and values total less than 4 MiB.
-        - The page's key range contains fewer than 32 expired keys.
+        - The page's key range contains fewer than 32 expired keys. (A node may end a read after
+          skipping that many.)
 
         Args:
             prefix: What the keys begin with; the same for all pages of a scan.

@@ -201,8 +201,9 @@ def _join(
 ) -> _Run[T]:
     """Run `function` as a nested transaction that commits as part of `parent`.
 
-    If `parent` has meanwhile buffered a write to a key that `function` has read, only `function`
-    runs again. A conflict with another transaction's commit restarts the outermost transaction.
+    If `parent` has meanwhile buffered a write to a key that `function` has read, `function` runs
+    again, but `parent` does not. A conflict with another transaction's commit restarts the
+    outermost transaction.
 
     `earlier` is given if `function` has already run as a separate transaction, without committing.
     It holds the attempt and the outcome of that run. The outcome is reused if the values that the

@@ -204,7 +204,7 @@ class Records:
     def _sweep(self, name: str) -> Index:
         """Delete a model's stored parts (chunks) that no revision or upload references.
 
-        Returns the version of the model's index on which that decision was based.
+        Returns the model's `Index`, as it was read to decide which parts are still needed.
         """
         keys = self._keys(_parts_prefix(name))
         index = self.index(name)

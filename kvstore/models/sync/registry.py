@@ -295,11 +295,11 @@ class Registry:
         return self._records.change(name, lambda index: index.roll_back(refusals))
 
     def _leave_current(self, name: str, index: Index) -> None:
-        """Delete the model's traffic split if the current revision has the alias "canary".
+        """Prepare to replace a model's current revision, so that it gets no traffic as the canary.
 
-        The split sends a share of the traffic to the canary. Call this just before the current
-        revision is replaced, so that the replaced revision does not keep that share. A failure to
-        delete the split is ignored.
+        A traffic split sends a share of the model's requests to the revision with the alias
+        "canary". If the current revision has that alias, it would still get this share after it is
+        replaced. So in that case the split is deleted. A failure to delete it is ignored.
         """
         if index.aliases.get(CANARY, 0) == index.current:
             with suppress(KVError):  # a failure here must not prevent the change of revision
@@ -512,8 +512,9 @@ class Registry:
     def _stored_name(self, name: Name) -> str:
         """Return the string under which the model ``name`` is stored.
 
-        For some names that are not strings, older releases used another string: ``"b'report'"`` for
-        ``b"report"``. That old string is returned if revisions are stored only under it.
+        Normally, the name ``b"report"`` is stored as ``"report"``. Older releases converted some
+        non-string names differently, in this example to ``"b'report'"``. The old form is returned
+        if it has revisions and the normal form has none.
         """
         text = name_text(name)
         former = former_text(name)

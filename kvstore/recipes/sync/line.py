@@ -275,10 +275,12 @@ class Line(Generic[T]):
         return [other for other in self._places(after, limit) if other < place]
 
     def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of waiters that are close ahead of the waiter whose key is `place`.
+        """Return the keys of some waiters that are shortly ahead of this caller in a long queue.
 
-        The search widens towards the front of the queue until it finds at least `WATCHERS` waiters
-        (the number of waiters that watch the resource). If it finds fewer, the result is empty.
+        `place` is this caller's key in the queue. The caller sleeps until a waiter at least
+        `WATCHERS` positions ahead of it leaves, so it needs that many keys. The search starts just
+        ahead of `place` and widens towards the front. If it finds too few keys, the result is
+        empty, and the caller uses the waiters at the front of the queue instead.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX
