@@ -151,9 +151,10 @@ class Transactions:
     # -- waiters ---------------------------------------------------------------------------------
 
     def _resume(self, locks: SlotLocks) -> None:
-        """Run the slot's waiting requests whose keys are free; fail those that timed out.
+        """Run the slot's waiting requests whose keys are no longer locked.
 
-        See rule 23 of `protocol.md`.
+        A request that is still blocked fails if it has waited too long, or if waiting could cause a
+        deadlock. See rule 23 of `protocol.md`.
         """
         for waiter, failed in self.waiting.release(locks):
             if failed is None:

@@ -144,9 +144,10 @@ def _patterns(given: Iterable[str]) -> set[str]:
 
 
 def named_files(files: Files, selection: Selection) -> dict[str, Path | bytes]:
-    """Collect the files to publish as a model revision, leaving out those `selection` excludes.
+    """Collect the files to publish as a model revision.
 
-    The result maps each file's name within the revision to its local path or its content.
+    Files that ``selection`` excludes are left out. The result maps each file's name within the
+    revision to its local path or its content.
 
     Raises:
         BadRequest: there are no files, or a file cannot be published.

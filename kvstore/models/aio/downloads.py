@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Wanted:
-    """What one download must fetch: the model, the revision, and the list of files."""
+    """The model, revision and files that a download has to fetch."""
 
     model: str
     index: Index

@@ -404,9 +404,10 @@ def _damaged_slots(
 def _without_copy(
     unserved: Sequence[int], members: Sequence[MemberStatus], reports: Mapping[str, NodeReport]
 ) -> list[int]:
-    """List those of the ``unserved`` slots (no serving primary) of which no node has a replica.
+    """Return the slots in ``unserved`` that are not stored on any node.
 
-    The list is empty unless every node has reported its replicas.
+    ``unserved`` lists the slots that have no serving primary. The result is empty unless every node
+    has reported which slots it stores.
     """
     held = 0
     for member in members:
