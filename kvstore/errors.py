@@ -103,7 +103,7 @@ class VersionConflict(KVError):
     Attributes:
         current: The current version, or None if the key does not exist.
         key: For `batch`, the key whose condition failed, as it was given. None for other calls, and
-            if a node of release 0.5 or earlier does not say which key it was.
+            if the node does not report the key, which can happen during an upgrade.
     """
 
     key: str | bytes | None = None  # for errors that an earlier release has pickled

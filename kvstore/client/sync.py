@@ -599,9 +599,9 @@ class Client:
                 transaction was not committed.
             OutcomeUnknown: the transaction may have been committed.
             BadRequest: the transaction exceeds a limit. Also raised if its keys have different hash
-                tags while a node runs release 0.5 or older. Also raised if the transaction has
-                conflicted with itself twice, because the function reads a key in the transaction
-                and then writes that key through the client.
+                tags while some nodes have not been upgraded to support that. Also raised if the
+                transaction has conflicted with itself twice, because the function reads a key in
+                the transaction and then writes that key through the client.
         """
         deadline = self._driver.deadline(timeout)
         return transact(self._driver, function, tx, operation_id, deadline)
