@@ -367,6 +367,26 @@ def test_an_announcement_comes_back_and_changes_at_once(db):
     assert db.get("here") is None
 
 
+@pytest.mark.parametrize("recipe", [recipes.lease, recipes.announce])
+@pytest.mark.parametrize("bad", [object(), "x" * 2_000_000], ids=["no-msgpack", "too-large"])
+def test_a_change_to_a_value_that_cannot_be_stored_is_refused_and_keeps_the_key(db, recipe, bad):
+    with recipe(db, "mine", 1, ttl=1.0) as owner:
+        with pytest.raises(BadRequest, match="mine"):
+            owner.change(bad)
+        version = db.get_entry("mine").version
+        wait_for(lambda: db.get_entry("mine").version != version, "the key is renewed")
+        assert owner.is_held
+        assert db.get("mine") == 1
+
+
+def test_a_lease_can_change_to_a_large_value(db):
+    large = bytes(2_000_000)
+    with recipes.lease(db, "mine", 1) as lease:
+        lease.change(large)
+        assert lease.is_held
+        assert db.get("mine") == large
+
+
 def test_a_live_copy_follows_changes_and_not_renewals(db):
     changes = []
     db.put("live:{a}:1", "one")

@@ -51,6 +51,10 @@ class AsyncAnnouncement:
         If the key is registered, the value is written immediately. If the cluster cannot be
         reached, no error is raised: the value is written later, when the key is renewed or
         registered again.
+
+        Raises:
+            BadRequest: the key is registered, and the value cannot be stored. The key keeps its
+                previous value.
         """
         await self._lease.change(value)
 

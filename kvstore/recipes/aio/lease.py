@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
-from kvstore.client.lowlevel import AsyncKeyWatch, async_run_flow, put_operation
+from kvstore.client.lowlevel import AsyncKeyWatch, async_run_flow, is_large, put_operation
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.aio.hold import AsyncHold, check_ttl
 from kvstore.recipes.aio.line import AsyncLine, line_of, this_process
@@ -159,8 +159,14 @@ class AsyncLease:
         """Change the key's value, immediately if the lease is held.
 
         If the cluster does not answer, other processes see the new value after the next renewal.
-        A value that the store refuses raises no error here: the lease is lost instead.
+
+        Raises:
+            BadRequest: the lease is held, and the value cannot be stored. The lease stays held,
+                with its previous value.
         """
+        if self.is_held and not is_large(value):
+            # Check the value first, because a renewal that is refused gives up the lease.
+            put_operation(self.key, value, self.ttl, None, content_type="", if_absent=False)
         self.value = value
         if self._hold is not None:
             await self._hold.write_now()

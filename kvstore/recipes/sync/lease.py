@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakSet
 
-from kvstore.client.lowlevel import KeyWatch, put_operation, run_flow
+from kvstore.client.lowlevel import KeyWatch, is_large, put_operation, run_flow
 from kvstore.errors import AuthError, BadRequest, VersionConflict
 from kvstore.recipes.concurrency import caller
 from kvstore.recipes.errors import LeaseLost, NotAcquired
@@ -160,8 +160,14 @@ class Lease:
         """Change the key's value, immediately if the lease is held.
 
         If the cluster does not answer, other processes see the new value after the next renewal.
-        A value that the store refuses raises no error here: the lease is lost instead.
+
+        Raises:
+            BadRequest: the lease is held, and the value cannot be stored. The lease stays held,
+                with its previous value.
         """
+        if self.is_held and not is_large(value):
+            # Check the value first, because a renewal that is refused gives up the lease.
+            put_operation(self.key, value, self.ttl, None, content_type="", if_absent=False)
         self.value = value
         if self._hold is not None:
             self._hold.write_now()
