@@ -67,7 +67,9 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     while more and room > 0 and len(keys) < enough and len(expired) < expired_max:
         count = min(limit + 1 - len(keys), READ_ROWS_MAX)
         rows = ctx.store.scan(slot.prefix, begin, count, room, op.prefix, stop, op.reverse)
-        room -= sum([len(key) + len(record) for key, record in rows])
+        # Count as the store does, with each key's slot prefix. With a smaller sum, a read that
+        # ended at the size limit would look like the end of the range.
+        room -= sum([len(key) + len(record) for key, record in rows]) + len(rows) * len(slot.prefix)
         ctx.scan_work_bytes += ROW_WORK_BYTES * len(rows)
         more = len(rows) == count or room <= 0
         if op.values and not are_intact([record for _, record in rows]):

@@ -37,6 +37,16 @@ def paged(db, prefix, **options):
     return keys
 
 
+def test_no_key_is_left_out_when_a_page_ends_at_its_size_limit(db):
+    keys = [f"{{size}}{number:04}" for number in range(600)]
+    # 417 such records are just below the size limit, or just above it with their slot prefixes.
+    for value_bytes in (10_012, 10_015, 10_018, 10_021):
+        db.put_many(dict.fromkeys(keys, bytes(value_bytes)))
+        assert [key for key, _ in db.scan("{size}")] == keys
+        assert paged(db, "{size}", limit=1_000) == keys
+        assert db.count("{size}") == db.delete_prefix("{size}") == len(keys)
+
+
 def test_a_range_is_that_of_a_sorted_list(db):
     rng = random.Random(7)
 

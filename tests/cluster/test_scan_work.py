@@ -76,3 +76,23 @@ def test_values_count_as_work_whether_or_not_they_are_returned(values, heads):
     c.put(1, b"k", bytes(100_000))
     c.settle()
     assert 100_000 < work_of(c, Scan(SLOT, b"", b"", 10, values, heads)) < 101_000
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("values", [False, True])
+def test_a_scan_lists_every_key_whatever_the_size_limit_of_its_pages(monkeypatch, reverse, values):
+    monkeypatch.setattr(scan, "READ_ROWS_MAX", 4)
+    c = Cluster()
+    for key in KEYS[:10]:
+        c.put(1, key, 1)
+    c.settle()
+    for page_bytes in range(1, 400):
+        monkeypatch.setattr(scan, "SCAN_PAGE_BYTES_MAX", page_bytes)
+        found, more = [], True
+        while more:
+            op = Scan(SLOT, b"", found[-1] if found else b"", 100, values=values)
+            call = c.ask(1, scan_within(op, b"", b"", reverse))
+            c.settle()
+            found += call.answer.keys
+            more = call.answer.more
+        assert found == sorted(KEYS[:10], reverse=reverse), page_bytes
