@@ -88,8 +88,8 @@ class Nodes:
         """Ask the nodes to take a consistent snapshot of the cluster, retrying if necessary.
 
         For each slot, the result lists the nodes from which the slot can be read. If no complete
-        snapshot is possible within `LEADER_WAIT_S`, an incomplete one is accepted. The list is then
-        empty for each slot without a reachable primary.
+        snapshot is possible within `LEADER_WAIT_S`, an incomplete one is accepted, unless it has no
+        slot at all. The list is then empty for each slot without a reachable primary.
 
         Args:
             say: Called with a message for the user when there is a new reason for a delay.

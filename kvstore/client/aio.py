@@ -865,7 +865,8 @@ class AsyncClient:
         client may need several reads to fill the page, and keys can change between those reads.
 
         - The prefix contains a complete hash tag (``{tag}``).
-        - The page's keys and values total less than 4 MiB.
+        - The page's keys, values and stored metadata (about 40 bytes per key) total less than
+          4 MiB.
         - The page's key range contains fewer than 32 expired keys. (A node may end a read after
           skipping that many.)
 

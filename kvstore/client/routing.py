@@ -376,8 +376,8 @@ class RoutingTable:
         """Return the address to send a slot's request to: its primary, unless that failed recently.
 
         A primary that has failed is avoided until its backoff expires. After that, new requests go
-        to it again. Retries keep avoiding it until it has served a request, because a retry has
-        less time left to lose on an unresponsive node.
+        to it again. Retries keep avoiding it until it has served a request or sent a routing table,
+        because a retry has less time left to lose on an unresponsive node.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.

@@ -238,9 +238,10 @@ class Replicas:
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
-    """Return the number of open requests at the replica to which ``key`` would be routed.
+    """Return the number of open requests at the replica that ``key`` hashes to.
 
     ``key`` is the routing value of a request. Consistent hashing maps it to one of ``replicas``.
+    The request itself can go to another replica, for example if that one is too busy.
     """
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())
