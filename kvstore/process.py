@@ -361,11 +361,13 @@ def _startup(settings: NodeSettings, directory: DataDir, store: Store, metrics: 
 
 
 def _disk_lost(directory: DataDir, error: Exception, *, stop: asyncio.Event | None = None) -> None:
-    """Exit the process after a failed disk write or sync, so that no more writes are acknowledged.
+    """End the process after a storage error, so that no more writes are acknowledged.
 
-    This is rule 12 of `protocol.md`. If the error is a damaged RocksDB table file, the process
-    restarts instead, to rebuild its store. It restarts only if ``stop``, the node's shutdown event,
-    is given and is not set.
+    Normally the process exits (rule 12 of `protocol.md`). If a running node finds a damaged RocksDB
+    table file, the process restarts instead, to rebuild its store (rule 21).
+
+    ``stop`` is the node's shutdown event. The node counts as running if the event is given and has
+    not been set.
     """
     if isinstance(error, AssertionError):  # raised by a callback after a sync
         report_fault(error)

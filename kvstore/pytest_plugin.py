@@ -133,9 +133,16 @@ def _kvstore_emptied(_kvstore_isolation: ExitStack, kvstore_url: str) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Reorder a test's fixtures so that the test store is ready before the others need it.
 
-    Clients are redirected to the test store first. The store is emptied after the fixtures of wider
-    scope, and before the function-scoped ones. If a project overrides `kvstore_url`, that fixture
-    keeps its position, because it may depend on the fixtures before it.
+    If the test uses `kvstore_db`, its fixtures are set up in this order:
+
+    1. Clients are redirected to the test store.
+    2. The fixtures that several tests share (such as session-scoped ones) run.
+    3. The test store is emptied.
+    4. The function-scoped fixtures run.
+
+    Step 1 needs the store's address from the `kvstore_url` fixture. A project may override that
+    fixture with one that relies on earlier fixtures. In that case, `kvstore_url` and the fixtures
+    before it run first, in their original order, and the four steps follow.
     """
     order: list[str] = getattr(item, "fixturenames", [])
     if "_kvstore_emptied" not in order:

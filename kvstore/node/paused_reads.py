@@ -64,10 +64,10 @@ class PausedReads:
     Args:
         node: Carries out the reads.
         transactions: Pauses the writers.
-        enable: Called before each read, because a paused read needs cross-slot transactions (rule
-            31 of `protocol.md`). Returns None if the cluster has enabled them. Otherwise it returns
-            the error to send to the client, and starts enabling them in the background, unless an
-            attempt is in progress or has just failed.
+        enable: Called before each read. Returns None if the cluster has enabled cross-slot
+            transactions, which paused reads are a part of (rule 31 of `protocol.md`). If it has
+            not, returns the error for the client. The call may also start enabling them in the
+            background.
         tasks: Runs each read as a background task.
         wake: Schedules a step of the node's replication loop. Called when writers are paused or
             resumed, because that step sends the resulting messages to the other nodes.

@@ -155,11 +155,14 @@ class _MergedReports(NamedTuple):
         return {slot for slot, nodes in enumerate(self.holders) if not nodes}
 
     def needs_drain(self, *, has_drained: bool) -> bool:
-        """Return whether to retry the snapshot after waiting for cross-slot transactions to finish.
+        """Return whether to discard this snapshot, and begin the next attempt with a drain.
 
-        That wait is called a drain. It is needed if the snapshot might contain only some of a
-        transaction's writes (rule 30 of `protocol.md`). ``has_drained`` says whether the attempt
-        that produced these reports already began with a drain.
+        A drain is a wait for cross-slot transactions to finish. It is needed if the snapshot might
+        contain only some of a transaction's writes (rule 30 of `protocol.md`).
+
+        A transaction may never finish while a slot is `missing` or `unconfirmed`. So if there is
+        such a slot, at most one drain is tried: the result is False if ``has_drained`` says that
+        this snapshot was already taken after a drain.
         """
         # A transaction may never finish if one of its slots is missing from the snapshot, or has a
         # primary that no quorum has confirmed. The nodes do not report which slot coordinates a
@@ -279,10 +282,14 @@ class Snapshots:
     # -- what one node does --------------------------------------------------------------------
 
     async def _drain(self, snapshot: int) -> None:
-        """Prepare for a snapshot, so that it does not contain only a part of a transaction.
+        """Let committed cross-slot transactions finish, so that a snapshot has all of their writes.
 
-        This node stops deciding new cross-slot transactions for up to `DRAIN_S` seconds. The call
-        waits up to `DRAIN_WAIT_S` seconds for those that are already decided to finish.
+        Such a transaction first commits in one slot, and then applies its writes in its other
+        slots. A snapshot taken between these steps would contain only a part of it.
+
+        So this node stops committing further cross-slot transactions until the snapshot is taken,
+        for at most `DRAIN_S` seconds. The call returns when the transactions that this node has
+        committed are applied in all their slots, or after `DRAIN_WAIT_S` seconds.
         """
         transactions = self._table.transactions
         if snapshot not in self._drains:
@@ -502,9 +509,13 @@ class Snapshots:
     def _refuses_unconfirmed(self) -> bool:
         """Return whether to refuse, for now, a snapshot that might lack recent writes.
 
-        That risk exists if too few replicas answered to prove that each primary is still current.
-        Such snapshots are refused for `UNCONFIRMED_S` seconds, so that the backup can try other
-        nodes. Then one is accepted, and the period starts anew for the next backup.
+        Call this when too few replicas have answered to prove that each primary is still current. A
+        newer primary could have writes that the snapshot lacks.
+
+        The first refusal starts a period of `UNCONFIRMED_S` seconds, in which the backup can try
+        other nodes. After that period, the silent replicas are presumed dead, and one snapshot is
+        accepted. The next call starts a new period. So does a call that comes more than
+        `UNCONFIRMED_S` seconds after the last refusal.
         """
         now = self._loop.time()
         if now - self._last_refusal > UNCONFIRMED_S:

@@ -66,7 +66,11 @@ class Ticker:
         self._call_at(self._loop.time() + TICK_INTERVAL_S, self._tick_if_needed)
 
     def _tick_if_needed(self) -> None:
-        """Run the periodic callback if the node is busy or a run is due anyway; else reschedule."""
+        """Run the tick callback, unless the node is idle and the callback has run recently.
+
+        "Recently" means within the last `REST_INTERVAL_S` seconds. In both cases, the timer is
+        scheduled again.
+        """
         # `hurry` schedules this shortly after an idle node has received work. Usually that work has
         # finished by now, and needs no tick.
         if self._is_busy() or self._loop.time() >= self._idle_tick_at:

@@ -319,16 +319,22 @@ def rate_limit(
 ) -> RateLimit | AsyncRateLimit:
     """Allow ``limit`` calls within ``seconds``, counted over all processes.
 
-    ``allow()`` says yes or no. ``ask()`` also says how many calls are left, and how long to wait.
-    Both take an amount: to limit bytes, call ``allow(len(body))``. If an amount is known only
-    afterwards, call ``ask(0)`` before the work and ``count(amount)`` after it.
+    The returned limiter has three methods:
+
+    - ``allow()`` returns whether a call is within the limit, and counts the call if so. Refused
+      calls are not counted, so retrying does not prolong the wait.
+    - ``ask()`` does the same, and also says how many calls are left and how long to wait.
+    - ``count(amount)`` adds to the count, even beyond the limit.
+
+    ``allow`` and ``ask`` also take an amount: to limit bytes, call ``allow(len(body))``. If the
+    amount is known only after the work, first call ``ask(0)``, which checks that the limit is not
+    reached and counts nothing. After the work, call ``count(amount)``. All three methods raise an
+    error if the cluster cannot be reached.
 
     Calls are counted in windows of ``seconds``. The previous window counts in proportion to how
     much of it still lies within the last ``seconds``, as if its calls had been spread evenly. If
-    they all came at its end, up to twice the limit can pass within ``seconds``. Refused calls do
-    not count, so a client that keeps trying gets its share. Processes whose clocks differ count in
-    different windows: keep the difference to a fraction of ``seconds``. If the cluster cannot be
-    reached, ``allow``, ``ask`` and ``count`` raise an error, and the caller decides what to do.
+    they all came at its end, up to twice the limit can pass within ``seconds``. Processes whose
+    clocks differ count in different windows: keep the difference to a fraction of ``seconds``.
 
     Args:
         client: Any client of the cluster.

@@ -169,8 +169,7 @@ class Description:
     def all_opaque(self) -> list[Any]:
         """All objects found so far whose contents cannot be hashed, such as connections.
 
-        These are the objects in `opaque`, plus those in `opaque_in_attributes`: the ones found in
-        an attribute that its class does not declare as a field.
+        This joins the two lists `opaque` and `opaque_in_attributes`.
         """
         return self.opaque + self.opaque_in_attributes
 
@@ -197,10 +196,11 @@ def full_name(named: Any) -> str:
 
 
 def class_name(kind: type) -> str:
-    """Return a name for a class that is unique in this process, normally ``module.name``.
+    """Return the name that stands for a class in cache keys, normally ``module.name``.
 
-    If several classes defined inside functions have the same name, all but the first get a random
-    suffix.
+    A function that defines a class creates a new class of the same name on each call. Such classes
+    must not share cached results. So the first one seen in this process keeps the plain name, and
+    each later one gets a random suffix.
     """
     name = full_name(kind)
     if "<locals>" not in name:

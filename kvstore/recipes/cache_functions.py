@@ -52,10 +52,15 @@ def name_of(function: Callable[..., object]) -> str:
 
 
 def identity_of(function: Callable[..., object], client: object) -> str:
-    """Return a hash of a function's code, defaults and closure.
+    """Return an id for a cached function, so that only equivalent functions share results.
 
-    Returns a random id instead if the function has captured an object that cannot be compared.
-    ``client`` is the ``client`` argument of `cached`; it is left out of the hash.
+    Normally the id is a hash of the function's code, defaults and captured variables. If the
+    function has captured ``client``, the ``client`` argument of `cached`, that object is ignored.
+
+    Some objects, such as connections, have no contents that can be hashed. If the function has
+    captured one, there is no way to tell whether another process has an equivalent function. The id
+    is then random, so that the results are not shared, and a warning is logged. Such objects in
+    defaults and in decorators have their own rules: see the module docstring.
     """
     description = _FunctionDescription(client)
     try:

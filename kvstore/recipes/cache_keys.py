@@ -40,15 +40,16 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return an alternative cache key, for a call that must not use the result at `self.key`.
+        """Return the cache key to use if `self.key` holds the result of a different `spelling`.
 
-        ``f(1)`` and ``f(x=1)`` have the same `self.key`. But if ``f`` has a second decorator, that
-        decorator might return different results for them. So if ``f(1)`` has stored its result at
-        `self.key`, ``f(x=1)`` uses the alternative key, and vice versa.
+        ``f(1)`` and ``f(x=1)`` are two spellings of one call, and have the same `self.key`. But if
+        `cached` is applied on top of another decorator, that inner decorator might return different
+        results for them. So a result is stored together with its spelling. A call that finds
+        another spelling at `self.key` uses the key from this method instead.
 
         Args:
-            version: The version of the entry at `self.key`. It is hashed into the alternative key,
-                so that invalidation or expiry of that entry also invalidates the alternative entry.
+            version: The version of the entry at `self.key`. It is hashed into the new key, so that
+                invalidation or expiry of that entry also invalidates the entry at the new key.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")

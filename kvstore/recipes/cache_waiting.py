@@ -103,9 +103,13 @@ class Caller:
     def begin_run(self, replaced: dict[str, Any]) -> None:
         """Prepare the marker that tells other callers that this caller is computing the result.
 
-        `claim` returns the marker, which is then written to the cache key. ``replaced`` is the
-        cache key's current value. If that is the marker of another caller's run, both runs share
-        its `attempt` id, which allows either of them to store the result.
+        `claim` then returns the marker, to be written to the cache key. ``replaced`` is the value
+        that the marker will overwrite.
+
+        That value is another caller's marker if this caller has waited too long for the other's
+        result, and now runs the function too. The new marker then copies the `attempt` id from the
+        old one. A caller may store its result while the key has its `attempt` id, so whichever of
+        the two finishes first stores the result.
         """
         run = uuid4().hex
         # Two ids are inherited. `attempt` is shared by all runs that may store this result.

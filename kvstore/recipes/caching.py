@@ -83,9 +83,9 @@ def cached(
             ``lambda: app.state.db``. It is called at each call of the cached function. While it
             raises or returns None, calls run uncached, with a warning.
         ttl: Seconds for which a result is used.
-        name: Functions of the same name share their results. By default it is the module and the
-            name of the function, and results are shared only if the code and the captured
-            variables are the same too.
+        name: The name of the cache. Functions that are given the same name share their results,
+            even if their code differs. Without a name, functions share results only if they have
+            the same module, function name, code and captured variables.
         key: A function that takes the arguments of a call, and returns the values to build the
             cache key from. By default the cache key is built from all arguments. Supported are
             plain values, instances of dataclasses and of Pydantic, attrs or msgspec classes (with
@@ -98,10 +98,10 @@ def cached(
 
     Raises:
         BadRequest: the function cannot be cached with these options. A call of the decorated
-            function also raises this error if the cache key would be built from an unsupported
-            argument, such as ``self`` or a connection; use ``key`` to leave that argument out. An
-            unsupported object in an extra attribute of an argument (one that its class does not
-            declare as a field) raises no error: the call runs uncached, with a warning.
+            function raises it too if an argument is not supported in a cache key, such as ``self``
+            or a connection. Use ``key`` to leave that argument out. If a supported argument merely
+            has such an object attached, in an attribute that is not a declared field, there is no
+            error: the call runs uncached, with a warning.
     """
     seconds = seconds_of(ttl)
     if not isinstance(seconds, int | float):

@@ -81,12 +81,14 @@ class Dispatcher:
     def dispatch(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
         """Start the requests that one caller has sent together, and return those not started.
 
-        If there are several requests, the gets among them are started only if they can be served as
-        one batch. All other requests are started. Some may be answered before this method returns.
+        A single request is always started. Of several requests, all but the gets are started. The
+        gets are started too if they can be served as one batch. A request may be answered before
+        this method returns.
 
         Returns:
-            The get requests that could not be batched. Pass them to `dispatch` again one at a time,
-            because their responses can be large.
+            The gets that were not started. Pass them to `dispatch` again one at a time. They may
+            read large values, so the server must be able to stop between two of them and let other
+            work run.
         """
         first = requests[0]
         if len(requests) == 1:

@@ -173,14 +173,17 @@ class Admission:
     def end(
         self, operations: int, size_bytes: int, waited_ms: int, requests: int = 1, served: int = 1
     ) -> None:
-        """Stop counting finished requests as in progress, and record their latency.
+        """Stop counting finished requests as in progress, and record a latency sample.
+
+        The samples show whether this node is overloaded. So a request is not sampled if it failed,
+        or if its delay may have another cause, such as its size or a wait for a primary.
 
         Args:
             operations: The total number of operations in the finished requests.
             size_bytes: The total size of the values that they wrote.
-            waited_ms: The lowest latency among the requests that ``served`` counts.
+            waited_ms: The lowest latency among the sampled requests. Ignored if there are none.
             requests: The number of finished requests.
-            served: How many of them succeeded without waiting for a slot to get a primary.
+            served: The number of sampled requests.
         """
         if self.requests > self._most_requests:
             self._most_requests = self.requests

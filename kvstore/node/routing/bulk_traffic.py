@@ -88,11 +88,13 @@ _NOT_MEASURED_MS: Final = 1 << 30
 class WriteWindow:
     """An adaptive limit on the total size of the large writes that are in progress.
 
-    The limit shrinks when large writes get slow, so that they do not delay small requests.
+    It keeps large writes from delaying small requests. The limit grows after a fast write, and
+    shrinks after a slow one. If a small request was served recently (`note_small`), a slow write
+    also causes a pause: no large write may begin for as long as the slow one took, up to
+    `PAUSE_MS_MAX`.
 
-    In the example, two writes fill the window. The first takes 5 ms. The second takes 100 ms, and
-    a small request is served meanwhile. So the limit shrinks, and new large writes pause for
-    another 100 ms.
+    In the example, two writes fill the window. The first takes 5 ms. The second takes 100 ms, and a
+    small request is served meanwhile. So the limit shrinks, and a pause of 100 ms follows.
 
     >>> now_ms = 0
     >>> window = WriteWindow(lambda: now_ms)

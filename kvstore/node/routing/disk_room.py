@@ -55,13 +55,14 @@ class DiskRoom:
             self._others[node] = room_bytes
 
     def for_value(self, owners: Sequence[tuple[NodeId, ...]]) -> int | None:
-        """Return the size of the largest value that the cluster's disks have space for.
+        """Estimate the size, in bytes, of the largest value that fits on the cluster's disks.
 
-        Return None if no node's free space is known.
+        Return None if the free space is unknown for all nodes in ``owners``.
 
         Args:
-            owners: The nodes with a copy of each slot. The list must not be modified, because
-                counts derived from it are cached.
+            owners: For each slot, the nodes that have a copy of it. When these change, pass a new
+                list instead of modifying the old one. This method counts each node's slots again
+                only if it gets a different list object than in the previous call.
         """
         if owners is not self._owners:
             self._owners = owners

@@ -47,9 +47,14 @@ class ParkedOperations:
     def is_full_for(self, ticket: Ticket, limit: int) -> bool:
         """Return whether to refuse an operation because too many requests wait for a primary.
 
-        ``limit`` is the node's limit on requests in progress. At most 1/`LIMIT_DIVISOR` of that
-        number can wait. Two kinds of operation are never refused: one whose request has waited
-        before, and one that might already have reached a primary.
+        ``limit`` is the node's limit on requests in progress. The waiting requests may use
+        1/`LIMIT_DIVISOR` of it, which leaves room for requests to slots that have a primary.
+
+        Even above that share, an operation is not refused in two cases:
+
+        - Its request has already had to wait on this node. For example, the operation was taken out
+          of this queue for a retry, and its slot still has no primary.
+        - It may already have reached a primary. A refusal would claim that it was not executed.
         """
         pending, index = ticket
         full = len(self.requests) * LIMIT_DIVISOR >= limit

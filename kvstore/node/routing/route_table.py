@@ -167,11 +167,15 @@ class RouteTable:
             self._differences.clear()
 
     def check_positions(self, batches: int) -> None:
-        """Find slots whose log position in the routing table is stale, for `refresh` to update.
+        """Mark the slots whose log position in the routing table is stale, for `refresh` to update.
 
-        The routing table tells clients each slot's log position. Each call examines the next
-        `POSITION_CHECK_SLOTS` slots, and skips those that this node does not lead. A position is
-        stale if the slot's log has a new ballot (leadership term), or has advanced far beyond it.
+        A client takes a slot's log position from the routing table, and sends it with each write.
+        The primary searches its log from there for an earlier attempt of that write (rule 5 of
+        `protocol.md`). If the position is too old, the client needs an extra round trip.
+
+        Each call examines the next `POSITION_CHECK_SLOTS` slots, and skips those that this node
+        does not lead. A position is stale if the slot has since got a new ballot (leadership term),
+        or has executed at least `POSITION_ADVANCE` operations.
 
         Args:
             batches: The number of write batches that this node has stored so far. A new pass over
@@ -190,11 +194,13 @@ class RouteTable:
         self._check_from = part.stop if part.stop < count else 0
 
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
-        """Return the slots whose routes may change when one of ``nodes`` goes down or comes back.
+        """Return the slots whose routes must be checked because ``nodes`` went down or came back.
 
-        These are the slots for which this routing table, or the latest leadership announcement,
-        names one of ``nodes`` as the leader. If ``nodes`` includes this node, all slots are
-        returned, because this node receives no announcements about its own slots.
+        These are the slots that one of ``nodes`` leads, according to either the routing table or
+        the leadership announcements from other nodes.
+
+        The announcements do not say which slots this node leads. So if this node's own gossip state
+        has changed, and it is among ``nodes``, all slots are returned.
         """
         if self._me in nodes:
             return set(range(len(self._leaders)))

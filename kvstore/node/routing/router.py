@@ -107,7 +107,7 @@ class Router:
     Args:
         me: This node.
         table: The replication core: the state machine of this node's slots.
-        slot_count: The number of slots for user keys; also the number of the system slot.
+        slot_count: The number of slots for user keys. The system slot comes right after them.
         links: Connections to the other nodes.
         wake: Schedules the replication core to process its new input.
         now_ms: Monotonic time in milliseconds.
@@ -424,10 +424,14 @@ class Router:
             self.outgoing[leader, call.retry, pending.deadline_ms].append(ticket)
 
     def end_tick(self) -> None:
-        """Finish one step of the node's loop: send the operations that are queued for other nodes.
+        """Do the work that the router defers to the end of each step of the node's loop.
 
-        They are batched by node and kind of request. The next batch of a waiting large request may
-        be executed too.
+        First, forward the operations that are queued for other nodes. Operations for the same node
+        share a message where possible.
+
+        Then continue one of the large requests in the `BulkQueue`, if one can proceed, by executing
+        its next few operations. While the event loop lags, this is done at most `LATE_SLICES` times
+        per timer tick.
         """
         if self.outgoing:
             self._forward_outgoing()
@@ -530,11 +534,14 @@ class Router:
                 self.answer(ticket, result)
 
     def peer_lost(self, node: NodeId) -> None:
-        """Retry the operations that were forwarded to a node that is now unreachable.
+        """Find new routes for the operations that depended on a node that is now unreachable.
 
-        Operations that were queued for that node but not sent yet are routed again, and do not
-        count as retries. Operations that wait for a leader are retried at once too, because other
-        nodes take over the slots of the unreachable node. See rules 5 and 10 of `protocol.md`.
+        - Operations that were sent to the node may have been executed. They are sent again marked
+          as retries, so that a write is not applied twice (rule 5 of `protocol.md`).
+        - Operations that were still queued for the node never reached it. They are routed again
+          without being marked.
+        - Operations that wait for a leader are routed again too, because the loss of a node can
+          change which node should take over their slot (rule 10 of `protocol.md`).
         """
         unsent = self._withdraw_outgoing_to(node)
         lost = [key for key, (leader, _) in self._forwarded.items() if leader == node]
@@ -637,13 +644,14 @@ class Router:
     def answer(self, ticket: Ticket, result: Result) -> None:
         """Set the result of one operation, and answer its request if that is now complete.
 
-        If a retried write is refused, its earlier attempt might still have succeeded (rule 5 of
-        `protocol.md`). So the result depends on the kind of refusal:
+        A failure needs care if this node has retried a write, because the earlier attempt may have
+        succeeded (rule 5 of `protocol.md`). There are three cases:
 
-        - Overload, or a temporary refusal caused by a transaction (such as a locked key): the write
-          is queued for another retry.
-        - A wrong-type error: the caller gets that error.
-        - Any other: the caller is told that the outcome is unknown.
+        - The failure is temporary: overload, or an obstacle from a transaction, such as a locked
+          key. The write is queued for another retry.
+        - The failure is a wrong-type error. The primary returns that only after it has found no
+          earlier attempt in its log, so the error is final and is passed on.
+        - Any other failure leaves the earlier attempt in doubt. The result is "outcome unknown".
         """
         pending, index = ticket
         if pending.is_large:
@@ -712,12 +720,14 @@ class Router:
             pending.has_waited = True
 
     def on_finished(self, keys: Iterable[bytes]) -> None:
-        """Unblock the next client that waits to update each of ``keys``.
+        """Let the next waiting client update each of ``keys``, which a transaction has released.
 
-        Clients take turns for a read-modify-write of a contended key (`UpdateTurns`). This is
-        called when a committed cross-slot transaction finishes in a slot other than its
-        coordinating slot (rule 26 of `protocol.md`). ``keys`` are the keys that the transaction
-        wrote or checked in that slot.
+        Clients take turns for a read-modify-write of a contended key (`UpdateTurns`). Normally a
+        turn ends when this node answers the client's write. But a cross-slot transaction is
+        answered by its coordinating slot alone. Each of its other slots applies the committed
+        writes separately (rule 26 of `protocol.md`), and this method is called then.
+
+        ``keys`` are the keys that the transaction wrote or checked in those other slots.
         """
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))

@@ -428,8 +428,10 @@ def _census(
     Args:
         members: The cluster's nodes.
         reports: Each node's report, by node name. A report describes the slots that its node leads.
-        changing: For each group of replica nodes, the number of its slots that are still electing a
-            primary. No node leads these slots, so they are counted separately.
+        changing: The slots that have no primary at the moment, but enough live replicas to elect
+            one. No report describes them. Each key is a replica configuration (the ids of the nodes
+            that replicate a slot), and its value is the number of such slots with that
+            configuration.
     """
     ids = {member.name: member.id for member in members}
     configs = [config for report in reports.values() for config in report.members or ()]

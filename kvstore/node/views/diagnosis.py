@@ -384,9 +384,13 @@ def _catching_up(report: ClusterReport) -> list[Diagnosis]:
 
 
 def _authorities(report: ClusterReport) -> list[Diagnosis]:
-    """Report CA certificates that were installed on only some of the nodes.
+    """Warn if the nodes disagree about which certificate authorities (CAs) they trust.
 
-    Open connections keep working, which hides the mismatch.
+    This happens when new certificate files were copied to only some of the nodes. If a node does
+    not trust the CA that signed another node's certificate, new connections between them fail. Open
+    connections keep working, so the problem may go unnoticed until a restart.
+
+    If all nodes still accept each other, the warning only says to finish copying the files.
     """
     trusting: defaultdict[frozenset[str], list[str]] = defaultdict(list)
     signed: defaultdict[frozenset[str], list[str]] = defaultdict(list)
@@ -491,7 +495,8 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
 def _given_up(nodes: Sequence[NodeRow], report: ClusterReport) -> Diagnosis:
     """Warn that the nodes which an operator has declared permanently lost must stay switched off.
 
-    If two of them started again, they could form a second quorum, apart from the live cluster.
+    If enough of them started again, they could form a quorum among themselves. They could then
+    accept writes that the real cluster never sees (rule 19 of `protocol.md`).
     """
     names = [node.name for node in nodes]
     force = " --force" if len(report.nodes) <= report.replicas else ""

@@ -147,10 +147,10 @@ class Health:
         """Measure the free disk space, and tell the replication core how much is left.
 
         Args:
-            offered_bytes: The size of the large values that are already on disk as files, but not
-                yet in the store, such as while a replica catches up. It is added to the measured
-                free space. The replication core subtracts these files itself, so they would
-                otherwise count twice.
+            offered_bytes: The total size of the files that hold incoming large values whose records
+                are not stored yet. The core charges a value against the free space when it stores
+                the record. So that these values are not charged twice, the core is told the free
+                space as if their files did not exist yet.
         """
         space = self._space
         assert space is not None, "without a data directory no check is due"

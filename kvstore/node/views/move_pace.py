@@ -34,10 +34,14 @@ class MovedSoFar(NamedTuple):
 class MovePace:
     """Estimates the speed and the remaining time of a node's slot moves from samples.
 
-    The examples show three estimates, each as (bytes per second, seconds left), after 2 seconds of
-    moving. In the first, few slots have moved, so the time left is computed from bytes. In the
-    second, at least `SLOTS_MIN` slots have moved, so it is computed from slots. In the third, no
-    bytes are left to send, so it is computed from slots too.
+    The time left is normally computed from the slots moved per second, because the time to move a
+    small slot depends little on its size. If fewer than `SLOTS_MIN` slots have moved recently and
+    bytes are left to send, it is computed from the bytes sent per second instead.
+
+    In the examples, a sample is ``MovedSoFar(at_ms, sent_bytes, slots)``, and a result is (bytes
+    per second, seconds left). The first estimate uses bytes, because only 2 slots have moved. The
+    second uses slots: 20 took 2 seconds, so 50 take 5. The third uses slots because no bytes are
+    left.
 
     >>> pace = MovePace()
     >>> pace.record(MovedSoFar(0, 0, 0), moving=True)

@@ -27,8 +27,9 @@ class NodeReport(msgspec.Struct, frozen=True):
     """One node's report on itself; the reports of all nodes are combined into a cluster report.
 
     Attributes:
-        stops: For each node, by name, how many of the slots led by this node would become
-            unavailable if that node failed. Used only if ``members`` is None.
+        stops: Maps a node's name to the number of slots that its failure would make unavailable.
+            Only the slots that the reporting node leads are counted. This field exists for older
+            releases; the current one computes these numbers from ``members``, if that is present.
         members: The slots that this node leads, grouped by the nodes that replicate them. None if
             the node is not in a cluster, or runs an older release.
         is_full: Whether this node's disk is full, so that it takes part in no writes.

@@ -227,11 +227,12 @@ class StatusBoard:
 
         The node is not ready in these cases:
 
-        - It is no longer a member of the cluster, or runs on an outdated copy of its data.
+        - Its data directory is an old copy, such as a restored disk snapshot.
+        - It is no longer a member of the cluster.
         - It reaches too few other nodes to serve any slot.
         - It has a copy of a slot and reaches a quorum of that slot's replicas, but cannot reach a
-          primary, either directly or through another node. A node that was ready tolerates this for
-          `HANDOVER_GRACE_MS`.
+          primary, either directly or through another node. This is normal for a moment while a slot
+          changes its primary, so in this case a ready node stays ready for `HANDOVER_GRACE_MS`.
 
         Other unavailable slots do not affect readiness. Taking nodes out of a load balancer would
         not help those slots, and could take out every node.

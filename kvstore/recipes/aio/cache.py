@@ -137,10 +137,9 @@ class AsyncCache:
 
             - The cached result.
             - `_NO_RESULT`, if this caller must run the function itself.
-            - A `Call` with a second cache key, with which the lookup must be repeated. This happens
-              if the function has another decorator, and the stored result is from a call written
-              differently, such as ``f(x=1)`` instead of ``f(1)``. That decorator might treat the
-              two calls differently, so they do not share a result.
+            - A `Call` with a different cache key, to look up instead. This happens if the cached
+              result is valid only for another way of passing the same arguments, such as ``f(1)``
+              instead of ``f(x=1)``. `Call.fallback` explains why.
         """
         begun = boot_time()
         while True:
@@ -184,11 +183,14 @@ class AsyncCache:
             return None
 
     async def _hand_over(self, hold: AsyncHold, attempt: str) -> None:
-        """Give up computing a result, so that a waiting caller runs the cached function instead.
+        """Let a waiting caller run the cached function, because this caller's run was cancelled.
 
-        ``hold`` is the lease on the cache key that makes the other callers wait; it is released.
-        ``attempt`` is the id of the abandoned computation. It is left in the cache key, so that the
-        waiting callers can tell that the function did not fail.
+        This stops renewing ``hold``, this caller's claim on the cache key. It then overwrites the
+        claim with a marker that names ``attempt``, the id of the cancelled computation. One waiting
+        caller takes over, and the others keep waiting.
+
+        Deleting the key instead would tell the waiting callers that the function has failed, and
+        they would all run it at once.
         """
         with suppress(KVError):  # it expires
             if version := await hold.end():

@@ -158,8 +158,9 @@ class AsyncLease:
     async def change(self, value: Any) -> None:
         """Change the key's value, immediately if the lease is held.
 
-        If the cluster does not answer, other processes see the new value after the next renewal.
-        A value that the store refuses raises no error here: the lease is lost instead.
+        The new value is written by renewing the lease, so a failed write is handled like a failed
+        renewal and raises no error here. If the cluster does not answer, the next renewal writes
+        the value. If the store refuses the value, the lease cannot be renewed and is lost.
         """
         self.value = value
         if self._hold is not None:

@@ -153,15 +153,21 @@ class AsyncLine(Generic[T]):
         return taken
 
     async def _wait_for_turn(self, place: str, leaving: list[Key], end: float) -> T | None:
-        """Wait in the queue for a resource, and return it once acquired; None at the time ``end``.
+        """Wait in the queue until this caller acquires the resource, such as a lock.
 
-        ``place`` is this caller's key in the queue. The keys of waiters that are presumed dead are
-        added to ``leaving``.
+        Args:
+            place: This caller's key in the queue.
+            leaving: The keys that this caller will delete when it leaves the queue. This method
+                adds the keys of waiters that it presumes dead.
+            end: The deadline, in `boot_time` seconds.
+
+        Returns:
+            The resource, or None if the deadline has passed.
 
         Raises:
             Overloaded: a node refused a request, for example because it has too many watches. This
-                is raised only on the first try or once ``end`` has passed. At other times the
-                request is retried, and the caller keeps its place in the queue.
+                is raised if it happens in the first round of waiting, or after the deadline. In
+                later rounds the request is retried, so that the caller does not lose its place.
         """
         stuck: list[Key] = []
         is_new = True
@@ -192,18 +198,19 @@ class AsyncLine(Generic[T]):
     ) -> T | None:
         """Watch the resource (such as a lock), and try to acquire it when it becomes free.
 
+        The first `WATCHERS` waiters in the queue call this. A waiter further back calls it only if
+        the queue has stopped moving or its time is up, and makes a single attempt.
+
         Args:
-            place: This caller's key in the queue of waiters.
+            place: This caller's key in the queue.
             before: The keys of the waiters ahead of this caller. They get a grace period to acquire
-                the resource first.
-            leaving: The waiters' keys that this caller deletes when it leaves the queue. If it
-                acquires the resource, the waiters still ahead are presumed dead, and their keys are
-                added to this list.
+                the resource first, and are presumed dead if this caller acquires it instead.
+            leaving: The keys that this caller will delete when it leaves the queue. This method
+                adds the keys of the waiters that it presumes dead.
             end: The deadline, in `boot_time` seconds.
 
         Returns:
-            The resource, or None at the deadline. Also None if an attempt fails while `WATCHERS` or
-            more waiters are ahead, because only the first `WATCHERS` waiters keep watching.
+            The resource. None if the deadline has passed, or if the single attempt has failed.
         """
         free: set[Key] = set()
         has_tried = False  # something may have become free before the watch began
@@ -250,8 +257,9 @@ class AsyncLine(Generic[T]):
     async def _enter(self) -> str:
         """Join the end of the queue of waiters, and return the key that marks this caller's place.
 
-        Return "" if the caller has no permission to write the queue's keys. Such a caller acts as
-        if it were first in the queue.
+        Return "" if the caller has no permission to write the queue's keys. It then has no place,
+        and competes for the resource without waiting for its turn. That is unfair but safe: the
+        queue only sets the order, and the resource itself is acquired by a conditional write.
         """
         try:
             # The position is the sequence number that the store assigns to this write. These
@@ -276,12 +284,15 @@ class AsyncLine(Generic[T]):
         return [other for other in await self._places(after, limit) if other < place]
 
     async def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of some waiters that are shortly ahead of this caller in a long queue.
+        """Return the keys of waiters that are close ahead of this caller, in queue order.
 
-        `place` is this caller's key in the queue. The caller sleeps until a waiter at least
-        `WATCHERS` positions ahead of it leaves, so it needs that many keys. The search starts just
-        ahead of `place` and widens towards the front. If it finds too few keys, the result is
-        empty, and the caller uses the waiters at the front of the queue instead.
+        `place` is this caller's key in the queue. Only the first `WATCHERS` waiters watch the
+        resource, such as a lock. A caller further back sleeps until the waiter `WATCHERS` places
+        ahead of it leaves, because normally the caller is then among the first. This method looks
+        for that waiter without listing the whole of a long queue.
+
+        It lists ever wider ranges of keys before `place`, and returns the first list that has at
+        least `WATCHERS` keys. If there is no such list, the result is empty.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX

@@ -210,11 +210,11 @@ class AsyncQueue(Generic[V]):
         await self.client.delete_many(keys)
 
     async def _allocate_number(self, seconds_left: float) -> int:
-        """Increment the queue's counter, and return the number for a job that a transaction adds.
+        """Return the next job number, for a job that is being added in a transaction.
 
-        The increment is not part of the transaction, because then all producers would conflict. If
-        the transaction fails, the number stays unused, which is harmless. ``seconds_left`` is the
-        timeout.
+        The queue's counter is incremented outside the transaction. Inside it, the counter would
+        make the transactions of all producers conflict. If the transaction fails, the number stays
+        unused, which is harmless. ``seconds_left`` is the timeout.
         """
         try:
             return await self.client.incr(f"{self.prefix}last", timeout=max(seconds_left, 0.001))
