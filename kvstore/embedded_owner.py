@@ -212,7 +212,11 @@ def _serve_private(store: EmbeddedTransport, path: str) -> None:
 
 
 def _redirect_log(path: str) -> None:
-    """Redirect stdout and stderr to the log file, which closes the pipe to the starting program."""
+    """Send this process's further output to the log file in the store's directory `path`.
+
+    Until this call, stdout and stderr go to a pipe, from which the program that spawned this
+    process reads startup errors. This process closes its end of that pipe here.
+    """
     from kvstore.log import configure_logging
 
     name = os.path.join(path, LOG)

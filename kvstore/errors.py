@@ -118,8 +118,9 @@ class Unavailable(KVError):
     """The cluster could not serve the call now. Nothing was done; it is safe to try again.
 
     Attributes:
-        of_credentials: Whether the cause is a certificate or a token. The nodes are running, and
-            the message says what to correct.
+        of_credentials: True if a node is running, but connecting to it failed because of a
+            certificate or a token. In that case, correct what the message names before you try
+            again.
     """
 
     def __init__(self, *args: object, of_credentials: bool = False) -> None:
@@ -159,7 +160,8 @@ class DiskFull(Unavailable):
 class DeadlineExceeded(Unavailable):
     """The call timed out, and is known to have written nothing. Retry with a longer timeout.
 
-    `delete_prefix` works page by page, so it may have deleted the keys of earlier pages.
+    `delete_prefix` is an exception to this guarantee. It deletes keys page by page, so the pages
+    before the timeout may already be deleted.
     """
 
 
@@ -278,9 +280,11 @@ def error_text(number: int) -> str:
 def _refused_certificate(why: str) -> str:
     """Return a message that says why a peer's TLS certificate was refused, and how to fix that.
 
-    `why` is the error text from the TLS library. The message is meant to follow text that names
-    the peer, so it starts with "its". The example shows the start of the message for a certificate
-    authority that lacks a required extension:
+    `why` is the error text from the TLS library. The caller puts the peer's name before the
+    message, which refers to the peer with "its".
+
+    In the example, the certificate authority that signed the peer's certificate lacks a required
+    extension. The message is long, so the example cuts it off after 54 characters:
 
     >>> _refused_certificate("CA cert does not include key usage extension")[:54]
     'its authority lacks what Python 3.13 and newer insist '

@@ -33,8 +33,8 @@ class HashRing:
     This is consistent hashing: processes that know the same nodes assign each key to the same node,
     without communicating.
 
-    In this example, the key belongs to "cache3". When that node has much more load than the
-    others, the key goes to "cache1" instead.
+    In this example, the key belongs to "cache3". When that node has much more load than the others,
+    the key goes to "cache1" instead.
 
     >>> ring = HashRing(["cache1", "cache2", "cache3"])
     >>> ring.node("user:7")
@@ -43,11 +43,11 @@ class HashRing:
     'cache1'
 
     Args:
-        nodes: A list or other iterable of node names, in any order. A name given as bytes or as an
-            enum member is hashed as text. Use a list even for one node, because a bare string is
-            ambiguous: ``"cache1"`` is read as one name, but ``"abc"`` as the three names "a", "b"
-            and "c". A string is split in this way if it consists only of distinct letters, or only
-            of distinct digits.
+        nodes: The names of the nodes, in any order. A name given as bytes or as an enum member is
+            hashed as text. Use a list even for one node. A bare string could mean one name or an
+            iterable of one-character names, so the ring has to guess. It splits a string that has
+            only letters or only digits, none of them repeated: ``"abc"`` is three nodes. Any other
+            string, such as ``"cache1"``, is one node.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:

@@ -113,11 +113,15 @@ def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], bu
 
 
 def _check_id(id_: OwnId | None, ops: list[Operation]) -> None:
-    """Refuse a batch of several writes whose `Idempotency-Key` is the id of a single write.
+    """Refuse a batch of several writes if its `Idempotency-Key` is valid for only one write.
 
-    After a write with an unknown outcome, a client can retry the write by sending its operation id
-    in this header. The id protects only that one write from being applied twice, not the other
-    writes of a batch (rule 5 of `protocol.md`).
+    Normally the client chooses the text of this header. But an "outcome unknown" response gives the
+    client the operation id of the affected write, to send in the header when it retries. That id
+    prevents a duplicate of that one write, and must not be used for other writes (rule 5 of
+    `protocol.md`).
+
+    ``id_`` is derived from the header, and is None without one. ``id_.settles`` is True if the
+    header holds such an operation id.
     """
     writes = sum(not isinstance(op, Get) for op in ops)
     if id_ is not None and id_.settles and writes > 1:

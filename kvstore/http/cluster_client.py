@@ -148,9 +148,14 @@ class _ForCaller:
         return self._node.watching
 
     def routes(self, id: int, source: int, since: int) -> Routes:  # noqa: A002
-        """Return the node's routing table, or only its changes since the version `since`.
+        """Return the routing table for a client: only the changes if possible, or else all of it.
 
-        `source` identifies the node process that issued that version. `id` is the request id.
+        Args:
+            id: The id of the client's request, which the reply repeats.
+            source: The id of the table that the client has cached. If it is not the id of this
+                node's table, the client gets the whole table.
+            since: The version of the client's cached table; 0 for none. The changes are those made
+                after this version.
         """
         return self._node.routes(id, source, since)
 

@@ -116,9 +116,12 @@ class Call(msgspec.Struct, frozen=True):
     def idempotency(self, content: bytes = b"") -> OwnId | None:
         """Derive a write's operation id from the `Idempotency-Key` header; None if it is absent.
 
-        The id also depends on `content` (the data to write), the method, the key, `?ttl=`, the
-        content type and the conditional headers. Otherwise a different write that reuses the header
-        would be dropped as a duplicate, and reported as successful.
+        The cluster drops a write as a duplicate if it has already applied one with the same id. A
+        client might reuse a header value for a different write, which must not be dropped. So the
+        id is a hash of both the header and the request: the method, the key in the URL, `?ttl=`,
+        the content type, the conditional headers, and `content` (the data to write).
+
+        If the header is itself an operation id, that id is used unchanged (`operation_id_of`).
         """
         text = single_header(self.request, "Idempotency-Key")
         if text is None:

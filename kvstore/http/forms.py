@@ -40,7 +40,13 @@ _BIN_LENGTH_BYTES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4}
 
 
 class Form(NamedTuple):
-    """A value in its stored form: MessagePack bytes, plus a content type if it is plain bytes."""
+    """The body of a PUT, converted to the form in which it is stored.
+
+    Attributes:
+        packed: The value, encoded as MessagePack. A JSON or MessagePack body is stored as the
+            object that it describes. Any other body is stored as a byte string.
+        content_type: The content type of the body; empty for a JSON or MessagePack body.
+    """
 
     packed: bytes
     content_type: str
@@ -151,10 +157,13 @@ _FORMS: Final[dict[str, tuple[str, ...]]] = {JSON: (JSON,), MSGPACK: _MSGPACK_NA
 
 
 def _quality(accept: str, names: tuple[str, ...]) -> float:
-    """Return the preference (``q`` value) that an `Accept` header gives to a media type.
+    """Return the preference (``q`` value) that an `Accept` header gives to a response format.
 
-    `names` has the names of that one media type. If several entries of the header match, the most
-    specific one decides (RFC 9110, 12.5.1). The result is 0 if no entry matches.
+    `names` lists the media types that mean this format. MessagePack has several, such as
+    ``application/msgpack`` and ``application/x-msgpack``.
+
+    If several entries of the header match, the most specific one decides (RFC 9110, 12.5.1). The
+    result is 0 if no entry matches.
     """
     best = (0, 0.0)  # specificity and weight
     for part in accept.split(","):

@@ -60,7 +60,11 @@ def digest_header(content: Content) -> dict[str, str]:
 async def send(
     call: Call, content: Content, part: slice, status: int, headers: dict[str, str]
 ) -> web.StreamResponse:
-    """Stream a byte range of a large value, prefetching the next parts while sending."""
+    """Stream the byte range ``part`` of a large value as the response to a GET or HEAD.
+
+    While some bytes are being sent, the following bytes are already read from the cluster. If a
+    read fails, the connection is aborted, because the headers have been sent by then.
+    """
     response = web.StreamResponse(status=status, headers=headers)
     response.headers.extend(call.stream_headers)
     response.content_length = part.stop - part.start

@@ -56,14 +56,15 @@ _TYPE_NAMES: Final = {
 
 
 async def list_keys(call: Call) -> Answer:
-    """Respond with one page of keys, optionally with values, and the cursor of the next page.
+    """Respond with one page of keys, and the cursor of the next page.
 
-    The query parameter ``values=1`` adds each key's value. ``values=about`` adds only the value's
-    type, size and first characters.
+    The query parameter ``values=1`` adds each key's value. ``values=about``, which the web UI uses,
+    adds the value's type, size and first characters instead.
 
     If a slot does not answer, the page normally ends before that slot, and the next page retries
-    it. While a node is down, ``skip_stopped=1`` or ``values=about`` skips such slots instead, and
-    the response says how many were skipped.
+    it. ``skip_stopped=1`` skips such slots instead, and the response says how many were skipped.
+    The web UI's ``values=about`` implies this option. The option has no effect while all nodes are
+    up, because a slot that does not answer may then just be busy.
     """
     form = negotiate(call.request.headers)
     query = call.query

@@ -101,13 +101,15 @@ class SharedWatch:
         self._task = loop.create_task(self._run())
 
     def position_to_join(self, token: str | None) -> int | None:
-        """Return the number of the first message for a new reader that resumes from `token`.
+        """Return the number of the message at which a new reader can join this watch.
 
-        Returns None if the reader cannot share this watch, which happens in two cases:
+        `token` is the reader's resume token, or None if the reader wants only new changes.
 
-        - The token's position is not in the buffer of recent messages (see `_position_of`).
-        - The reader would start after a reset event of this watch. Such an event announces that
-          changes were missed, and that all current keys are sent again.
+        Returns None if the reader needs another watch. That is the case if `_position_of` finds no
+        position for it, or if the position is anywhere after a reset event. A reset event says that
+        changes were missed. The watch then resends the current keys and leaves out changes that
+        they already include. So after a reset, a token no longer tells exactly what a reader has
+        received.
         """
         position = self._position_of(token)
         return position if position is not None and position <= self._first_reset else None
@@ -209,10 +211,12 @@ class SharedWatch:
                 self.first += 1
 
     async def _collect_changes(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
-        """Wait for key changes from ``opened``, and return a batch of them encoded for one message.
+        """Wait for key changes from the cluster watch ``opened``, and encode them for one message.
 
-        `token_bytes` is the length of the resume token that each message carries. A longer token
-        allows a larger batch, so that tokens do not dominate the stream.
+        Every message carries a resume token, which is about `token_bytes` long. If each change had
+        its own message, long tokens would take up most of the stream. So changes are batched for up
+        to `BATCH_DELAY_S`, until they are larger than the token. With a short token, there is no
+        batching.
 
         Returns an empty list if nothing changes for `IDLE_WAKE_S`, and None once ``opened`` is
         closed.

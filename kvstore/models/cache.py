@@ -198,9 +198,13 @@ class Cache:
 
 
 def _is_copy(folder: Path) -> bool:
-    """Return whether a folder in the cache is the copy of a revision.
+    """Return whether a folder in the cache holds a downloaded revision (a *copy*).
 
-    The name alone does not tell: a model can also have a name like ``1-0123abcd``.
+    Copies are in ``CACHE/MODEL/NUMBER-ID``, so they have names like ``1-0123abcd``. But a model can
+    have such a name too, and its folder must not be mistaken for a copy.
+
+    Downloads create hidden files, such as the manifest, next to each copy. So a folder with such a
+    name is a copy if it has a manifest next to it, or if it has no such hidden files inside it.
     """
     if not _COPY.fullmatch(folder.name):
         return False

@@ -32,13 +32,16 @@ Adjacent smaller tensors share a part, because a request would cost more than th
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
-    """One chunk of a model file: a range of the file's bytes that is stored under one key.
+    """One chunk of a model file, and where its bytes are in the store.
+
+    Normally each chunk is a value of its own. Older releases stored a whole file as one value. The
+    chunks of such a file share one key, and differ in `offset`.
 
     Attributes:
-        key: The key in the store.
+        key: The key of the value that contains the chunk.
         size: The length of the chunk in bytes.
         sha256: The SHA-256 digest of the chunk, in hex; empty if it is not known.
-        offset: The position of the chunk within the value that is stored under `key`.
+        offset: Where the chunk begins in that value; 0 if the chunk is the whole value.
     """
 
     key: Annotated[str, msgspec.Meta(pattern="^model-files:")]

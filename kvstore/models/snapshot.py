@@ -84,11 +84,15 @@ class Snapshot:
         return name in self._stats and bool(self._stats[name].st_mode & 0o100)
 
     def check(self, name: str, source: BinaryIO, sha256: str) -> None:
-        """Raise `BadRequest` if the file `name` has changed since publishing began.
+        """Raise `BadRequest` if the file `name`, just read for upload, differs from the snapshot.
 
-        Call this after reading the file for upload. `source` is the open file, and `sha256` is the
-        digest of the bytes that were read. A weights file is compared by size and modification
-        time. Any other file is compared by digest, unless it was read from a copy in memory.
+        The check depends on what the snapshot recorded when publishing began:
+
+        - A file that is held in memory cannot change, and needs no check.
+        - For a weights file, the snapshot has no digest, only the size and modification time. They
+          are compared with those of `source`, the open file.
+        - For any other file, the snapshot has a digest. It is compared with `sha256`, the digest of
+          the bytes that were read.
         """
         if name in self._digests:
             is_same = sha256 == self._digests[name]
@@ -98,9 +102,14 @@ class Snapshot:
             raise changed(name)
 
     def check_all(self) -> None:
-        """Raise `BadRequest` if a weights file was modified in place since publishing began.
+        """Raise `BadRequest` if a weights file was modified while the files were being uploaded.
 
-        For a changed file that does not hold weights, only log a warning.
+        Call this after the last upload. A trainer may have overwritten some weights by then, so
+        that the revision could mix two checkpoints. A weights file that was deleted, or replaced by
+        renaming another file over it, passes this check.
+
+        A change to any other file only logs a warning, because `check` has already ensured that the
+        file was uploaded as it was when publishing began.
         """
         others = []
         for name, path in self._paths.items():
@@ -116,7 +125,12 @@ class Snapshot:
             log.warning("%r changed during the upload, and is published as it was before", name)
 
     def _has_become_weights(self, name: str) -> bool:
-        """Return whether a file was empty when publishing began, but now seems to hold weights."""
+        """Return whether a file that was empty when publishing began now looks like weights.
+
+        A trainer may have created a weights file, but not written to it yet. Unless its name shows
+        that it holds weights, such an empty file is not recognised at the start. So this method
+        tests it again with `may_be_weights`, now that it may have content.
+        """
         if self.sizes[name]:
             return False
         with self._paths[name].open("rb") as source:

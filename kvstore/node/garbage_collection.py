@@ -98,11 +98,13 @@ RECLAIM_AFTER_S: Final = 60.0
 class _PartsCheck(NamedTuple):
     """The result of the last search for orphaned parts (chunks) of large values in one slot.
 
-    A part is orphaned if the record that tracks its value's upload no longer exists.
+    Each large value has an upload record. A part is orphaned if that record no longer exists.
 
     Attributes:
         position: The slot's log position when the search began.
-        at: A time at which none of the parts was orphaned; minus infinity if none is known.
+        at: A time on the event loop's clock. The upload record of each part was seen to exist at
+            this time or later. Minus infinity if the search could not confirm that for all parts,
+            so that the search is repeated.
         parts: The number of parts that the search found in the slot.
     """
 
@@ -235,11 +237,13 @@ class GarbageCollection:
         self._parts_settled[slot.number] = _PartsCheck(position, at, count)
 
     async def _delete_garbage(self, slot: Slot, rows: list[tuple[bytes, bytes]]) -> bool:
-        """Delete the large values in ``rows`` that are no longer in use.
+        """Delete the large values in ``rows`` that have been unused for a grace period.
 
-        Each row is an upload record, which tracks the parts (chunks) of one large value. An unused
-        value is deleted only after a grace period. Return True if no value in ``rows`` was found to
-        be unused, so that the rows need no further check.
+        Each row is an upload record, which tracks the parts (chunks) of one large value.
+
+        Returns True if all the values are in use, so that the caller need not check them again
+        until the slot changes. Returns False if a value was due for deletion in this call, or is
+        still in its grace period. Unreadable records are ignored.
         """
         garbage = self._find_garbage(slot, rows)
         for key, upload, version in garbage:
@@ -256,10 +260,18 @@ class GarbageCollection:
     def _find_garbage(
         self, slot: Slot, rows: list[tuple[bytes, bytes]]
     ) -> list[tuple[bytes, Upload, bytes]]:
-        """Find the uploads of large values in ``rows`` that are unused and can be deleted.
+        """Return those upload records in ``rows`` whose large values may be deleted now.
 
-        An upload record tracks the parts of one large value. Return the key, the decoded `Upload`
-        and the version of each such record.
+        An upload record tracks the parts (chunks) of one large value. The value may be deleted once
+        its user key has not referred to it for a grace period (`is_garbage`). This method also
+        records when it first sees a value unused, which starts that period.
+
+        Args:
+            slot: The slot that holds the records.
+            rows: The upload records to check, as pairs of key and encoded record.
+
+        Returns:
+            The key, the decoded `Upload` and the version of each record that may be deleted.
         """
         found = []
         now = self._now()
@@ -295,8 +307,12 @@ class GarbageCollection:
     async def _delete_orphans(self, keys: list[bytes]) -> bool:
         """Delete the orphans among ``keys``, which are keys of parts (chunks) of large values.
 
-        A part is an orphan if the record that tracks its value's upload no longer exists. Return
-        whether all of the given parts are known to be in use.
+        Each large value has an upload record. A part is an orphan if that record no longer exists.
+
+        Returns True if there was no orphan: the record of each part has been seen to exist since
+        `_recheck_before`. False means that the caller must check these parts again later. Either
+        there was an orphan, or a record could not be read, or the cached answer for a record was
+        too old.
         """
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
         now = self._now()

@@ -70,13 +70,14 @@ class IncomingContent:
 
     Args:
         store: The node's database, whose rows refer to the files.
-        files: Writes the files. None if the node runs without fsync: parts are then written through
-            the database's log, like other values. That writes each part twice, but is still cheaper
-            than syncing a file for it.
+        files: Writes the files, and always syncs them. None if the node runs without fsync, and so
+            should not pay for these syncs. Parts are then stored in the database, like other
+            values.
         offload: Runs a blocking function outside the event loop.
         receive: Passes messages of a peer to the replication core.
-        has_gathered: Takes a slot number and a key. Returns whether this node has received the key
-            while catching up with a peer, but has not stored it yet.
+        has_gathered: Takes a slot number and a part's key. Returns whether the replication core has
+            received that part from a peer, and waits for more messages before storing it. The
+            part's file must be kept during that wait.
     """
 
     def __init__(
@@ -135,11 +136,14 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Queue for deletion the files of received parts (chunks) that the node did not store.
+        """Queue for deletion the files of received parts (chunks) that were not stored after all.
 
-        An incoming part of a large value is first written to a file, which is *offered* to the
-        store. The replication core then decides whether to store the part. This method ends the
-        offers, except for parts that were received in a catch-up that is still in progress.
+        An incoming part of a large value is first written to a file. The file is *offered* to the
+        database: if the replication core accepts the part, the part's row refers to that file. This
+        method withdraws the offers, and the files that no row has used are deleted later.
+
+        An offer stays open while its part may still be stored. That happens when a peer sends this
+        node its missed changes in several pages, which are stored only after the last page.
         """
         for key, slot in list(self._offered.items()):
             if slot is None or not self._has_gathered(slot, key):

@@ -202,13 +202,13 @@ class Neighbours:
     def link_up(self, other: NodeId, epoch: int) -> None:
         """Handle a newly opened data connection: tell the peer which slots this node leads.
 
-        A peer that does not know this node might have an outdated topology. So if this node's
-        topology is newer, it is sent to such a peer first.
+        The peer may have been offline for so long that its topology does not list this node. Such a
+        peer reports the epoch (version) of its topology when the connection opens. If this node has
+        a newer topology, this node sends that topology before the list of slots.
 
         Args:
             other: The peer.
-            epoch: The epoch (version) of the peer's topology. The peer reports it only if that
-                topology does not list this node; otherwise the value is 0.
+            epoch: The epoch that the peer has reported; 0 if it has reported none.
         """
         self._starting.discard(other)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have

@@ -220,9 +220,14 @@ class AsyncDownloads:
         return Filled(names, self._cluster, wanted.model, wanted.infos if wanted.is_whole else [])
 
     async def _other_files(self, folder: Folder, index: Index, infos: list[FileInfo]) -> set[str]:
-        """Return the names of the files that earlier downloads left in `folder`, except `infos`.
+        """Return the names of files that earlier downloads may have left in `folder`.
 
-        If the folder has no manifest, assume that it has the files of every revision in `index`.
+        `infos` lists the files that are wanted now. Their names are left out. When a whole revision
+        is downloaded, the files in the result are deleted from the folder.
+
+        The names come from the folder's manifest, its list of downloaded files. Older releases
+        wrote no manifest. Without one, it is unknown which revision the folder holds, so the file
+        names of all revisions in `index` are returned as candidates.
         """
         filled = await asyncio.to_thread(folder.read_list)
         if filled is not None:

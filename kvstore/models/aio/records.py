@@ -155,11 +155,14 @@ class AsyncRecords:
     async def remove_garbage(self, name: str, *, always: bool = False) -> None:
         """Delete a model's stored files that belong to no revision and that no process is using.
 
+        First this deletes the file lists of removed revisions and abandoned uploads. If there were
+        any, it then scans the model's parts (chunks of files), and deletes those that are no longer
+        referenced.
+
         Args:
             name: The name of the model.
-            always: Scan for unreferenced parts (chunks) of files even if no files are waiting for
-                deletion. This finds the parts that older releases left behind when they removed a
-                revision.
+            always: Scan the parts even if the first step found nothing. This finds the parts that
+                older releases left behind when they removed a revision.
         """
 
         def claim(index: Index) -> list[str]:
@@ -186,11 +189,14 @@ class AsyncRecords:
             await self.change(name, forget)
 
     async def _without_foreign(self, name: str, ids: list[str]) -> set[str]:
-        """Return those of `ids` whose files the garbage collection of the model `name` may delete.
+        """Return `ids` without the ids that belong to a model other than `name`.
 
-        Each id is a `Revision.files_id`, which ends with a hash of its model's name. Ids with the
-        hash of another model are left out. An id from an earlier ringkv release has no hash, and is
-        left out if any model still uses it.
+        Garbage collection deletes the files of the ids that a model's `Index` lists as garbage.
+        Anyone who may write that index could list another model's revision there. This filter
+        protects that revision.
+
+        An id (`Revision.files_id`) ends with a hash of its model's name, which shows the owner. An
+        id from an earlier ringkv release has no hash. It is left out if any model still uses it.
         """
         own = {each for each in ids if owner_of_id(each) == owner_of_name(name.encode())}
         unknown = {each for each in ids if owner_of_id(each) is None}

@@ -295,11 +295,11 @@ class AsyncRegistry:
         return await self._records.change(name, lambda index: index.roll_back(refusals))
 
     async def _leave_current(self, name: str, index: Index) -> None:
-        """Prepare to replace a model's current revision, so that it gets no traffic as the canary.
+        """Delete the model's traffic split if the current revision is also the canary.
 
         A traffic split sends a share of the model's requests to the revision with the alias
-        "canary". If the current revision has that alias, it would still get this share after it is
-        replaced. So in that case the split is deleted. A failure to delete it is ignored.
+        "canary". Call this before another revision becomes current. Otherwise the outgoing revision
+        would keep getting that share through its alias. A failure to delete the split is ignored.
         """
         if index.aliases.get(CANARY, 0) == index.current:
             with suppress(KVError):  # a failure here must not prevent the change of revision

@@ -29,12 +29,18 @@ FAILED_S: Final = 86_400.0
 
 
 class Trial(NamedTuple):
-    """The recorded start failures of a revision, which a replica checks before a rollout.
+    """What the store records about a revision's failures to start on inference replicas.
+
+    A replica reads this before it switches to the revision. Promoting the revision again clears
+    both fields.
 
     Attributes:
-        refusal: The error, if the revision has failed to start in the last `FAILED_S` seconds
-            and has never run anywhere; otherwise empty.
-        has_failure_note: Whether it has failed on any replica since it was last promoted.
+        refusal: The error of a failed start, which stops the rollout on all replicas. It expires
+            after `FAILED_S` seconds. Empty if there is none, or if the revision has started
+            successfully on any replica.
+        has_failure_note: Whether a failed start is recorded, even if the revision has started on
+            another replica. This does not expire. When it turns False, a replica on which the
+            revision failed tries it again.
     """
 
     refusal: str
@@ -94,7 +100,10 @@ class AsyncTrials:
         return next((number for number in numbers if results.get(number) is True), None)
 
     async def served(self) -> set[int] | None:
-        """Return the model revisions that replicas serve, or keep as a fallback for a failed start.
+        """Return the numbers of the model's revisions that inference replicas still need.
+
+        A replica needs the revision that it serves. If it has stopped serving in order to start a
+        new revision, it needs the previous one, to go back to if the new one fails.
 
         Returns None if the client's access token may not read the replicas' status records.
         """
@@ -132,9 +141,10 @@ class AsyncTrials:
         }
 
     async def _get_many(self, keys: list[str]) -> Mapping[Any, object]:
-        """Read several keys; on a `PartialFailure`, raise one of its underlying errors.
+        """Read several keys. If some fail, raise one key's error instead of a `PartialFailure`.
 
-        An `AuthError` is raised only if there is no other kind of error.
+        If the errors differ, prefer one that is not an `AuthError`. `_results` treats an
+        `AuthError` as an empty result, which would hide the other failure.
         """
         try:
             return await self._client.get_many(keys)

@@ -174,13 +174,16 @@ class Arrival:
             await asyncio.sleep(JOIN_RETRY_S * self._rng.uniform(0.5, 1.0))
 
     def on_founding(self, topology: Topology | None) -> Founding:
-        """Build the reply to a node that wants to create a new cluster together with this node.
+        """Build the reply to a founder, one of the nodes that create a cluster together.
 
-        The reply has this node's identity, and the topology with which the cluster was created.
+        A starting founder asks the other founders who they are, and whether the cluster exists yet.
+        The reply always has this node's identity. If the cluster exists, the founder is late, and
+        needs the cluster's first topology. So the reply includes that topology if it is on this
+        node's disk.
 
         Args:
-            topology: This node's current topology, or None if it has no cluster yet. It is sent as
-                a fallback if the cluster's first topology is not on this node's disk.
+            topology: This node's current topology; None if it has none yet. It is sent if this node
+                lacks the first topology, which tells the founder that the cluster already exists.
         """
         return make_founding(stored_founding(self._engine) or topology, self._me)
 
@@ -190,11 +193,14 @@ class Arrival:
         return self._me.address, self._me.http_address
 
     def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
-        """Return the peer addresses at which this node must announce its own address.
+        """Return the addresses at which to search for peers after this node's address has changed.
 
-        The result is empty unless this node has a new address or was started with restored data.
-        The peers may have moved too, so the result has the addresses from the startup options as
-        well as those in ``topology``.
+        The whole cluster may have moved to new addresses, and then ``topology`` lists only outdated
+        ones. The operator can give current ones in the startup options. So the result has the
+        addresses from both sources, except this node's own.
+
+        The search is also needed if this node was started with restored data. In all other cases
+        the result is empty.
         """
         # The peers may have new addresses too, or may not have answered when this node started.
         listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))

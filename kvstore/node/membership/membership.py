@@ -229,10 +229,14 @@ class Membership:
         return None if self._neighbours.knows(self._me) else NO_MEMBER
 
     def is_surveyed(self) -> bool:
-        """Whether the count of slots that must still move to other nodes is complete.
+        """Whether this node's count of the slots that must move to other nodes is ready to report.
 
-        After a topology change, each primary counts which of its own slots must move. The result is
-        True if this node has finished its count, and knows a primary for every slot.
+        After a topology change, each node counts which of the slots that it leads must move. The
+        counts of all nodes add up to the cluster's total.
+
+        The result is True once this node has finished its own count, and knows a primary for every
+        slot. The second condition is needed because no node counts a slot without a primary, so the
+        total could be too low.
         """
         if not self._table.moves.is_surveyed:
             return False

@@ -290,11 +290,16 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Apply a new list of cluster members: forget the `Start` records of non-members.
+        """Update the stored `Start` records after the cluster's members have changed.
 
-        A `Start` record identifies a run of a node's process, and serves to detect an outdated data
-        directory. Nodes that an operator has declared permanently lost are not forgotten. If this
-        node has just got its first peer, it also writes its own `Start` record.
+        A `Start` record identifies one run of a node's process. Peers remember it, to notice if
+        that node comes back with an outdated data directory.
+
+        The records of nodes that are not in ``members`` are dropped. The exception is a record that
+        marks its node as permanently lost, because that node must never rejoin.
+
+        A node that is alone in its cluster makes no record of its own run, because no peer could
+        remember it. So this method makes that record when the first peer joins.
         """
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone

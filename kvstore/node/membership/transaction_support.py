@@ -72,13 +72,14 @@ class TransactionSupport:
             self.begin_use()
 
     def begin_use(self) -> None:
-        """Switch this node to using transactions across slots.
+        """Lock out releases 0.5 and earlier, because transactions across slots are now in use.
 
-        This disconnects nodes that run release 0.5 or earlier, and marks the data directory with a
-        format that those releases cannot open. It is safe to call from within the replication code.
+        Those releases would ignore the locks of such transactions. So this disconnects the nodes
+        that run them, and marks the data directory with a format that they cannot open. Further
+        calls do nothing.
 
         Raises:
-            EngineError: the format marker cannot be written. This error stops the node.
+            EngineError: the data directory cannot be marked. This error stops the node.
         """
         if self.is_used:
             return
@@ -153,11 +154,14 @@ class Enabling:
         self._failed_ms = 0
 
     def refusal(self) -> Failed | None:
-        """Return why a transaction across slots cannot begin yet, or None if it can.
+        """Start enabling transactions across slots if needed; return an error until that is done.
 
-        Such transactions must first be enabled in the cluster's topology, after which the cluster
-        cannot be downgraded. Calling this method starts enabling them in the background, so call it
-        only for a request that has passed authorization.
+        Returns None once they are enabled. Until then, the error says that enabling is in progress,
+        or why it has just failed.
+
+        Enabling runs in the background, and is irreversible: afterwards the cluster cannot be
+        downgraded. An unauthorized request must not cause that, so check permissions before this
+        call.
         """
         if self._support.is_used:
             return None
