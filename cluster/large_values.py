@@ -112,15 +112,16 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The field of a large value's manifest that locates the data added by appends.
 
-    A large value is divided into numbered *parts* of `PART_BYTES`, normally one record each. These
-    records are immutable, so an append cannot extend the last one. If an append leaves the last
-    part incomplete, that part is stored as one or more smaller records, called *pieces*. Pieces
-    have their own numbering: the last part is the concatenation of pieces ``first`` to ``end - 1``.
+    A large value is divided into *parts* of `PART_BYTES`. A stored part never changes, so an append
+    writes new records. It stores each complete part as one record. It stores an incomplete part at
+    the end of the value as a series of smaller records, called *pieces*, which later appends
+    extend.
 
     Attributes:
-        from_part: The number of the first part that was written by an append.
-        first: The number of the first piece of the last part, if that part is incomplete.
-        end: The number of the next piece that will be written.
+        from_part: The number of the first part that an append wrote. From this part on, the records
+            have other keys than those of the original upload (`Manifest.keys_of`).
+        first: The number of the first piece of the incomplete part, if there is such a part.
+        end: The number after that of the last piece. Pieces are numbered separately from parts.
     """
 
     from_part: int
@@ -278,14 +279,15 @@ def _tag_of(slot: int, slot_count: int) -> bytes:
 def is_garbage(upload: Upload, *, refers: bool, unchanged_ms: int) -> bool:
     """Return whether the record of a large value's upload is no longer needed and may be deleted.
 
+    An unfinished upload is garbage after `ABANDONED_AFTER_MS` without use. A published upload is
+    garbage after `READERS_MS` without use, which gives clients time to finish reading it.
+
     Args:
         upload: The upload record, which names the user key that the value was uploaded to.
-        refers: Whether that user key currently refers to this upload.
-        unchanged_ms: How long the record has been both unchanged and unreferenced by the user key.
-
-    An unfinished upload is garbage once it has been unchanged for `ABANDONED_AFTER_MS`. A published
-    upload is garbage once the user key has not referred to it for `READERS_MS`, which gives clients
-    time to finish reading it. The example shows a published upload:
+        refers: Whether that key holds the uploaded value now. If so, a published upload is kept,
+            whatever ``unchanged_ms`` is.
+        unchanged_ms: The time without use. In this time, the record has not changed and the key has
+            not held the uploaded value.
 
     >>> replaced = Upload(b"model", State.PUBLISHED)
     >>> is_garbage(replaced, refers=False, unchanged_ms=READERS_MS)

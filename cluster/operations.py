@@ -49,9 +49,9 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
     - A positive number is the time to live in milliseconds.
     - 0 means never.
-    - `KEEP_TTL_MS` keeps the time to live of an existing key.
-    - A number below `KEEP_TTL_MS` means the Unix time ``-ttl_ms``, in milliseconds. Nodes of the
-      first release refuse such a number.
+    - -1 (`KEEP_TTL_MS`) keeps the time to live of an existing key.
+    - A number below -1 is an absolute expiry time: Unix time in milliseconds, with a minus sign.
+      Nodes of the first release refuse such a number.
 
     If ``asks`` is set, the answer says whether the key existed, which costs the primary a read.
     """
@@ -67,9 +67,11 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 class PutManifest(Put, frozen=True, array_like=True, tag=8, gc=False):
     """A `Put` of a large value's manifest, the small record that says where the content is.
 
-    It is always part of an `Atomic` batch. When a new value has been uploaded, the batch also
-    updates the record that tracks the upload (`large_values.Upload`), to mark it as published.
-    After an append to an existing value, only the manifest is replaced.
+    Unlike a plain `Put`, it marks the stored record as a manifest, so that readers do not take it
+    for a user's value.
+
+    It is valid only inside an `Atomic` batch. After an upload, the batch has a second write, which
+    marks the upload as published (`large_values.Upload`). After an append, it has no other write.
     """
 
 
@@ -275,7 +277,8 @@ def first_key(op: Write | Get) -> bytes:
 class Done(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The result of a committed put, touch or atomic batch, with the ``version`` of that write.
 
-    ``existed`` says whether the key existed before. It is None unless `Put.asks` was set.
+    A single `Put` can ask whether its key existed before the write, by setting `Put.asks`.
+    ``existed`` is the answer. It is None for other puts, and for touches and batches.
     """
 
     version: bytes
@@ -320,18 +323,19 @@ def results_of(records: Iterable[bytes | None]) -> list[Result]:
 class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """The result of a `Scan`: one page of a slot's keys, in order.
 
-    A scan with `Scan.slots` is a *search*: it asks which of those slots have no key with the scan's
-    prefix, and its answer has no keys.
+    A page can be empty and still have ``more`` set. The primary then found only expired keys, and
+    deleted them. So the same request gets further when it is repeated.
+
+    This class also answers a *search*: a scan that asks which of the slots in `Scan.slots` have no
+    key with the scan's prefix. That answer has no keys, and uses ``of_all`` and ``empty``.
 
     Attributes:
         keys: The keys.
         records: The record of each key, if the scan asked for values.
-        more: Whether the scan must continue. If an ordinary page has this set but no keys, the
-            caller repeats the request with the same `Scan.after` (see `replication.scan`). For a
-            search, this is the opposite of ``of_all``.
-        of_all: For a search: True if all searched slots were found to have no key with the prefix.
-        empty: For a search in which ``of_all`` is False: the slots that were found to have no key
-            with the prefix, packed as 16-bit integers.
+        more: Whether the scan must continue. After a search: whether any slot must still be read.
+        of_all: True if a search found no matching key in any of its slots.
+        empty: If ``of_all`` is False, the slots that the search has shown to have no matching key,
+            packed as 16-bit integers.
     """
 
     keys: list[bytes]
@@ -413,22 +417,23 @@ NO_MEMBER = Failed(
 def forbidden(detail: str) -> Failed:
     """Build the `Failed` result for an authenticated caller who lacks permission for an operation.
 
-    ``detail`` is the error message. Gateways before release 0.6 recognize a forbidden read by the
-    words "may not" in that message.
+    ``detail`` is the error message, and is used unchanged. When you refuse a read, include the
+    words "may not" in it: gateways before release 0.6 look for them to recognize a forbidden read.
     """
     return Failed(Code.FORBIDDEN, detail, reason="forbidden")
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The result of a write that was not executed, because it might be a duplicate.
+    """The result of a write that was not executed, because its ``seen`` position is too old.
 
-    A write carries ``seen``, the position in the slot's log that the client last saw. The primary
-    searches its log from there for a write with the same operation id. This result means that
-    ``seen`` is too old for that search. A write that is marked as a retry gets `Code.UNKNOWN`
-    instead (rule 5 of `protocol.md`).
+    A write carries ``seen``, the position in the slot's log that the client last saw. To rule out a
+    duplicate, the primary searches the log from there for the write's operation id. Even a first
+    attempt can be a duplicate, because its retry may have overtaken it. A first attempt gets this
+    result if the search does not reach back to ``seen``. A retry gets `Code.UNKNOWN` in that case.
 
-    If the client has sent the write only once, it sends the write again with a new operation id,
-    and with this result's ``position`` as ``seen``.
+    A client that has not retried the write now knows that nothing was written. It starts again as
+    a new write, with a new operation id and with ``position`` as ``seen``. For a client that has
+    retried, this result does not settle the outcome. See rule 5 of `protocol.md`.
     """
 
     position: bytes

@@ -51,10 +51,14 @@ class Broadcasts:
         self._insert(update, sends)
 
     def put_detail(self, update: MemberUpdate, *, sends: int) -> None:
-        """Queue an update about a member for gossip, replacing any queued update about that member.
+        """Queue a minor update about a member for gossip, without lowering that member's priority.
 
-        Updates with a lower send count are gossiped first. The new update gets the count `sends`,
-        or the count of the replaced update if that is lower, so that no priority is lost.
+        This is for an update that only adds a detail: one more node suspects the member. Such an
+        update matters little, so it is queued as if it had been sent ``sends`` times already.
+        Updates that have been sent less often go first.
+
+        The queue holds one update per member. If the replaced update has been sent fewer than
+        ``sends`` times, the new update takes over that lower count.
         """
         queued = self._sends.get(update.node, sends)
         self.put(update, sends=min(queued, sends))

@@ -281,8 +281,11 @@ class Swim:
     def _repeat_probe(self, number: int, probe: Probe) -> Sends:
         """Return the messages that retry an unanswered probe of a cluster member.
 
-        The first retry pings the member, and asks other members to ping it too. The second retry is
-        sent halfway to the probe's deadline, and is only a direct ping.
+        ``number`` is the probe's id, which the answers will carry. A probe is retried up to twice:
+
+        - The first retry pings the member, and asks other members to ping it too.
+        - The second retry only pings the member. It is due halfway between the first retry and the
+          probe's deadline.
         """
         ping = (probe.target, Ping(number, self._piggyback(probe.target)))
         if probe.is_repeated:

@@ -252,10 +252,13 @@ class _Owners:
     def _choose(self, slot: int, ring: Ring) -> Seat:
         """Choose an additional owner for a slot.
 
-        Two nodes are partners if they both own some slot. A node that is already a partner of all
-        of this slot's owners is preferred, so that nodes keep few partners. But if there is no such
-        node, or an owner has too few partners, the next suitable node on the hash ring is
-        preferred.
+        Two nodes are *partners* if they both own some slot. Each node should have about ``enough``
+        partners. With fewer, the load of a dead node would fall on few nodes. With more, there
+        would be more pairs of nodes whose joint failure makes a slot unavailable.
+
+        So while an owner of the slot has fewer partners than that, the next suitable node on the
+        hash ring is preferred, because it may be a new partner. After that, a node that is already
+        a partner of all the owners is preferred.
         """
         row = self.rows[slot]
         near = self._common(row)
@@ -322,10 +325,11 @@ class _Owners:
         return bool(found)
 
     def _move_shared_slots_to(self, taker: Seat) -> None:
-        """Move slot copies from the most loaded nodes to ``taker``, up to its target number.
+        """Move slot copies from the most loaded nodes to ``taker``, without giving it new partners.
 
-        Only slots whose remaining owners all share some slot with ``taker`` already are moved. So
-        the number of nodes with which ``taker`` shares slots does not grow.
+        Two nodes are *partners* if they both own some slot. So a copy can move only if the slot's
+        other owners are already partners of ``taker``. The moves stop when ``taker`` holds its
+        quota of slots, or when no suitable copy is left.
         """
         ring = Ring({taker: self.points[taker]}, len(self.rows))
         partners = self.partners[taker]
@@ -423,11 +427,14 @@ class _Owners:
                             left -= 1
 
     def _replace(self, slot: int, *givers: Seat) -> bool:
-        """Try to replace one of ``givers``, as an owner of ``slot``, with another node.
+        """Try to move one copy of ``slot`` to another node; return whether a copy was moved.
 
-        The new owner must have more slots in common with the slot's other owners than the replaced
-        node has. That way fewer pairs of nodes end up sharing slots. Return whether an owner was
-        replaced.
+        ``givers`` are the owners that may give up their copy. The aim is that fewer pairs of nodes
+        have slots in common, because the joint failure of such a pair can make a slot unavailable.
+
+        So the copy moves only to a node that already shares more slots with the remaining owners
+        than the giver does. (With several remaining owners, each node's lowest count is compared.)
+        Repeated moves thus separate the pairs that share only a few slots.
         """
         found: list[tuple[int, float, Seat, Seat]] = []
         for giver in givers:
@@ -501,12 +508,16 @@ class _Primaries:
     def _path(
         self, reached_from: dict[Seat, tuple[int, Seat | None] | None]
     ) -> list[tuple[int, Seat]]:
-        """Find the shortest chain of primary changes that ends at a node that leads too few slots.
+        """Find the shortest chain of primary changes to a node that leads too few slots.
+
+        In a chain, each node hands the leadership of one slot to the next node. So the nodes in the
+        middle lead as many slots as before.
 
         Args:
-            reached_from: The state of the breadth-first search; initially its keys are the start
-                nodes. Each node that is reached is added, with the slot that it would take over
-                and that slot's current primary.
+            reached_from: The nodes at which the chain may start. The search adds the nodes that it
+                reaches, each with the slot that it would take over and that slot's current primary.
+                To relieve a node that leads too many slots, pass ``{node: None}``. To find a
+                primary for a slot that has none, map each candidate to ``(slot, None)``.
 
         Returns:
             (slot, new primary) pairs; empty if there is no such chain.

@@ -21,10 +21,17 @@ BEGIN_S = 2.0
 
 
 class Share(msgspec.Struct, frozen=True):
-    """The effect of a topology change on one node: slots held, led, received and sent.
+    """The effect of a topology change on one node.
 
-    ``sends`` is the number of slot copies that the node sends as primary. ``changes`` is the number
-    of slots that the node leads and whose members change.
+    Attributes:
+        node: The node's id.
+        held_before: How many slots have a copy on the node before the change.
+        held_after: The same number after the change.
+        led_before: How many slots have the node as their primary before the change.
+        led_after: The same number after the change.
+        receives: How many slot copies the node receives.
+        sends: How many slot copies the node sends. A slot's old primary sends all its new copies.
+        changes: How many of the ``led_before`` slots get a different set of owners.
     """
 
     node: NodeId

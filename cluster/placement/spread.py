@@ -92,9 +92,14 @@ class Spread:
 def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
     """Return a `Group` for each zone, with the fewest and most copies of a slot that it may hold.
 
-    A slot's ``copies`` are split evenly among the zones. If they do not divide evenly, some zones
-    get one extra copy. Zones are preferred in which that copy would share its machine with the
-    fewest other copies of the slot.
+    Each zone first gets an equal number of the slot's ``copies`` (`_base`), but at most one per
+    node. The remaining copies go to different zones, one each. To keep copies on separate machines,
+    each zone that has a node left gets a score: the number of copies already on the machine that
+    would get its next one. The zones with the lowest scores are chosen.
+
+    Several zones can tie at the highest chosen score. So zones with that score may take a remaining
+    copy, which raises only their maximum. Zones with a lower score must take one, which also raises
+    their minimum.
     """
     zones = _split(nodes, lambda node: node.zone)
     machines = [_split(zone, lambda node: node.machine) for zone in zones]
@@ -137,13 +142,14 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Spread a slot's ``copies`` evenly over ``groups``; return the fullest group's count minus 1.
+    """Return how many copies of a slot each group gets before the last round of distribution.
 
-    The groups are zones or machines. Each group holds the returned number of copies or one more,
-    except that a group with too few nodes holds one copy per node.
+    The groups are zones or machines. Think of the ``copies`` as distributed in rounds. Each round
+    gives one copy to every group that still has a node without one. The last round may run out of
+    copies, so the caller decides which groups take part in it.
 
-    For example, with three large groups, 5 copies are spread as (2, 2, 1) and 6 copies as
-    (2, 2, 2). The result is 1 in both cases.
+    For example, three large groups need two rounds for 4, 5 or 6 copies. The result is 1 for all
+    three numbers, and the last round distributes the remaining 1, 2 or 3 copies.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

@@ -50,11 +50,14 @@ def next_ballot(slot: Slot, ctx: Context) -> Ballot:
 
 
 def ask(slot: Slot, ctx: Context) -> None:
-    """Start an election with a pre-vote: ask whether a quorum would vote for this node.
+    """Start this node's attempt to become the slot's primary, normally with a pre-vote.
 
-    The pre-vote changes no durable state. It is skipped, and the election starts at once, if this
-    node is the slot's first member (its preferred primary) and all other members have announced
-    that they do not lead the slot. See rule 9 of `protocol.md`.
+    A pre-vote asks the members whether they would vote for this node. The election (`prepare`)
+    follows only if a quorum says yes. So a node that cannot win does not disturb the slot.
+
+    The slot's first member, its preferred primary, skips the pre-vote if all other members have
+    announced that they do not lead the slot. There is then no primary to disturb, as when a whole
+    cluster starts. See rule 9 of `protocol.md`.
     """
     assert slot.holds_state
     assert slot.role is None
@@ -79,11 +82,13 @@ def ask(slot: Slot, ctx: Context) -> None:
 def is_receiving_copy(slot: Slot, ctx: Context, not_from: NodeId | None = None) -> bool:
     """Return whether this replica is catching up from another node, and data is still arriving.
 
-    Both full and incremental state transfers count, except one from the node ``not_from``.
+    Both full and incremental state transfers count. While the result is True, this replica neither
+    tries to take over the slot nor grants pre-votes. The sender may be a new primary that needs
+    this replica for its quorum, and so cannot serve until the transfer ends. An election would
+    interrupt the transfer.
 
-    An election must not interrupt such a transfer, however long it takes: the node that sends the
-    data may be a new primary that has no quorum until this replica has caught up. So elections
-    treat that node as a reachable primary.
+    A transfer from the node ``not_from`` is ignored. Pass the node that asks for a pre-vote, so
+    that its own transfer does not block its election.
     """
     return any(
         pages is not None
@@ -200,13 +205,14 @@ def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
     """Return the most up-to-date undamaged replica among those that voted for a candidate.
 
     Replicas are compared by the ballot (term of leadership) of their data, then by their last
-    sequence number. ``me`` wins ties. A damaged replica votes too, and reports how far it had come,
-    but is never chosen (rule 18 of `protocol.md`).
+    sequence number. ``me`` wins ties.
 
-    Returns None if the candidate must wait for another undamaged replica. That is the case if a
-    damaged replica is ahead of all undamaged ones, and the undamaged ones alone are no quorum.
+    Returns None if the candidate must wait for more votes. This happens when a damaged voter is
+    ahead of all undamaged ones, because it may be the only voter with some committed write. But
+    there is no need to wait if the undamaged voters alone are a quorum: every quorum has a member
+    with all committed writes.
 
-    See rule 9 of `protocol.md`.
+    See rules 9 and 18 of `protocol.md`.
     """
     best = me
     position = promises[me].position

@@ -165,19 +165,20 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 
 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
-    """Return whether the disk has room for the changes that a lagging slot is receiving.
+    """Try to find disk space for the changes that a lagging slot is receiving; return success.
 
-    Several slots can be receiving changes at once. If this slot's changes would fit alone, but not
-    together with those of the other slots, the transfer that started first has priority:
+    If the changes do not fit even alone, the transfer is recorded as waiting (`Disks.wait`), and
+    the result is False.
 
-    - If that is this slot's transfer, the other transfers are discarded and the result is True.
-    - If that is another slot's transfer, the result is False.
+    They may also fit alone, but not together with the changes that other slots are receiving. Then
+    the oldest transfer has priority. If that is this slot's, the other transfers are discarded and
+    the result is True. Otherwise the result is False.
 
     Args:
         slot: The slot that is catching up.
-        size: The disk space needed for the changes received so far, in bytes.
-        whole_bytes: The estimated space for the whole transfer. If ``size`` does not fit, the slot
-            waits until this much is free.
+        size: The bytes that must fit now: those of the changes received so far.
+        whole_bytes: The estimated bytes of the complete transfer. A waiting transfer has to start
+            over, so it waits for this much space.
         ctx: The node's shared state, with all incomplete transfers.
     """
     disks = ctx.disks

@@ -49,9 +49,9 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         keys: The keys that the operation changed.
-        result: The answer to the client; None stands for a `Done` that has only a version. The
-            version in a stored answer can be empty, so get the answer from `writes.logged_result`,
-            which rebuilds the version.
+        result: The answer to the client, kept for retries. A `Done` is stored without its version,
+            which follows from the entry's ballot and sequence number. If it has no other content,
+            None is stored. `writes.logged_result` rebuilds the complete answer.
         deleted: The indices in ``keys`` of the keys that the operation removed. None in entries
             written by releases before 0.5.
     """
@@ -134,8 +134,8 @@ def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
     Args:
         runs: For each ballot (election round) in the log, the ballot and its first sequence number.
         sequence: The sequence number of the newest entry.
-        long_begin: The sequence number of the oldest entry if the log is allowed to exceed its
-            default length, otherwise 0.
+        long_begin: The sequence number of the oldest entry, or 0 for a log that keeps just the
+            newest 256 to 320 entries. For 0, `log_begin` computes the oldest from ``sequence``.
     """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 
@@ -154,12 +154,12 @@ def log_page(
 ) -> list[tuple[int, bytes]]:
     """Return a page of a slot's log of writes, starting after the sequence number ``above``.
 
-    The page has (sequence number, encoded entry) pairs. Its size limit depends on where it starts:
+    The page has (sequence number, encoded entry) pairs. It ends with the entry that reaches a size
+    limit, or at the end of the log.
 
-    - Among the recent entries (`is_recent`), the limit is ``size`` bytes; None means no limit.
-    - Among older entries, which can be very many, the limit is `LOG_PAGE_BYTES`.
-
-    The entry that reaches the limit is still included.
+    If the page starts within the newest 256 to 320 entries (`is_recent`), the limit is ``size``
+    bytes, and None means no limit. If it starts earlier, too many entries may follow to read them
+    in one step. The limit is then `LOG_PAGE_BYTES`, whether ``size`` is larger or smaller.
     """
     above = max(above, slot.log_begin - 1)
     if above >= slot.sequence:
@@ -194,16 +194,15 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
     """Return the sequence number after which one replica must send its log to another.
 
-    ``source`` summarizes the sending replica's log, and ``receiver`` that of the replica that is
-    catching up. Normally the result is the sequence number of the newest entry that both logs hold.
-    There are three special cases:
+    ``source`` summarizes the sender's log, and ``receiver`` that of the replica that is catching
+    up. Normally the result is the sequence number of the newest entry that both logs hold.
 
-    - The logs share no entry, but both start at the slot's first operation. The result is 0.
-    - The logs share no entry, and one of them starts later. The result is None: the receiver needs
-      a full copy.
-    - The logs share an entry, but the source still has old entries that the receiver has deleted.
-      The result is the number before the source's oldest entry, so that the whole log is sent:
-      replicas that are equally up to date must have equal logs (rule 20 of `protocol.md`).
+    The receiver must end up with exactly the source's log, including its oldest entries: the start
+    of a log is replicated state (rule 20 of `protocol.md`). So if the receiver has already deleted
+    some of those, the result is the number before the source's oldest entry.
+
+    If the logs share no entry, the result is None, and the receiver needs a full copy. The
+    exception is that both logs still start at the slot's first operation: then the result is 0.
 
     See rule 11 of `protocol.md`.
     """

@@ -71,8 +71,12 @@ class Obstacle(NamedTuple):
 class Waiter:
     """A request that waits for a locked or paused key.
 
-    ``subject`` is a client's call, a prepare request (`Lock`), or a transaction that is about to
-    commit. ``op`` is the part of the request that concerns this slot.
+    ``op`` is the part of the request that concerns this slot. ``subject`` is the request itself:
+
+    - `Call`: a client's read or write.
+    - `Lock`: the prepare request of a transaction that another slot coordinates.
+    - `Coordination`: a transaction that this slot coordinates. The coordinating slot does not lock
+      its own keys in advance, so it can find one locked when it is ready to commit.
     """
 
     subject: Call | Lock | Coordination

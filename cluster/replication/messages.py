@@ -41,9 +41,12 @@ Change = tuple[bytes, bytes | None]
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The primary's request to a replica to store the next operation (rule 1 of `protocol.md`).
 
-    ``entry`` is the operation's encoded entry for the key log, the slot's log of recent writes. If
-    the operation changes where that log begins, ``long_begin`` is the new first sequence number;
-    otherwise it is None (rule 20 of `protocol.md`).
+    ``entry`` is the operation's encoded entry for the key log, the slot's log of recent writes.
+
+    That log is either *short*, with the newest 256 to 320 entries, or *long*, with a start that the
+    primary chooses. ``long_begin`` announces such a choice: the replica keeps the entries from this
+    sequence number on, and deletes older ones. 0 makes the log short, and None means no new choice
+    (rule 20 of `protocol.md`).
     """
 
     slot: SlotNumber
@@ -96,10 +99,11 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     See rule 11 of `protocol.md`.
 
     Attributes:
-        position: How up to date the sender's copy is; None if it has no valid copy.
-        runs: Each ballot (election round) in the sender's log, with its first sequence number.
-        left_at: If the sender has no copy, its position when it was removed from the slot (rule 15
-            of `protocol.md`).
+        position: The ballot (election round) and the last sequence number of the sender's copy.
+            None if the sender has no copy or a damaged one, and so needs a full copy.
+        runs: Each ballot in the sender's log, with its first sequence number.
+        left_at: If the sender was once removed from the slot and has had no copy since, the slot's
+            position at that removal (rule 15 of `protocol.md`). The receiver does not use it.
     """
 
     slot: SlotNumber

@@ -78,18 +78,18 @@ def is_config_committed(primary: Primary) -> bool:
 
 
 def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bool:
-    """Return whether a slot's primary may now propose ``step`` as its next membership.
+    """Return whether a slot's primary may now propose the membership config ``step``.
 
-    If ``step`` is a joint membership, which needs a quorum of both the old and the new members, two
+    If ``step`` is a joint config, which needs a quorum of both the old and the new members, two
     conditions must hold:
 
-    - All learners (non-voting replicas) are up to date, as the protocol requires.
+    - All learners (non-voting replicas) are up to date.
     - A quorum of the new members is up to date and reachable. Otherwise the slot could lose its
       quorum as soon as ``step`` is applied.
 
-    One more condition applies to any ``step`` if the slot's log of writes is allowed to exceed the
-    default length. Older releases do not support such a log, so every node that ``step`` adds must
-    be known to run a release that does.
+    Any ``step`` must also be safe for nodes of releases before 0.5, which cannot store a long log
+    of writes (`Slot.long_begin`). So while the slot's log is long, ``step`` may add only nodes that
+    are known to run a later release.
 
     See rules 14 and 20 of `protocol.md`.
     """

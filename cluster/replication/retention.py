@@ -111,11 +111,12 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return the running totals of a slot's log of recent writes, stored in a `Segment` tuple.
+    """Return the current counters of a slot's log of writes, to be subtracted from later ones.
 
-    The tuple has the slot's next sequence number, the current time, and the bytes that ``primary``
-    has logged so far on one replica. The caller subtracts two such results to measure the entries
-    that were logged between them.
+    The difference measures the entries that were logged in between. The result reuses the fields of
+    `Segment`, but is not a range of entries. It has the slot's next sequence number, the time, and
+    the bytes that ``primary`` has logged so far, in total and in large batches. The bytes are not
+    yet multiplied by the number of replicas.
     """
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
@@ -172,26 +173,29 @@ class Retention:
         return oldest.end if is_too_long or now_ms - oldest.ended_ms > self.age_ms_max else None
 
     def may_be_long(self, slot: Slot) -> bool:
-        """Return whether all nodes of the slot run a release that supports long key logs.
+        """Return whether the nodes' software releases allow this slot to have a long key log.
 
-        A key log lists a slot's recent writes. A long one is limited by age and disk space, and can
-        grow beyond `KEY_LOG_ENTRIES_MAX` entries. While the cluster has any node of an earlier
-        release, the result is False. See rule 20 of `protocol.md`.
+        A key log lists a slot's recent writes. A short one keeps the newest 256 to 320 entries. A
+        long one keeps more, which releases before 0.5 do not support. So two conditions must hold:
+
+        - No node of the cluster is known to run such a release.
+        - This node and all replicas of the slot are known to run a later release.
+
+        See rule 20 of `protocol.md`.
         """
         return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
 
     def may_trim(self, slot: Slot, begin: int) -> bool:
         """Return whether the entries before ``begin`` may be deleted from a slot's log of writes.
 
-        All of these must hold:
+        This node must serve the slot as its primary. The log must be long (`Slot.long_begin`), and
+        must have entries before ``begin``. And enough entries must remain:
 
-        - This node serves the slot as its primary.
-        - The log is *long*: it is allowed to exceed the default length (rule 20 of `protocol.md`).
-        - The log has entries before ``begin``, and keeps at least the default length without them.
-        - At least `entries_min` entries remain.
+        - Every log keeps its newest 256 to 320 entries (`log_begin`).
+        - A log normally also keeps at least `entries_min` entries. This does not apply if most of
+          its bytes come from large batches of writes, because so many would take too much space.
 
-        The last condition is waived if most of the log's bytes come from large batches of writes,
-        because `entries_min` such entries would take too much space.
+        See rule 20 of `protocol.md`.
         """
         if slot.serving is None or not 0 < slot.long_begin < begin <= log_begin(slot.sequence):
             return False
@@ -269,11 +273,11 @@ class Retention:
         return len(segments)
 
     def forget(self, number: int) -> None:
-        """Stop counting slot ``number``'s log of recent writes against the disk budget for logs.
+        """Discard the measured size of slot ``number``'s log of writes, and cancel measuring it.
 
-        No log entries are deleted. The budget covers the logs that this node leads and that may
-        exceed the default length. So call this when this node starts or stops leading the slot, or
-        when the log is cut back to the default length.
+        The log then does not count against this node's disk budget for logs, until it is measured
+        again. No log entries are deleted. Call this when the measurement is out of date, for
+        example after a change of primary.
         """
         self.unmeasured.pop(number, None)
         self.size_bytes -= sum(segment.size_bytes for segment in self.logs.pop(number, ()))

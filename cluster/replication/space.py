@@ -150,11 +150,12 @@ class Disks:
         """Return the error if a slot's primary must refuse a write for lack of space, else None.
 
         Space is lacking if this node's disk is full, or if no quorum of the slot's replicas has
-        room. Two kinds of operations are accepted even then:
+        room. An operation is then accepted only if each of its parts is one of these:
 
-        - Deletes, and version checks (`Check`), which transactions need in order to read.
-        - Writes by workers that drain a job queue. These may use a part of the reserved disk space,
-          and are refused once any replica of the slot has used up that part.
+        - A delete.
+        - A condition on a key (`Check`), which needs no space.
+        - A write by a worker that drains a job queue, as long as every replica still has reserved
+          disk space for such writes.
         """
         if self._me in self.full:
             why = f"the disk of this node is full{self._detail}"
@@ -193,9 +194,12 @@ class Disks:
     def wait(self, number: int, needs_bytes: int, begun_ms: int, now_ms: int) -> None:
         """Record that the state transfer of slot ``number`` to this node must wait for disk space.
 
-        The transfer may be tried again once there is room for ``needs_bytes``. Because the slot can
-        shrink, it may also be tried again after a delay. That delay is longer if the failed
-        attempt, which began at ``begun_ms``, took long (`RECOUNT_FACTOR`).
+        Call this after giving up an attempt that did not fit. ``begun_ms`` is when that attempt
+        began, and ``needs_bytes`` is the space that it would have needed.
+
+        The next attempt is allowed as soon as that much space is free. It is also allowed after a
+        delay, because deletes may have made the slot small enough to fit. The delay is
+        `RECOUNT_FACTOR` times the duration of the failed attempt, but at least `RECOUNT_MS`.
         """
         pause_ms = max(RECOUNT_MS, RECOUNT_FACTOR * (now_ms - begun_ms))
         self.waiting[number] = Waiting(needs_bytes, now_ms + pause_ms, now_ms)

@@ -73,9 +73,13 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Finish(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """The commit or abort message of two-phase commit, sent to a participant.
 
-    To commit, ``version`` is the version under which the participant stored its pending writes (the
-    intent). To abort, it is empty. The participant applies the pending writes only if the version
-    matches, and deletes the intent in either case. See rule 26 of `protocol.md`.
+    The participant has stored the transaction's pending writes in a record, the *intent*. To
+    commit, ``version`` is the version of that record, and the participant applies the writes. To
+    abort, ``version`` is empty. After a commit or an abort, the participant deletes the intent.
+
+    An intent with another version is deleted without being applied. A delayed duplicate of the
+    prepare request (`Lock`) can create one after the writes were already applied. See rules 26 and
+    27 of `protocol.md`.
     """
 
     id: CoordinationId

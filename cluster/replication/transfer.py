@@ -86,11 +86,11 @@ def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[t
     """Read the next entries of a slot's log, to send to another replica in one message.
 
     The result has (sequence number, encoded entry) pairs, starting after the sequence number
-    ``above``. The log is read in batches. Reading stops at the end of the log, or after the batch
-    that reaches one of two limits:
+    ``above``. The log is read in batches, until it ends or the result has enough entries or
+    `PAGE_BYTES` bytes. The last batch may exceed these limits.
 
-    - `PAGE_BYTES` bytes in total.
-    - ``count`` entries. A ``count`` below `KEY_LOG_ENTRIES_MAX` is raised to that number.
+    Enough means ``count`` entries, but at least 256 (`KEY_LOG_ENTRIES_MAX`). Without that minimum,
+    large entries would take one round trip each.
     """
     entries: list[tuple[int, bytes]] = []
     # The minimum keeps large entries from taking a round trip each.
@@ -351,8 +351,12 @@ def on_tail_query(slot: Slot, sender: NodeId, query: TailQuery, ctx: Context) ->
 def on_tail(slot: Slot, sender: NodeId, tail: Tail, ctx: Context) -> None:
     """On the primary, start repairing a replica whose log has diverged from the primary's.
 
-    ``tail`` lists the keys that the replica changed after the logs diverged. The replica gets the
-    records that either side has changed since then, or else a full copy.
+    ``tail`` lists the keys that the replica changed after the logs diverged. The primary sends its
+    own records of those keys, which undoes the replica's changes. It also sends the records that it
+    has changed itself since then.
+
+    It sends a full copy of the slot instead if, for example, the changes are too large or its log
+    no longer reaches back far enough (see `send_content`).
     """
     primary = slot.role
     is_primary = isinstance(primary, Primary) and primary.ballot == tail.ballot
@@ -371,19 +375,21 @@ def send_content(
     ctx: Context,
     more: More | None = None,
 ) -> None:
-    """Send ``peer`` a page of the changes that it lacks, or a full copy if that is not possible.
+    """Send ``peer`` a page of the changes that make its copy of a slot equal to this node's.
 
-    Either this node is the primary of ``ballot`` and updates a replica, or the peer is the
-    candidate for primary in ``ballot`` and is catching up from this node.
+    A primary uses this to update a replica. A replica uses it to update a candidate for primary.
+
+    A full copy is started instead if ``common`` is None, or if `content_for` cannot build the page.
+    The same happens if several pages are needed and the peer is not known to support that.
 
     Args:
         slot: This node's replica.
-        ballot: The ballot of the primary or candidate.
+        ballot: The ballot (term of leadership) of the primary or candidate.
         peer: The receiver.
-        base: The peer's log position. The peer ignores the page if its position has changed.
-        common: The sequence number of the last operation that both replicas have; None forces a
-            full copy.
-        keys: The keys that the peer has changed after ``common``.
+        base: Where the peer's log ends. The peer ignores the page if that has changed.
+        common: The sequence number up to which the two logs agree. The changes after it are sent.
+        keys: The keys that the peer has changed after ``common``, if its log has diverged. This
+            node's records of them are sent too, to undo those changes.
         ctx: The node's shared state, with the store.
         more: The peer's request for a later page; None for the first page.
     """

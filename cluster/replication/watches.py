@@ -69,16 +69,15 @@ class Watches:
     def start(self, watcher: Watcher, number: int, after: int | None) -> int:
         """Subscribe a watcher to a slot's committed changes with sequence numbers above ``after``.
 
-        On success, the watcher is sent the changes that it has missed, then a `WatchNotice` with
-        the state STARTED and the last sequence number sent. Both are added to ``ctx.out`` in this
-        tick, or in a later one, once the writes that are now in flight have committed.
+        The watcher is first sent the changes that it has missed, and then a `WatchNotice`. If these
+        depend on uncommitted writes, sending is delayed until those commit. The state in the notice
+        gives the outcome:
 
-        Otherwise the watch does not start, and the state in the notice says why:
-
-        - MOVED: this node cannot serve the slot now.
-        - TOO_OLD: the missed changes cannot be replayed from the slot's log.
-        - MORE: only some of the missed changes were sent. The notice has the sequence number to
-          pass as ``after`` in a later tick.
+        - STARTED: the watcher is subscribed. The notice has the last sequence number sent.
+        - MORE: only some of the missed changes were sent, and the watcher is not subscribed yet.
+          Call this method again in a later tick, with the notice's sequence number as ``after``.
+        - MOVED: this node cannot serve the slot now. The watcher is not subscribed.
+        - TOO_OLD: the slot's log cannot supply the missed changes. The watcher is not subscribed.
 
         Args:
             watcher: The subscriber. It must not be watching this slot already.

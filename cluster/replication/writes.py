@@ -125,14 +125,18 @@ def is_retried(primary: Primary, call: Call) -> bool:
 def reject(
     slot: Slot, primary: Primary, call: Call, result: Result, expired: list[bytes], ctx: Context
 ) -> Result | None:
-    """Reject a write whose condition has failed, and delete those of its keys that have expired.
+    """Reject a write whose condition has failed; ``result`` is the rejection for the client.
 
-    ``result`` is the rejection for the client, and ``expired`` lists the keys to delete (rule 7 of
-    `protocol.md`). If the client has retried this write, the rejection is replicated like a write,
-    so that no other attempt can still succeed (rule 5 of `protocol.md`).
+    ``expired`` lists the write's keys that were treated as absent because they have expired. They
+    are deleted, so that a later primary with a slower clock cannot show them again (rule 7 of
+    `protocol.md`).
+
+    If the client has retried the write, another attempt may still be on its way. So the rejection
+    is stored in the slot's replicated log. That attempt will find it there and get the same answer,
+    instead of succeeding (rule 5 of `protocol.md`).
 
     Returns:
-        None if the rejection is replicated: it is sent automatically once it is committed.
+        None if the rejection is stored in the log: it is sent automatically once it is committed.
         Otherwise ``result``, which the caller must send once a quorum has confirmed that this node
         still leads (rule 3 of `protocol.md`).
     """
@@ -189,15 +193,15 @@ def answer_or_hold(
 
 
 def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
-    """Return where to search the slot's log for an earlier attempt of the write ``call``.
+    """Return where the search for an earlier attempt of a write should start, and where it does.
 
-    See rule 5 of `protocol.md`.
+    The search runs through the slot's log, up to the newest entry. See rule 5 of `protocol.md`.
 
     Returns:
-        The sequence numbers ``(seen, above)``. ``seen`` is the newest one that the client knew when
-        it began the write, so an earlier attempt can only come after it. The search covers the
-        entries after ``above``. If ``above > seen``, the entries in between are not searched, so
-        the search cannot rule out an earlier attempt.
+        Two sequence numbers, ``(seen, above)``. The client had seen the log up to ``seen`` when it
+        began the write, so a complete search starts after ``seen``. The actual search starts after
+        ``above``. That is later than ``seen`` if older entries were deleted, or are skipped to save
+        work. The search then cannot rule out an earlier attempt.
     """
     seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
     # For a first attempt, only recent entries are searched. Letting the client start again with a
@@ -301,8 +305,9 @@ def delete_expired(slot: Slot, primary: Primary, keys: list[bytes], ctx: Context
 def trim_log(slot: Slot, primary: Primary, long_begin: int, ctx: Context) -> None:
     """Start a replicated operation that deletes old entries from the slot's log of writes.
 
-    ``long_begin`` is the sequence number of the oldest entry to keep. The special value 0 cuts the
-    log to its minimum length, and keeps it at that length from then on.
+    ``long_begin`` is the sequence number of the oldest entry to keep. Pass 0 to make the log
+    *short* instead. A short log keeps only its newest 256 to 320 entries, until a later operation
+    sets a start again.
 
     See rule 20 of `protocol.md`.
     """
@@ -324,10 +329,19 @@ def propose(
 ) -> None:
     """Give an operation the slot's next sequence number, store it and send it to all peers.
 
-    All operations pass through here: client writes, deletes of expired keys and membership changes.
-    ``client`` and ``number`` together are the operation id. Both are 0 for an internal operation.
-
     See rule 1 of `protocol.md`.
+
+    Args:
+        slot: This node's replica.
+        primary: This node's state as the slot's primary.
+        client: The client's id; 0 for an internal operation, such as a delete of expired keys.
+        number: The client's number for the operation; 0 for an internal operation.
+        changes: The keys to change, each with its new record, or None to delete it.
+        result: The answer that the caller has already computed for the client, if any. It is saved
+            in the slot's log, so that a retry gets the same answer.
+        ctx: The node's shared state.
+        config: The slot's new membership, if the operation changes it.
+        long_begin: The oldest log entry to keep, if the operation trims the log (see `trim_log`).
     """
     ballot = primary.ballot
     sequence = slot.sequence + 1

@@ -84,7 +84,9 @@ class KeyLogs:
     def on_lead_changed(self, slot: Slot) -> None:
         """Discard the measured size of a slot's log when this node gains or loses leadership.
 
-        If this node is now the primary and the log keeps extra history, the log is measured again.
+        If this node is now the primary and the log is *long*, a new measurement is queued. A long
+        log is one that may keep more than its newest 320 entries. Only those count against the disk
+        budget for logs.
         """
         self.retention.forget(slot.number)
         if slot.long_begin and isinstance(slot.role, Primary):

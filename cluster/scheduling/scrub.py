@@ -346,8 +346,11 @@ class Scrub:
     def _on_compare(self, slot: Slot, sender: NodeId, ask: Compare) -> None:
         """Reply to the primary's request for the digest of a key range.
 
-        The digest is empty unless this replica is undamaged, and is at the replication position
-        (ballot and sequence number) that the request names.
+        Digests are comparable only if they cover the same writes. So this replica computes one only
+        if it is at the ballot and sequence number that the request names. Otherwise it replies with
+        an empty digest.
+
+        A replica that is marked as damaged also replies with an empty digest.
         """
         mine = RangeDigest(digest=b"", damage="")
         is_same_position = slot.established == ask.ballot and slot.sequence == ask.sequence
@@ -402,8 +405,8 @@ class Scrub:
     def _mark_damaged(self, slot: Slot) -> None:
         """Mark this node's copy of a slot as damaged, and persist the mark.
 
-        A copy with this mark counts as corrupt, even if it has applied every write. See rule 18 of
-        `protocol.md`.
+        Until a full copy from another node replaces it, this replica applies no writes, cannot
+        become primary, and sends its data to no other replica. See rule 18 of `protocol.md`.
         """
         slot.damaged = True
         slot.save(self._ctx)

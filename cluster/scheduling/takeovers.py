@@ -135,11 +135,15 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return the time until which this node waits before it starts an election for a slot.
+        """Return until when this node leaves a leaderless slot to preferred members that are busy.
 
-        A slot's members try to become its primary in order of preference. If a member ahead of this
-        node has recently taken over other slots, it may just be slow, so it gets more time. The
-        result is 0 if no such member has taken over any slot. See rule 10 of `protocol.md`.
+        A slot's members try to become its primary in order of preference. A member ahead of this
+        node that has just taken over other slots is probably working, and has not reached this slot
+        yet. So the wait restarts at the latest such takeover, and lasts `RANK_DELAY_MS` for each
+        member ahead.
+
+        Returns 0 if no takeover by those members is known. Then only the normal wait applies, which
+        `add_orphans` has set. See rule 10 of `protocol.md`.
         """
         slot = self._slots[number]
         assert slot is not None
@@ -210,11 +214,12 @@ class Takeovers:
             self._take_over(number)
 
     def expect_requests(self) -> None:
-        """Lower the limit on concurrent elections for the next `REQUESTED_MS`.
+        """Lower the limit on concurrent background elections for the next `REQUESTED_MS`.
 
-        Client requests, on this node or another, may be waiting for the election of some slots.
-        Those urgent elections finish sooner if hundreds of others do not run at the same time.
-        Called when a peer becomes unreachable, or when a request waits for a slot.
+        When a client's request waits for a slot that has no primary, that slot's election bypasses
+        the limit (`take_over_now`). It finishes sooner if it does not compete with hundreds of
+        background elections. Call this when such a request arrives, or is likely because a peer has
+        become unreachable.
         """
         self._requested_ms = self._ctx.now_ms
 

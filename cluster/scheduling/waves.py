@@ -69,23 +69,30 @@ class Waves:
         """Return how many slots may move between nodes at once.
 
         Args:
-            most: The limit that applies while no users send requests.
-            copied_bytes: Total size of the slots copied so far, to estimate the size of the next.
+            most: The upper limit, which is the result while no users send requests.
+            copied_bytes: Total size of the slot copies sent so far. Divided by the number of copies
+                (`count_move`), it gives the average size of a slot.
             now_ms: Monotonic time.
             urgent_page_bytes: Given only if the slots to move are under-replicated: the average
                 size of one message (page) of a slot transfer.
 
-        The example shows three things. The limit drops for one second after a user's request.
-        During that second, larger slots lower the limit further. For under-replicated slots, the
-        size of a page counts instead of the size of a slot.
+        For one second after a user's request, at most 12 slots move:
 
         >>> waves = Waves()
         >>> waves.slow_down(asked_ms=5_000)
         >>> waves.size(128, 0, now_ms=5_999), waves.size(128, 0, now_ms=6_000)
         (12, 128)
+
+        In that second, the slots must also fit into 64 KiB together, but one slot may always move.
+        Here ten copies were sent, and ``size`` is their average size:
+
         >>> waves.count_move(copies=10)
         >>> [waves.size(128, 10 * size, now_ms=5_000) for size in (1_000, 16_384, 1_000_000)]
         [12, 4, 1]
+
+        Under-replicated slots risk data loss, so their limits are higher. Up to 24 may move, as
+        long as one page of each fits into 2 MiB in total:
+
         >>> [waves.size(128, 10**9, 5_000, urgent_page_bytes=size) for size in (65_536, 1_000_000)]
         [24, 2]
         """
@@ -137,14 +144,16 @@ class Waves:
         self._copies_total += copies
 
     def pass_time(self, now_ms: int, *, throttled: bool, moving: bool) -> None:
-        """Record how the current batch of slot moves has spent the time since the last call.
+        """Count the time since the last call as waiting time, if slot copies were throttled.
 
-        Time spent waiting for the rate limit on copies is not counted as work.
+        The pause after a batch of slot moves depends on how long the batch took. Waiting for the
+        rate limit on copies is left out of that duration (see `begin`).
 
         Args:
             now_ms: Monotonic time.
             throttled: Whether copies of slots waited for the rate limit.
-            moving: Whether any slot was moving.
+            moving: Whether any slot is moving. If not, the batch is forgotten, whatever
+                ``throttled`` is, so that idle time does not count as its duration.
         """
         if throttled and self._at_ms:
             self._waited_ms += now_ms - self._at_ms
