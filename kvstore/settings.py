@@ -109,7 +109,9 @@ class _Option(NamedTuple):
 class NotGiven(int):
     """An integer that is a setting's default, as opposed to a value that the user gave.
 
-    A node warns that it ignores a setting only if the user gave the value.
+    Some settings, such as ``--slot-count``, have an effect only when a cluster is created. If the
+    existing cluster does not match such a setting, the node logs a warning. This type suppresses
+    that warning for a default value.
     """
 
 

@@ -101,13 +101,14 @@ class Bell:
     """A wake-up signal for a thread or an event loop. Several pending signals count as one.
 
     On Linux this is an eventfd, the cheapest way that was measured. Elsewhere it is a socket pair,
-    since an event loop on Windows can watch only sockets. A program with green threads (gevent,
-    eventlet) also gets a socket pair: waiting on a socket blocks one green thread, but waiting on
-    an eventfd would block all. Such programs are detected by the missing ``select.epoll``, which
-    both libraries remove.
+    since an event loop on Windows can watch only sockets.
+
+    With gevent or eventlet it is a socket pair too, because waiting on an eventfd would block every
+    green thread. Both libraries remove ``select.epoll``, which is how this class detects them.
 
     Args:
-        blocks: Whether `wait` blocks until a signal arrives.
+        blocks: What `wait` does if no signal is pending. If True, it blocks until one arrives. If
+            False, it raises `BlockingIOError`.
 
     Attributes:
         ring: Sends a signal; any thread can call it.
@@ -603,8 +604,9 @@ def change_owner(path: Path, user: int, group: int) -> None:
 def python_build() -> str:
     """Return this Python's version, with a note if it was built without optimisations.
 
-    pyenv builds Python that way by default. The system Python in ``/usr`` gets no note, because its
-    build options do not show whether it is optimised.
+    The note is added if the build options lack ``--enable-optimizations``, as they do by default
+    with pyenv. The system Python in ``/usr`` never gets the note, because it can be optimised even
+    though its build options do not say so.
     """
     import sysconfig  # here, because few programs need it
 

@@ -360,8 +360,8 @@ def version_from_text(text: str) -> bytes:
 def _check_shape(value: list[Any] | dict[Any, Any], size: int) -> None:
     """Raise `BadRequest` if a value is nested too deeply or has too many items.
 
-    ``size`` is the value's serialized size in bytes. For speed, the value is traversed one nesting
-    level at a time, without recursion.
+    ``size`` is the value's serialized size in bytes. Each item takes at least one byte, so the item
+    limit is checked only if ``size`` is above that limit.
     """
     level: list[Any] = [value]
     items = 0

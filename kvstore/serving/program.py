@@ -26,10 +26,12 @@ def http_client(connect_s: float, **connections: Any) -> aiohttp.ClientSession:
 
 
 def name_of(url: str) -> str:
-    """Return a unique, stable ``host:port`` name for the replica or gateway at this URL.
+    """Return a name for the replica or gateway that runs on this machine and listens at ``url``.
 
-    The name uses the URL's host, because machines can share a hostname but not an address. If the
-    URL's host is a loopback address, this machine's hostname is used instead.
+    The name is the ``host:port`` part of the URL, so it is unique and survives restarts. A loopback
+    host, such as 127.0.0.1, is the same on every machine, so it is replaced by the result of
+    `socket.gethostname`. Other hosts are not replaced, because that result can be the same on two
+    machines.
     """
     host, port = split_address(url.partition("://")[2])
     return f"{socket.gethostname() if is_loopback(host) else host}:{port}"

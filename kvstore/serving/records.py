@@ -58,15 +58,18 @@ class ReplicaRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             the model's current revision.
         wanted: The revision that the replica should serve; 0 if it should serve nothing. None if
             the replica does not know yet, or runs a release without this field.
-        index_version: The version of the model's registry entry that the replica acted on, if any.
+        index_version: The version of the model's registry entry from which the replica took
+            ``wanted``; empty if unknown. It shows `promote --wait` whether the replica has seen the
+            latest promotion.
         reason: Why the replica does not serve the wanted revision.
         failures: A count of its failures to serve the wanted revision, since the process started.
         names: Additional model names that its inference engine accepts, such as LoRA adapters.
         continues: Whether its engine can continue a chat answer that another engine began.
-        engine_model: The model's name in an external engine (one that the replica did not start).
-            Such an engine has no revisions, so gateways compare this name instead.
-        fallback: The revision that the replica served last, and can fall back to if the wanted one
-            fails. 0 while an engine is running, or if there is no such revision.
+        engine_model: The model's name in an external engine (one that the replica did not start). A
+            gateway continues an interrupted answer on another replica only if both replicas report
+            the same name.
+        fallback: While no engine runs, the revision that the replica served last; otherwise 0. The
+            registry does not delete this revision, because the replica might return to it.
         halts_rollout: Whether the wanted revision has failed to start here, so that the other
             replicas should not switch to it.
     """

@@ -244,8 +244,10 @@ class Transcript:
     def read_end(self) -> bytes:
         """Finish parsing a stream of server-sent events; return the last bytes for the client.
 
-        These are the final event, if it is complete except for its terminating empty line, and
-        ``[DONE]``, if the endpoint requires it and the engine has not sent it.
+        The result supplies up to two things that the inference engine has left out:
+
+        - A last event that lacks only its terminating empty line is completed and returned.
+        - A missing ``[DONE]`` event is added, if the API endpoint ends its streams with one.
         """
         data = data_of(self._incomplete_event)
         texts = self.texts

@@ -134,10 +134,11 @@ class ContentFiles:
     def whole(self, row: bytes) -> bytes:
         """Return the complete record of a row, reading the content file if the row refers to one.
 
-        If the file is missing or unreadable, the record ends early, and fails its checksum.
+        A missing or unreadable file raises no error here. The result is then only the first bytes
+        of the record, and the damage is detected later, when the record's checksum is verified.
 
         Raises:
-            EngineError: too many files are open.
+            EngineError: too many files are open. This does not mean that the record is damaged.
         """
         reference = split_reference(row)
         if reference is None:

@@ -97,8 +97,9 @@ class DiskSpace:
     def spare_bytes(self) -> int:
         """Bytes that can be written before the free space falls to half of `reserve_bytes`.
 
-        `reserve_bytes` is the disk space that the node tries to keep free. New data is allowed to
-        use up half of it. The other half is kept for deletes and compactions.
+        The node refuses ordinary writes once less than `reserve_bytes` is free. Some writes must
+        continue even then, such as those that update a replica which a quorum needs. They can use
+        half of the reserve. The other half is kept for deletes and compactions.
         """
         return 0 if self.spent else self.free_bytes - self.reserve_bytes // 2
 

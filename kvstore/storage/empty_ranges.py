@@ -50,7 +50,10 @@ class EmptyRanges:
         return self.bounds[at] if at & 1 else key
 
     def first_key(self, begin: bytes, end: bytes) -> bytes | None:
-        """Return the lowest key with ``begin <= key < end``, or None."""
+        """Search the table for its lowest key with ``begin <= key < end``; None if there is none.
+
+        The search skips the ranges that are cached as empty, and caches those that it finds.
+        """
         low = self.skip(begin)
         found = None
         while found is None and low < end:
@@ -62,7 +65,10 @@ class EmptyRanges:
         return found
 
     def last_key(self, begin: bytes, end: bytes) -> bytes | None:
-        """Return the highest key with ``begin <= key < end``, or None."""
+        """Search the table for its highest key with ``begin <= key < end``; None if there is none.
+
+        The search skips the ranges that are cached as empty, and caches those that it finds.
+        """
         high = end
         found = None
         while found is None and high > begin:

@@ -117,9 +117,11 @@ class ExpiryIndex:
             self._has_dropped = True
 
     def end_batch(self) -> None:
-        """Note that the current write batch is complete, and clear the state cached for it.
+        """Forget the index changes of the current write batch, because the batch gets no more.
 
-        The caller must write that batch to the storage engine before it uses the index again.
+        The index remembers these changes while the batch is being filled, since the storage engine
+        does not have them yet. From now on it reads them from the engine. So the caller must write
+        the batch before it uses the index again.
         """
         self._unwritten.clear()
         self._has_dropped = False

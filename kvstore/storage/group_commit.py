@@ -75,13 +75,14 @@ class Commit(Protocol):
 
 
 class GroupCommit:
-    """A `Commit` whose background thread makes many batches durable with one fsync.
+    """Writes batches to the storage engine, and makes many of them durable with one fsync.
 
-    The event loop and the thread share counters, not queues: the loop changes `batches`, the thread
-    changes ``_durable``, and each reads the other's. They wake each other through a `Bell`, which
-    was the cheapest way measured. On two cores, a write and an fsync take 200 us without a thread.
-    A `Bell` adds 25 to 75 us. A `queue.SimpleQueue` or a semaphore, with ``call_soon_threadsafe``,
-    adds 65 to 130 us, and an executor adds 100 to 240 us.
+    The event loop writes each batch, and wakes a background thread. The thread runs an fsync for
+    all batches written so far, and wakes the event loop. The loop then runs the callbacks of these
+    batches.
+
+    Each wake-up uses a `Bell` (an eventfd on Linux). In measurements, that added 25 to 75 us to a
+    write, against 65 to 240 us for a queue, a semaphore or an executor.
 
     Args:
         engine: The storage engine.

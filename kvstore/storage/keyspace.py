@@ -210,9 +210,9 @@ def claim_store(engine: Engine, member: NodeId, *, fresh: bool) -> None:
     Args:
         engine: The store, just opened.
         member: The node id that is saved in the data directory (`kvstore.storage.datadir`).
-        fresh: Whether the store may be empty. A store that was initialized earlier and is empty now
-            has lost its data, so the node must not rejoin under the same id (rules 12 and 16 of
-            `protocol.md`).
+        fresh: True if no store has been initialized in this data directory yet. If False, an empty
+            store is an error: the node has lost its data, and must not rejoin under the same id
+            (rules 12 and 16 of `protocol.md`).
 
     Raises:
         FormatError: the store belongs to another release or node, or has lost its data. The store

@@ -34,11 +34,14 @@ _CRC32C_POLYNOMIAL: Final = 0x82F63B78
 def torn_logs(path: Path) -> dict[str, int]:
     """Find the write-ahead logs in ``path`` that must be truncated after a power cut.
 
-    A power cut can leave a log that ends in zeros. That log must be cut after its last complete
-    batch, and all newer logs must be emptied.
+    A power cut can leave zeros at the end of a log, in place of writes that were not synced yet.
+    That log must be cut after its last complete batch, and all newer logs must be emptied.
+
+    If that would remove writes that were synced, the damage has another cause. Then no log is
+    returned, so that the damage is reported when the store is opened.
 
     Returns:
-        The new length of each such log, by file name. Empty if truncating would lose synced data.
+        The new length of each log to truncate, by file name.
     """
     synced = synced_sizes(path)
     kept: dict[str, int] = {}

@@ -124,7 +124,10 @@ class MemoryFiles:
         return {number for number in self.contents if number < first}
 
     def crash(self) -> None:
-        """Simulate a restart: all existing files now count as files of an earlier run."""
+        """Simulate a restart, after which `earlier` returns all files that exist now.
+
+        A starting node looks among those files for unused ones to delete.
+        """
         self._written_before = self._written
 
     def whole(self, row: bytes) -> bytes:

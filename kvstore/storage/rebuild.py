@@ -63,14 +63,17 @@ class RebuildError(SetupError):
 def rebuild_store(directory: DataDir) -> list[int]:
     """Repair a damaged store, by replacing it with a copy of the data that is still readable.
 
+    Slots that cannot be read completely are marked as damaged, and are later restored from other
+    nodes. The rebuild is refused if any slot, damaged or not, has no replica on another node. The
+    error then says how to save the readable data with `kvstore dump`.
+
     The caller must have locked ``directory``.
 
     Returns:
-        The slots that could not be read completely, and are now marked as damaged.
+        The slots that were marked as damaged.
 
     Raises:
-        RebuildError: the damage is beyond repair, the disk is too full, or this node has the only
-            replica of some slot.
+        RebuildError: the rebuild was refused, the damage is beyond repair, or the disk is too full.
     """
     try:
         _check_room(directory.database_path)
@@ -102,11 +105,12 @@ def _check_room(database: Path) -> None:
 
 
 def _check_logs(database: Path, scratch: Path) -> None:
-    """Verify the write-ahead logs, by replaying them on an empty store in ``scratch``.
+    """Raise an error if the write-ahead logs of the store in ``database`` are damaged.
 
-    Opening the damaged store does not verify them. If a table file has a damaged index or footer,
-    RocksDB opens the store only with ``paranoid_checks`` off, and in that mode it silently skips
-    damaged log records. See rule 12 of `protocol.md`.
+    The rebuild opens that store with RocksDB's ``paranoid_checks`` off, to tolerate damaged table
+    files. In that mode, RocksDB also skips damaged log records without an error. So this function
+    replays the logs on an empty store in ``scratch``, with the checks on. See rule 12 of
+    `protocol.md`.
     """
     if missing := shortfall(database):
         raise EngineCorruption(f"synced writes are lost ({missing}): replace the node")
@@ -221,16 +225,20 @@ def _copy_range(
 
 
 def _sequence_bound(old: RocksEngine, prefix: bytes, known: int) -> int:
-    """Return an upper bound for the last sequence number in a slot's partly unreadable log.
+    """Return an upper bound for the last sequence number in a slot's damaged log.
+
+    If the newest entry is readable, return its number. Otherwise look up the numbers after
+    ``known`` one by one, until an entry is certainly absent. An unreadable entry counts as present.
 
     Args:
         old: The damaged store.
         prefix: The storage key prefix of the slot's data.
-        known: A sequence number after which the log has no gaps; 0 if there is no such number. If
-            the newest entry is unreadable, the search for the end of the log starts here.
+        known: A sequence number from which the log's entries are numbered consecutively; 0 if no
+            such number is known.
 
     Returns:
-        The bound; `UNKNOWN_SEQUENCE` if the search gives up, or is needed but ``known`` is 0.
+        The bound. `UNKNOWN_SEQUENCE` if the lookups cannot start because ``known`` is 0, or if they
+        meet `UNREADABLE_ENTRIES_MAX` unreadable entries.
     """
     with suppress(EngineCorruption), closing(old.cursor(Table.LOG, prefix)) as cursor:
         newest = cursor.last_below(prefix_end(prefix))

@@ -140,8 +140,10 @@ def check_none_dropped(data_dir: Path, count: int) -> None:
 def has_joined(data_dir: Path) -> bool:
     """Return whether the data directory shows that this machine has joined a cluster.
 
-    A machine can run several node processes. The result is True if every process of the machine's
-    last run has stored a cluster topology, and the topology of process 0 still lists process 0.
+    A machine can run several node processes, each with its own store. Two things must be true:
+
+    - Each of the processes that the machine ran last time has saved a cluster topology.
+    - The first process has not been removed from the cluster, according to its saved topology.
     """
     record = read_record(data_dir)
     paths = [process_dir(data_dir, number) for number in range(record.count if record else 1)]

@@ -172,17 +172,20 @@ def _check_records(
 ) -> None:
     """Check that the dataclass or model instances inside ``value`` would be read back unchanged.
 
-    User code, such as validators, is not run.
+    For each instance, check its class, then its fields, and then that its serialized form fits no
+    other type in ``rivals``. User code, such as validators, is not run.
 
     Args:
-        declared: The classes allowed by the annotation of the field that holds ``value``.
-        rivals: The members of the field's union type that the data could be mistaken for.
+        declared: The dataclasses and models that the field's annotation names. Each instance must
+            have one of these classes.
+        rivals: If the annotation has a union, the types among which a reader must choose. These are
+            ``declared`` and other members of the union, such as ``dict``. Otherwise empty.
         value: The value of the field.
         stored: The serialized form of ``value``.
         in_model: Whether the field is inside a Pydantic model.
 
     Raises:
-        ValueError: an instance is not of a declared class, or could be read as another class.
+        ValueError: one of the checks has failed.
     """
     cls: Any = type(value)
     if is_record(cls):
@@ -203,8 +206,10 @@ def _check_records(
 def _check_choice(check_records: Check, read: Reader, value: Any, stored: Any) -> None:
     """Check that the ``value`` of a union field would be read back unchanged from ``stored``.
 
-    If ``value`` contains dataclass or model instances, call ``check_records``, which runs no user
-    code. Otherwise deserialize ``stored`` with ``read``, and raise if the result differs.
+    The direct test is to deserialize ``stored`` with ``read``, and raise if the result differs. But
+    deserializing a dataclass or model can run validators with side effects, which must not happen
+    during a write. So if ``value`` contains such instances, ``check_records`` inspects them
+    instead, without running validators.
     """
     if _has_record(value):
         check_records(value, stored)

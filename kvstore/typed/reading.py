@@ -201,9 +201,12 @@ class _Checked:
     def _is_converted(self, value: Any, exact: Any, packed: bytes) -> bool:
         """Return whether to keep the value that the validators of an ``Annotated`` type produced.
 
-        Return True if the validators only parsed the stored data, or normalized it (validating
-        again changes nothing). Otherwise they have altered the value, and the caller uses ``exact``
-        instead.
+        Validators usually ran before the value was stored, and reading runs them again. That is
+        harmful if each run changes the value, for example by doubling it. The caller then uses
+        ``exact`` instead. The validators' result is kept in two main cases:
+
+        - They parsed the stored data, for example from text to a number.
+        - They are idempotent: running them on their own result changes nothing.
 
         Args:
             value: The result of deserializing with the validators.
@@ -267,14 +270,16 @@ class _Checked:
         return record
 
     def _library_agrees(self, kind: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether plain msgspec or Pydantic gives the same value as this module's reader.
+        """Return whether msgspec or Pydantic alone would deserialize ``packed`` to ``exact``.
 
-        False means that `_Checked` had to correct the library's result, for example because a
-        validator overwrote a nested field. Types that need no `_Checked` reader always give True.
+        ``exact`` comes from this module's `reader`, which calls one of these libraries and corrects
+        the result where needed. So False means that a correction was made, for example because a
+        validator overwrote a nested field. The caller must then use ``exact``, not the library's
+        result.
 
         Args:
             kind: The type annotation to deserialize to.
-            exact: The value that this module's `reader` has returned for the stored data.
+            exact: The value that `reader` has returned for the stored data.
             packed: The stored data, as MessagePack.
         """
         read = reader(kind, in_model=self._in_model)
@@ -283,15 +288,17 @@ class _Checked:
     def _depends_on_stored(
         self, record: Any, field: Field, exact: Any, stored: dict[str, Any]
     ) -> bool:
-        """Return whether a deserialized field may have been computed from its stored value.
+        """Return whether user code may have computed a field's new value from its stored value.
 
-        False means that user code, such as a validator, set the field regardless of what was
-        stored.
+        User code, such as a validator, has changed the field during deserialization. If it derived
+        the new value from the stored one, for example by converting it to lower case, the caller
+        can keep the change. If it ignored the stored value, for example by generating a new id, the
+        caller puts the stored value back.
 
         Args:
             record: The instance that msgspec or Pydantic has returned.
-            field: A field of ``record`` that differs from its stored value.
-            exact: The stored value, converted without running validators or ``__post_init__``.
+            field: The field of ``record`` that was changed.
+            exact: The field's stored value, converted to the field's type.
             stored: The stored values of all fields.
         """
         if field.default is None:
@@ -512,10 +519,13 @@ def _only(fits: list[Any]) -> Any:
 
 
 def _read_record(kind: Any, fields: list[tuple[Field, Reader]], stored: Any) -> Any:
-    """Convert stored data to an instance of ``kind``, such as a dataclass, as msgspec would.
+    """Convert stored data to an instance of ``kind``, such as a dataclass.
 
-    Unlike in msgspec, stored values win: if ``__post_init__`` changes a field that was stored, the
-    stored value is put back.
+    ``fields`` pairs each field of ``kind`` with the function that converts its stored value.
+
+    Creating the instance runs ``__post_init__`` again, which might overwrite a stored field, for
+    example with a new id. Such a field gets its stored value back, so that the result equals the
+    instance that was written.
     """
     cls = class_of(kind)
     stored_class = list if is_array(cls) else dict

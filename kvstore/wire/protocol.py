@@ -78,9 +78,9 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
 
     Attributes:
-        epoch: The version number of the sender's topology, if that topology does not list the
-            connecting node; otherwise 0. The topology might be out of date, and the number tells
-            the connecting node whether to send a newer one (`TopologyDocument`).
+        epoch: Normally 0. If the sender's topology does not list the connecting node, this is the
+            version number of that topology. The sender might have missed that the node joined. So
+            if the connecting node has a newer topology, it sends it (`TopologyDocument`).
         remembered: Identifies the latest run of the connecting node's process that the sender knows
             of. With it, the connecting node can detect that it runs on an old copy of its data
             directory (`topology.starts`).
@@ -120,18 +120,21 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
     Attributes:
         timeout_ms: The time that remains until the caller's deadline.
         hops: How often the request has been forwarded.
-        seen: For each operation, the newest committed log position of its slot that the client
-            knew before the first attempt (20 bytes, `cluster.records.pack_version`). An item is
-            empty if the client knew no position. An empty list means that all items are empty.
+        seen: For each operation, the newest committed log position of its slot that the client knew
+            before the first attempt. To detect a duplicate, the primary searches the log after this
+            position for the operation's id. Each item has 20 bytes
+            (`cluster.records.pack_version`), or is empty if the client knew no position. An empty
+            list means that all items are empty.
         offsets: If not empty, the id of operation ``i`` is ``(client, number + offsets[i])``. This
             is needed when only a part of a batch is sent or resent.
         system: If true, the operations go to the system slot, whatever their keys hash to. That
             slot holds the topology (rule 17 of `protocol.md`). Only nodes are allowed to set this
             field, except that administrators can set it to access the list of access tokens.
-        confirmed: Four bytes for each get operation that a node forwards to a primary. With them,
-            the forwarding node confirms that it knows no newer primary, which counts towards the
-            read's quorum (rule 6 of `protocol.md`, `replication.reads`). Empty if the node cannot
-            confirm that. Nodes of earlier releases neither send nor read this field.
+        confirmed: Before a primary answers a get, a quorum must confirm that it is still the
+            primary (rule 6 of `protocol.md`). A node that forwards gets puts its own confirmation
+            here, which can save a round trip. For each get, this is the four-byte number of the
+            election round in which the node promised to follow that primary. Empty if the node
+            cannot confirm. Nodes of earlier releases neither send nor read this field.
     """
 
     id: Annotated[int, msgspec.Meta(ge=0)]
@@ -160,10 +163,12 @@ class Response(msgspec.Struct, frozen=True, array_like=True, tag=71):
 
 
 class PausedRead(msgspec.Struct, frozen=True, array_like=True, tag=78):
-    """A request to read keys at one point in time, while writes to those keys are paused.
+    """Ask a node to read several keys, and to return their values from one point in time.
 
-    The pause is not a lock: for example, it ends by itself after a second. So a key can still
-    change during the read (rule 29 of `protocol.md`).
+    A client sends this when concurrent writes keep changing the keys that its transaction reads.
+    The node pauses writes to the keys, reads them, checks that none has changed, and resumes the
+    writes. The check is needed because the pause is best effort, and lasts a second at most (rule
+    29 of `protocol.md`).
 
     On success, the `Response` has `Found` or `Absent` for each key. On failure, it has a single
     result: `Conflict` if a key changed during the read, or `Failed` for any other error.
@@ -241,9 +246,10 @@ class ReadSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class RenewSnapshot(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Extend the lifetime of a snapshot.
+    """Tell a node to keep a snapshot for longer, because a backup is still reading it.
 
-    This also delays the deletion of large values that were overwritten since the snapshot.
+    A snapshot has only references to large values, not their content. So the node also postpones
+    the garbage collection of content that was overwritten after the snapshot was taken.
     """
 
     snapshot: int
@@ -291,13 +297,17 @@ class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
 class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """A node's reply to `KeepSnapshot`: the slots that are in its part of the snapshot.
 
+    A slot's primary might have been replaced without knowing it. So the node that coordinates the
+    snapshot checks that enough of the slot's replicas still follow that primary.
+
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: One byte for each slot, which is nonzero if this node is the slot's primary. The
-            byte is then a quorum size: how many of the slot's replicas, including this node, must
-            confirm that it is still the primary. Releases up to 0.5 send 1 instead of that size.
-        held_ms: The longest pause of writes on this node since it last took a snapshot.
+        leads: One byte for each slot. It is 0 if this node is not the slot's primary. Otherwise it
+            is the number of replicas that the check needs, including this node. Releases up to 0.5
+            send 1 instead of that number.
+        held_ms: The longest time for which this node paused writes for a snapshot, since its
+            previous `Kept` reply. This includes the pause for the present snapshot.
     """
 
     slots: bytes
@@ -478,19 +488,19 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
 
 
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
-    """A message with the newest committed topology that the sender knows (`topology.document`).
+    """A message with the newest topology that the sender knows (`topology.document`).
 
     A node sends it in three cases:
 
-    - To answer a `TopologyQuery`. In this case the topology also includes changes of node addresses
-      that are not committed yet.
-    - To a node of this cluster that the sender's topology does not list. That node is either new or
-      removed, and finds out which by comparing the topologies' epochs (version numbers).
-    - To a node whose `Welcome` has an older epoch than the sender's topology. That node might have
-      no other way to get the topology, because all the nodes that it knows might be gone.
+    - To answer a `TopologyQuery`. Only this answer includes changes of node addresses that are not
+      committed yet.
+    - To a node of this cluster that the sender's topology does not list. If this topology is newer
+      than the receiver's own, the receiver learns that it was removed.
+    - To a node whose `Welcome` shows that its topology is older than the sender's. That node might
+      have no other way to get the topology, because all the nodes that it knows might be gone.
 
-    ``arrived`` means that every slot whose primary is the sender has finished moving to the nodes
-    that this topology assigns to it. See rule 17 of `protocol.md`.
+    The topology assigns each slot to some nodes. ``arrived`` means that all slots whose primary is
+    the sender have finished moving to their assigned nodes. See rule 17 of `protocol.md`.
     """
 
     topology: bytes
@@ -536,13 +546,16 @@ class SlotChanged(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False)
 class SlotTold(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """A watch event that reports the status of the watch on one slot.
 
-    If the watch on a slot has not started, the client can request that slot again.
+    With the status TOO_OLD or MOVED, the node sends no more changes of the slot. The client can
+    then request the slot again with another `Watch`.
 
     Attributes:
-        state: The status; see `replication.outputs.WatchState`.
-        sequence: All changes up to this sequence number have been reported, or are too old to be
-            reported.
-        leader: If the slot has moved, the member id of the node to ask instead; 0 if unknown.
+        state: STARTED if the node is watching the slot. TOO_OLD if the slot's log no longer has all
+            the requested changes, so the client must read the current values instead. MOVED if this
+            node does not serve the slot.
+        sequence: With STARTED, all changes up to this sequence number have been sent. With TOO_OLD,
+            the client can watch again after this number.
+        leader: With MOVED, the member id of the node to ask instead; 0 if unknown.
     """
 
     slot: int
@@ -573,9 +586,11 @@ class TopologyChanged(msgspec.Struct, frozen=True, array_like=True, tag=89):
 
 
 class AcceptLoss(msgspec.Struct, frozen=True, array_like=True):
-    """Tell a node that the ``lost`` nodes are gone forever, and which slots to recover.
+    """Tell a node that the ``lost`` nodes are gone forever, and that their data is given up.
 
-    See rule 19 of `protocol.md`.
+    Slots that depended on these nodes for a quorum are unavailable. Each item of ``rescues``
+    restarts one such slot from a surviving replica. If there is none, the slot restarts empty. This
+    can lose acknowledged writes. See rule 19 of `protocol.md`.
     """
 
     lost: list[int]

@@ -129,9 +129,12 @@ class Limiter:
             self._unwritten[caller] += tokens
 
     async def run(self) -> None:
-        """Periodically write token counts, and probe the store while it cannot be used.
+        """Write the LLM token counts of finished requests to the store, once a second.
 
-        Runs until cancelled, and then writes the remaining counts.
+        While the store is marked as unavailable or forbidden, writing stops. Instead, the loop
+        periodically tests whether the store works again.
+
+        Runs until cancelled, and then tries to write the remaining counts.
         """
         try:
             while True:
@@ -162,10 +165,14 @@ class Limiter:
             raise _over_limit(f"{what}, and its latest requests need the rest", _FLUSH_S)
 
     async def _ask(self, name: str, limit: int, amount: int) -> Allowance:
-        """Check whether usage is below the rate limit `name`, and if so, add ``amount`` to it.
+        """Check a request against the rate limit ``name``, and return whether it is allowed.
 
-        The limit is on either requests or LLM tokens. ``amount`` is 1 to count a request, or 0 to
-        check without counting anything.
+        Both this gateway's own counter and the shared counter in the store must be below ``limit``.
+        If the store cannot be used, the gateway decides alone. If the request is allowed,
+        ``amount`` is added to the counters.
+
+        ``amount`` is 1 for a limit on requests. It is 0 for a limit on LLM tokens, because
+        `note_tokens` counts those when the request has finished.
         """
         quota = self._quotas[name]
         now = time.time()
@@ -188,9 +195,10 @@ class Limiter:
         return allowance
 
     async def _ask_store(self, name: str, limit: int, amount: int) -> Allowance | None:
-        """Check a rate limit against its shared counter in the store, and add ``amount`` to it.
+        """Check a request against the rate limit counter that all gateways share in the store.
 
-        Returns None if the store cannot be used.
+        If the request is within ``limit``, the counter is increased by ``amount``. Returns None if
+        the store cannot be used.
         """
         if self.state is not StoreState.AVAILABLE:
             return None

@@ -240,8 +240,9 @@ class Replicas:
 def _calls(replicas: list[KnownReplica], key: str) -> int:
     """Return the number of open requests at the replica that ``key`` hashes to.
 
-    ``key`` is the routing value of a request. Consistent hashing maps it to one of ``replicas``.
-    The request itself can go to another replica, for example if that one is too busy.
+    ``key`` identifies the long document at the start of a prompt. Requests about the same document
+    normally go to the same one of ``replicas``, chosen by consistent hashing. The caller uses the
+    result to see whether that replica is too busy for another request.
     """
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())

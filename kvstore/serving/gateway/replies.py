@@ -61,15 +61,17 @@ _STREAM_HEADERS: Final = {
 class TimeLimits(NamedTuple):
     """The model gateway's timeouts, in seconds.
 
-    A replica is silent while it sends no output for any request.
+    A replica is *silent* while none of this gateway's requests gets output from it. A replica that
+    is answering other requests is not silent, even if one stream gets nothing.
 
     Attributes:
         connect: For connecting to a replica.
         first_text: How long a replica can be silent before the first token of a stream.
         silence: How long a replica can be silent after the first token. Also how long a client can
             stop reading a stream, or stop sending the body of an HTTP request.
-        whole: For a non-streamed answer, and for reading a gRPC request. Also how long a stream
-            waits for its next token while the replica is busy answering other requests.
+        whole: How long a request can wait for text, even if the replica is not silent. The text is
+            the next token of a stream, or the whole of a non-streamed answer. This timeout also
+            applies to reading a gRPC request, and to sending a non-streamed answer.
         health_check: The silence after which a replica is probed, and the timeout of that probe.
     """
 

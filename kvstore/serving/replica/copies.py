@@ -94,11 +94,17 @@ class Copies:
             self._last_served = None
 
     async def recall(self, index: Index) -> int:
-        """Return the model revision that this machine served before the replica process started.
+        """Find the model revision that this machine served last, before the replica was restarted.
 
-        Return 0 if there is none. ``index`` is the model's registry entry. If the revision is no
-        longer listed there, it cannot be downloaded again, so this call locks its cached files
-        against eviction.
+        The replica falls back to that revision if the wanted one fails to start. A revision that
+        was deleted from the registry cannot be downloaded again. In that case, this call also locks
+        its cached files against eviction.
+
+        Args:
+            index: The model's registry entry.
+
+        Returns:
+            The revision's number; 0 if there is no usable revision.
         """
         with suppress(KVError, OSError, ValueError):
             folder = self._read_last_served()

@@ -67,7 +67,8 @@ class Replica:
         settings: How to start or reach an engine.
         alias: Serve the revision that has this alias, such as "canary"; empty for the model's
             current revision.
-        room: Number of models that fit into this host's memory at the same time: 1 or 2.
+        room: How many engines fit into this host's memory at once: 1 or 2. With 1, a switch stops
+            the old engine first. With 2, the old engine serves until the new one is ready.
         grace_s: Seconds that a replaced engine gets to finish its open requests.
         cache_limit: The size limit in bytes for the cache of model files; see `AsyncRegistry`.
 
@@ -325,16 +326,15 @@ class Replica:
         return True
 
     async def _earlier_revisions(self) -> list[int]:
-        """Return the model revisions to try as fallbacks when the wanted revision fails to start.
+        """Return the model revisions to try, in order, after the wanted one has failed to load.
 
-        These are revisions that were promoted in the past, except the wanted one and the one that
-        this replica served last.
+        These are revisions that were promoted in the past. The one that this replica served last is
+        left out, because the caller has tried it already. Revisions that have failed to start and
+        have never run on any replica count as broken, and come last.
 
-        A revision is *refused* if it has failed to start and has never run on any replica. Refused
-        revisions come last in the list.
-
-        If the wanted revision is refused, the whole list is returned. Otherwise the list is cut to
-        `_EARLIER_TRIED_MAX` items: if those fail as well, this machine is probably at fault.
+        If the wanted revision is broken too, that explains its failure, and the whole list is
+        returned. Otherwise this machine might be at fault, so the list is cut to
+        `_EARLIER_TRIED_MAX` items.
         """
         machine = self._machine
         try:

@@ -161,8 +161,9 @@ class StartFailure:
             Until then, a replica that serves another revision does not retry the failed one. A
             replica without a running inference engine ignores this time.
         is_noted: Whether the failure was recorded in the store. Promoting the revision again
-            deletes that record.
-        has_cost_an_engine: Whether a working engine was stopped to make room for the revision.
+            deletes that record. The replica then discards this object and retries.
+        has_cost_an_engine: Whether a working engine was stopped to free memory for one of the
+            attempts. That shows that the host itself works (`StateMachine.halts_rollout`).
     """
 
     error: str
@@ -177,19 +178,21 @@ class StateMachine:
 
     Args:
         alias: The replica serves the revision with this alias; empty for the current revision.
-        room: Number of models that fit into this host's memory at the same time: 1 or 2.
-        is_external: Whether somebody else starts the inference engine. Then there are no revisions.
+        room: How many inference engines fit into this host's memory at once: 1 or 2. With 1, the
+            old engine must stop before an engine with another revision starts.
+        is_external: Whether somebody else starts the engine. The replica then does not know which
+            revision the engine has, and uses the placeholder `EXTERNAL`.
 
     Attributes:
         wanted: The revision that the replica should serve.
         served: The revision of the running engine.
         last_served: The revision to fall back to. It is remembered after the engine stops, and
             across restarts of the replica.
-        downloading: The revision that is being downloaded, or is downloaded but not yet served.
-            The replica drops its downloads of other revisions.
+        downloading: The revision that is being downloaded, or is downloaded but not yet served. The
+            replica drops its downloads of other revisions.
         reason: Why the replica does not serve the wanted revision.
-        failures: A count of the failures to serve the wanted revision. The command
-            `promote --wait` reports an error when it rises.
+        failures: A count of the failures to serve the wanted revision. The command `promote --wait`
+            reports an error when it rises.
         pause_s: Seconds to stay in the state PAUSED before the next attempt.
     """
 
@@ -214,8 +217,11 @@ class StateMachine:
     def may_fall_back(self) -> bool:
         """Whether this replica is allowed to serve an earlier revision if the new one cannot start.
 
-        False if the replica follows an alias, such as "canary": it serves that revision or nothing.
-        Also False if somebody else starts the inference engine, since there are then no revisions.
+        False in two cases:
+
+        - The replica follows an alias, such as "canary". It must serve the revision that has this
+          alias, or nothing.
+        - Somebody else starts the inference engine, so the replica cannot choose the revision.
         """
         return not self.alias and not self.is_external
 
@@ -256,12 +262,13 @@ class StateMachine:
 
     @property
     def halts_rollout(self) -> bool:
-        """Whether this replica's failure to start a revision must stop the rollout everywhere.
+        """Whether the other replicas must keep their old revision, because the new one failed here.
 
-        The failure counts only if this host is known to work: it runs an inference engine now, or
-        it stopped a working one for this rollout. A host that might be broken must not block the
-        other replicas, especially during a rollback. The failure never counts if `may_fall_back` is
-        false.
+        A broken host must not block the other replicas. So the failure counts only if this host is
+        known to work: it runs an inference engine now, or it stopped a working one for this
+        rollout.
+
+        False if this kind of replica is not allowed to serve an old revision (`may_fall_back`).
         """
         if self.start_failure is None or not self.may_fall_back:
             return False
