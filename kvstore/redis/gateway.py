@@ -130,10 +130,12 @@ SessionT = TypeVar("SessionT", bound=Connection)
 
 
 class Gateway(Generic[SessionT]):
-    """A gateway between Redis clients and a cluster.
+    """The state that all client connections of one Redis gateway share.
 
     Args:
-        target: The cluster. Of its credentials, only the CA certificate is used.
+        target: The cluster's addresses and connection settings. A token or admin certificate in
+            these settings is not used: the gateway sends each Redis client's own access token, so
+            that the nodes decide what that client may do.
         spread: The numbers of the databases whose keys are spread over all nodes.
     """
 

@@ -181,8 +181,9 @@ class Script:
 
         Args:
             tx: The transaction of the EVAL call.
-            depends: Keys to add to the read set if the script itself has read no key. With them,
-                the transaction still reaches the nodes, which check the client's access token.
+            depends: The first key of the EVAL call, or the empty key if the call declares none. It
+                is added to the read set if the script has read no key. Without it, the transaction
+                might send no request, and then no node would check the client's access token.
 
         Raises:
             RedisError: the script has failed. Its writes are discarded.

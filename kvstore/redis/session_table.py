@@ -17,10 +17,15 @@ class SessionCommand(NamedTuple):
         name: The command's name in lower case.
         run: The implementation. Returns a sequence of replies, usually of length one.
         arity: The number of arguments, including the name. A negative number is a minimum.
-        in_multi: What happens to the command inside a MULTI. With "now", it runs at once. With
-            "later", it runs after the transaction. With "never", it is refused, because it would
-            not see the queued writes. With "twin", the transactional `Command` of the same name is
-            queued instead. In a database that is spread over all nodes, "twin" acts like "never".
+        in_multi: What happens if a client sends the command inside a MULTI:
+
+            - "now": the command runs at once, as EXEC does.
+            - "later": the command is queued, and runs after the transaction.
+            - "never": the command is refused.
+            - "twin": a second implementation (the `Command` of the same name) runs inside the
+              transaction. This is for commands on the whole database, such as KEYS. They are
+              refused if the database is spread over all nodes, where a transaction covers only
+              one shard.
         is_open: Whether the command is allowed before authentication.
     """
 

@@ -84,9 +84,12 @@ def refusal(
 
 
 def _is_own_host_name(name: str, origins: Collection[str], names: Iterable[str]) -> bool:
-    """Return whether a host name belongs to this server.
+    """Return whether `name`, from a request's Host header, is an accepted name for this server.
 
-    Any IP address does, because DNS rebinding only works with names.
+    This check stops DNS rebinding, in which an attacker points their own host name at this server.
+    That attack needs a name, so any IP address is accepted. The accepted names are localhost and
+    its subdomains, the machine's name, the extra host names in `names`, and the hosts of the
+    allowed CORS `origins`.
     """
     return (
         ip_address(name) is not None

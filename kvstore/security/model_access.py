@@ -38,33 +38,40 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether an access token has a prefix for the model to which store key `key` belongs.
+    """Return whether a token's permission for one model also covers the store key `key`.
 
-    That is the case if the token's `prefixes` include ``model-files:parts/NAME:``, where NAME is
-    the model's name.
+    A token gets access to the model NAME through the key prefix ``model-files:parts/NAME:``. But
+    two kinds of the model's records are not under that prefix: file lists, which name the files of
+    a revision, and leases, which protect a revision from deletion. The keys of these records
+    contain a hash of the model's name.
 
-    This check is for two kinds of records in the model registry: file lists, which name the files
-    of a revision, and leases, which protect those files from deletion. Their keys contain a hash
-    of the model's name instead of the name, so a key prefix cannot select them by model.
+    So the result is True if `key` contains such a hash, and the token's `prefixes` include the
+    prefix of the model with that hash.
     """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners
 
 
 def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether an access token is allowed to write `key`, a key of the model registry.
+    """Return whether an access token can write `key`, a file list or lease of the model registry.
 
-    `read` and `write` are the token's key prefixes. Normally `key` must be under a write prefix.
+    A file list names the files of a model's revision, and a lease protects a revision from
+    deletion. `read` and `write` are the token's key prefixes. A *model prefix*,
+    ``model-files:parts/NAME:``, grants access to one model.
 
-    There are two exceptions if `key` shows which model it belongs to, and is the key of a file list
-    (the files of a revision) or of a lease (which protects those files from deletion):
+    The key of a file list or lease contains a hash that identifies its model. Keys from earlier
+    releases lack the hash. The first rule that matches applies:
 
-    - If `write` has that model's prefix, ``model-files:parts/NAME:``, the write is allowed.
-    - If `write` limits the token to other models, the write is refused even if a prefix matches.
-      This exception does not apply to a lease on a model that the token can download.
+    1. `key` has no hash: it must be under a write prefix.
+    2. `write` has the model prefix of the key's model: allowed.
+    3. `key` is a lease on a model that the token can download: it must be under a write prefix.
+    4. `write` has model prefixes of other models, and no wider prefix for the parts of several
+       models: refused.
+    5. Otherwise, `key` must be under a write prefix.
 
-    The second exception is needed because such a token can have the prefix of all file lists, for
-    revisions made by earlier releases.
+    Rule 4 exists because a token for one model needs write prefixes for all file lists and leases
+    to delete revisions from earlier releases. Those prefixes must not let it change the newer
+    revisions of other models.
     """
     owner = model_keys.owner_of_key(key)
     if owner is None:

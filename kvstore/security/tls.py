@@ -139,8 +139,9 @@ class Credentials:
 class RefusedCertificates:
     """The nodes that this node cannot connect to because of a certificate, with the reasons.
 
-    An entry expires after `REFUSED_S` seconds. Failed connections are retried every few seconds, so
-    an entry of that age belongs to an address that is no longer used.
+    A failed connection is retried every few seconds, and each certificate error refreshes the entry
+    of its address. An entry expires after `REFUSED_S` seconds without a refresh, so that an address
+    that is no longer in use stops being reported.
     """
 
     def __init__(self) -> None:

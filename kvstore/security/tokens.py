@@ -113,9 +113,11 @@ def create_token(
         read: The key prefixes that the token can read.
         write: The key prefixes that the token can write.
         admin: Whether the token has all permissions.
-        backup: Whether the token can read all keys, also in a snapshot.
-        metrics: Whether to allow a token without any key prefix. Like every token, it can read the
-            cluster's status and metrics.
+        backup: Whether the token is for backups. Such a token can read all keys, and can read the
+            snapshots from which backups are made.
+        metrics: Whether the token is for monitoring. This grants nothing, because every token can
+            read the cluster's status and metrics. It only turns off the error for a token that
+            would allow nothing else.
         expires: The expiry as Unix time in seconds; 0 for no expiry.
         now_s: The current Unix time.
 

@@ -41,9 +41,10 @@ def main() -> None:
 
 
 def track_descendants(descendants: set[psutil.Process]) -> None:
-    """Poll for ever, and keep ``descendants`` equal to the running processes below this one.
+    """Every `POLL_S` seconds, add the current process's descendants to a set. Never returns.
 
-    A process stays in the set after its parent has exited, so that it can still be killed.
+    A process is removed from ``descendants`` once it has exited. A process whose parent has exited
+    stays in the set, so that it can still be killed although it is no longer a descendant.
     """
     while True:
         time.sleep(POLL_S)

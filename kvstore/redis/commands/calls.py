@@ -42,9 +42,9 @@ class Calls:
     reruns are made repeatable:
 
     - Given the same data, each run makes the same random choices.
-    - A command whose keys are unchanged reuses its timestamp, on which expiry times and stream
-      entry ids depend. The first run's timestamps are not reused, because that run might only have
-      waited for a Lua process to start.
+    - Expiry times and stream entry ids depend on the clock. So a command's timestamp is saved, and
+      reused if the command's keys have not changed since then. Saving begins at the second wait.
+      The first wait might only be for a Lua process to start, with no result to reuse yet.
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:

@@ -85,17 +85,19 @@ class Attempts:
     ) -> bool:
         """Load the records that Redis commands missed in the cache, so that they can run again.
 
-        Return False on a conflict: a key has changed since an earlier request read it.
-
         Args:
-            missing: The records to read.
+            missing: The records to load.
             tx: The transaction in which the commands last ran. The more B+ tree pages it read,
                 the more pages are prefetched.
-            repair: Selects the records to read a second time if concurrent writes made the first
-                read inconsistent. With None, there is no second read.
+            repair: How to reread the keys if concurrent writes keep them from being a consistent
+                snapshot. With None, they are not reread.
+
+        Returns:
+            False on a conflict: a key has changed since an earlier call of this method loaded it.
+            Otherwise True.
 
         Raises:
-            TooManyConflicts: `ATTEMPTS_MAX` attempts have failed.
+            TooManyConflicts: `ATTEMPTS_MAX` calls have found a conflict or asked for nothing new.
         """
         self._requests += 1
         if self._requests > EXACT_REQUESTS_MAX and missing.pages:

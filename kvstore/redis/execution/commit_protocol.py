@@ -61,10 +61,11 @@ class State(IntEnum):
 
 
 class Event(IntEnum):
-    """The result of one step in committing a group of Redis commands.
+    """The result of one step in committing a group of Redis commands. It selects the next step.
 
-    The members' descriptions call a read set *fresh* if all its keys were fetched from the cluster
-    during this commit, by a single request.
+    When the commands have run in memory, the event says whether they wrote anything, and whether
+    the keys that they read (the read set) are *fresh*. Fresh means that a single request fetched
+    all those keys during this commit. Keys from the gateway's cache might be out of date.
     """
 
     OK = auto()

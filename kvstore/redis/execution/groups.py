@@ -86,8 +86,12 @@ class Group:
     def pending_script(self) -> ScriptPending | None:
         """The unfinished Lua script that this group of commands must wait for, or None.
 
-        A group waits for a script only if it consists of one command or MULTI block that needs the
-        partition's lock (`sole_unit`). Other groups commit without their unfinished scripts.
+        Normally a group does not wait for a slow script. The group commits its other commands, and
+        the script's command joins a later group.
+
+        The exception is a group that was formed to run one command, or one MULTI block, under the
+        partition's lock (`sole_unit`). That group keeps the lock and waits, so that other writers
+        do not change the script's inputs.
         """
         result = None if self.sole_unit is None else self._results.get(self.sole_unit)
         return result if isinstance(result, ScriptPending) else None
@@ -221,10 +225,11 @@ class Group:
         return None
 
     def _has_deleted(self, name: bytes) -> bool:
-        """Return whether this group's commands have deleted the key `name`.
+        """Return whether this group has deleted the key `name`, such as by popping its last item.
 
-        Popping a list's last item counts as deleting the key. A key that is merely cached as absent
-        does not count, because another gateway might have created it since.
+        Such a key is known to have no items, so a BRPOP that waits for it need not be retried. The
+        cache cannot show this: a key that is cached as absent might have received items from
+        another gateway since.
         """
         return self.tx.heads.get(name, UNKNOWN) is None
 

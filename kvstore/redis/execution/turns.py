@@ -55,10 +55,11 @@ class Turns:
 
     This object acquires and releases two things for this gateway:
 
-    - A *turn*: a short advisory lease, which the primary node grants to one gateway at a time, in
-      the order of their requests.
-    - The partition's *lock*, for commits that a turn does not protect well enough, such as slow
-      ones. It makes other gateways' writes fail while it is held.
+    - A *turn* is a short lease, which the primary node grants to one gateway at a time, in the
+      order of their requests. A turn is advisory: it does not stop a gateway that asks for none.
+      It can also expire before a slow commit ends.
+    - The partition's *lock* is for commits that need more than a turn. The lock is renewed until
+      the commit ends, and makes the commits of other gateways fail meanwhile.
 
     Args:
         store: The client of the cluster.
@@ -120,18 +121,20 @@ class Turns:
         self._turn_until = time.monotonic() + turn_ms / 1_000
 
     async def take_lock(self, attempt_s: float) -> None:
-        """Acquire the lock that stops other gateways from writing to this Redis partition.
+        """Try to acquire the lock that stops other gateways from writing to this Redis partition.
 
-        First wait for a turn: an advisory lease that the primary grants to one gateway at a time.
-        Then write the lock record, and keep renewing it until the lock is released.
+        First queue with the other gateways for a turn to write (`take_turn`). Then write the lock
+        record, as soon as no other gateway holds the lock. A background task renews the record
+        until the lock is released.
 
-        That write can fail, for example if the access token lacks permission or the disk is full.
-        In that case, wait until no other gateway holds the lock, and return without it.
+        If the record cannot be written, for example for lack of permission, return without the lock
+        once it is free. That is safe, because the lock only makes conflicts less likely. A commit
+        still detects them by checking the versions of its keys.
 
         Args:
             attempt_s: The duration of the last commit attempt that ended in a conflict; 0 if there
-                was none. The lock's lease lasts twice this time, but at least `LEASE_S_MIN` and at
-                most `LEASE_S_MAX`.
+                was none. The lock record's time to live is twice this duration, but at least
+                `LEASE_S_MIN` and at most `LEASE_S_MAX`.
         """
         # A slow command blocks the event loop, and the lease cannot be renewed meanwhile.
         lease_s = min(max(2 * attempt_s, LEASE_S_MIN), LEASE_S_MAX)
@@ -150,15 +153,19 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit `writes` atomically, and release this gateway's turn and lock in the same batch.
+        """Commit `writes` to this Redis partition in one atomic batch, unless it is locked.
 
-        The turn is an advisory write lease, and the lock blocks other gateways' writes to the
-        partition. If the access token lacks permission to check or release them, `writes` are
-        committed anyway. That is safe: turns and locks only make gateways fair to each other.
+        Two kinds of operations are added to the batch:
+
+        - A condition that fails if another gateway holds the partition's lock.
+        - Deletes that release this gateway's lock and its turn (a short lease for writing), if it
+          holds them.
+
+        If the access token lacks permission for these operations, they are left out. That costs
+        only fairness between gateways: the conditions in `writes` still detect conflicts.
 
         Returns:
-            The version of the written keys. None if a condition of `writes` failed, or if another
-            gateway holds the partition's lock.
+            The version of the written keys, or None if a condition failed.
         """
         if self._turn_until is None:
             return await self._commit_without_turn(writes)

@@ -38,9 +38,11 @@ IDLE_S_MAX: Final = 60.0
 class Process:
     """A child process that runs one Lua script at a time (`kvstore.redis.lua.worker`).
 
-    The child sends one byte (a *receipt*) whenever it begins a script. If the child dies, this
-    tells the gateway whether the script had begun. Receipts use a separate socket, so that they do
-    not wake the gateway.
+    The child sends one byte (a *receipt*) whenever it begins a script. After the child has died,
+    the gateway looks for that receipt to learn whether the script had begun.
+
+    Receipts have their own socket. The gateway waits for the script's messages on the main socket,
+    where each receipt would wake it needlessly.
 
     Raises:
         OSError: the process cannot be started.

@@ -141,8 +141,9 @@ class ScriptState:
     def record_request(self, needs: Needs, found: State) -> None:
         """Record the data that the running Lua script requested (`needs`) and received (`found`).
 
-        If the gateway could not supply all of it, the script treats the rest as absent. The run is
-        then marked as speculative, which means that its inputs might be wrong.
+        `found` lacks any records that the gateway has not loaded from the cluster. The script then
+        continues as if they did not exist, and the run is marked as speculative. The gateway loads
+        those records afterwards, and runs the script again if the assumption was wrong.
         """
         self.needs.add(needs)
         self.inputs.add(found)
@@ -164,11 +165,13 @@ class ScriptState:
         self.missed.names.update(names)
 
     def finish(self, outcome: Outcome) -> None:
-        """Record the outcome of a Lua script's run, or discard the run if it lacked data.
+        """Handle the end of a Lua script's run: keep its `outcome`, or discard the run.
 
-        The run is discarded if it needed part of a collection, or a listing of keys, that the
-        gateway had not loaded. If it lacked only individual keys, the outcome is kept: the script
-        treated those keys as absent, and that assumption is validated later.
+        The script might have asked for data that the gateway had not loaded. If that data includes
+        part of a collection or a listing of keys, the run is discarded, and the script runs again.
+
+        Otherwise the outcome is kept. The script has treated any keys that were not loaded as
+        absent, and that assumption is validated before the commit.
         """
         if self.missed.pages or self.missed.prefixes:
             self.discard()
@@ -177,15 +180,19 @@ class ScriptState:
             self.outcome = outcome
 
     def lose_process(self, error: RedisError | None) -> None:
-        """Handle the death of the Lua process: either run the script again, or fail with `error`.
+        """Handle the death of the Lua process: either run the script again, or fail the EVAL call.
 
-        If `error` is None, the script had not begun, so it runs again. It also runs again in two
-        cases where wrong inputs might have killed the process, for example by an endless loop:
+        Wrong inputs can make a correct script loop until its process is killed. So the script runs
+        again if it might not be at fault:
 
-        - The script was told that some records do not exist, although the gateway had merely not
-          loaded them.
-        - The script read keys from different snapshots. After `MIXED_RUNS_MAX` such deaths, the
-          EVAL call fails.
+        - The script had not begun.
+        - The run was speculative: to avoid waiting, the script treated records that the gateway had
+          not loaded as absent.
+        - The script read keys from different snapshots. This case is limited: when it has occurred
+          `MIXED_RUNS_MAX` times, the call fails.
+
+        Args:
+            error: The error with which to fail the call. None means that the script had not begun.
         """
         if error is None or self.is_speculative:
             self.discard()
@@ -231,9 +238,13 @@ class ScriptState:
         )
 
     def record_use(self) -> None:
-        """Record that a transaction has used the result of the Lua script.
+        """Record that a transaction has used the Lua script's result, and reset the miss count.
 
-        This resets the count of runs that had cache misses. (After `INCOMPLETE_RUNS_MAX` such runs,
-        `start` tells the gateway to load missing records while the script waits.)
+        The miss count is the number of runs that lacked records. Normally the gateway loads such
+        records between two runs. At a count of `INCOMPLETE_RUNS_MAX`, it makes the script wait for
+        them instead.
+
+        A used result ends that series of runs. If a conflict makes the script run again, counting
+        starts from zero.
         """
         self._incomplete_runs = 0

@@ -77,11 +77,12 @@ async def read(store: Store, tag: bytes, names: Iterable[bytes]) -> dict[bytes, 
 def writes_of(tx: Transaction, versions: Mapping[bytes, bytes], tag: bytes) -> list[Delete | Check]:
     """Return the operations to add to a commit so that WATCH works on absent keys.
 
-    An absent key has no version, so WATCH stores a marker (absence record) for it and watches the
-    marker. There are two kinds of operations:
+    An absent key has no version. So WATCH stores a marker (absence record) for the key, and watches
+    the marker's version instead. The operations do two things:
 
-    - A `Delete` of the marker of each key that `tx` creates, so that its watchers see a change.
-    - A `Check` that each marker that `tx` itself watches is unchanged.
+    - They delete the marker of each key that `tx` creates. Other clients that watch the key then
+      see a change.
+    - They make the commit fail if a marker that `tx` watches has changed.
 
     Args:
         tx: The transaction.

@@ -92,7 +92,9 @@ class Container:
     def _new_page_number(self) -> int:
         """Return an unused number for a new page of this collection's B+ tree.
 
-        Numbers are based on the clock, so that none is used again after a backup is restored.
+        The number is at least the command's Unix time in milliseconds. A plain counter would go
+        back when a backup is restored, and then repeat numbers. Garbage collection assumes that the
+        number of a dropped page is not used again.
         """
         self._clock = max(self._clock + 1, self.tx.begun_ms)
         return self._clock

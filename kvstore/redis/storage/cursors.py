@@ -60,9 +60,11 @@ class BoundedCache(Generic[T]):
 class Cursors:
     """Maps the cursor numbers that clients get from SCAN to scan positions.
 
-    At most `OPEN_CURSORS_MAX` unused cursors are kept. Once a client uses a cursor to continue its
-    scan, the cursor moves to a second, smaller cache, in case the client retries. So a scan has
-    only one unused cursor at a time, however long it is.
+    Each step of a scan gets a new cursor number. That cursor is *open* until the client sends it
+    back to continue the scan. Then it moves to a smaller cache, in case the client retries.
+
+    Both caches evict their oldest cursors when they are full. They are separate so that the many
+    used cursors of a long scan cannot evict the open cursors of other scans.
     """
 
     def __init__(self) -> None:

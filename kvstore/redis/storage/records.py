@@ -83,10 +83,11 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The `size_bytes` of this B+ tree node if it could be larger than a page; otherwise 0.
+        """The `size_bytes` of this B+ tree node, except that a leaf with several entries gives 0.
 
-        Inner nodes and leaves with a single entry can be larger than a page. A leaf with several
-        entries is split before it gets that large, so size checks can skip it.
+        This is a shortcut for finding nodes that are larger than a page. A leaf with several
+        entries need not be measured, because it is split when it outgrows a page. A leaf with one
+        long entry cannot be split, and an inner node with long keys can exceed a page too.
         """
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 

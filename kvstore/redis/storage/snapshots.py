@@ -39,11 +39,14 @@ REPAIRS_MAX: Final = 3
 
 
 class Repair(Enum):
-    """Which records `repair` rereads in one atomic read, to get a consistent snapshot.
+    """Tells `repair` what to do if it has too many keys to reread in one atomic read.
 
-    Both members select the recently written records and the keys that were absent. They differ if
-    these are more than one atomic read can hold (`SLICE_RECORDS`): with `NEW_AND_ABSENT` the repair
-    fails, whereas `NEW` leaves out the absent keys.
+    To get a consistent snapshot, `repair` atomically rereads the keys that were recently written
+    ("new") and the keys that were absent. If there are over `SLICE_RECORDS` such keys:
+
+    - With `NEW_AND_ABSENT`, the repair fails.
+    - With `NEW`, only the new keys are reread atomically, and the absent keys are checked
+      afterwards. This is weaker: it misses a key that was created and deleted again in between.
     """
 
     NEW_AND_ABSENT = auto()
@@ -56,18 +59,18 @@ def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, dir
     """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
     A node reads the keys of a request in batches ("slices"), and can commit writes between two
-    slices. So several records are known to be a snapshot in two cases:
+    slices. So several records count as a snapshot only in one of these cases:
 
-    - All of them were read in the first slice.
-    - All of them exist, and none is newer than `newest_before`.
+    - The request was `direct`, and the records fit into its first slice.
+    - All the records exist, and their versions show that none was written during the request.
 
     Args:
-        records: The results of one read request, or its first results; None for an absent key.
+        records: The results for the first keys of one read request, or for all of its keys. None
+            stands for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
-            Versions grow within a slot, so a record with this version or an older one was not
-            written during the request.
-        direct: Whether the request went straight to the primary (`Store.primary_of`). If not, the
-            slice boundaries are unknown, because a forwarding node can merge several requests.
+            A record that is written during the request gets a higher version.
+        direct: Whether the request went straight to the slot's primary node. A node that forwards
+            requests can merge them, and then it is unknown where a slice begins.
     """
     if len(records) <= 1 or (direct and _fit_one_slice(records)):
         return True
@@ -77,21 +80,24 @@ def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, dir
 async def repair(
     store: Store, records: Records, newest_before: bytes, kind: Repair
 ) -> Records | None:
-    """Turn `records` into a consistent snapshot by rereading those that might have changed.
+    """Turn the results of a read that overlapped with writes into a consistent snapshot.
 
-    The records that might have changed are read again atomically. Then the others are checked to be
-    unchanged.
+    First reread, in one atomic read, the keys that are likely to be changing: those that were
+    absent or recently written. Then reread the other keys. If they are unchanged, they had the same
+    values during the atomic read, so the snapshot is complete. If some have changed, add them to
+    the atomic read and try again, up to `REPAIRS_MAX` attempts in total.
 
     Args:
         store: The client of the cluster.
-        records: The result of a first read, by key; None for an absent key.
-        newest_before: A version that the records' slot had reached before that read. A record might
-            have changed if it is absent, or newer than this version.
-        kind: What to do if there are too many records for one atomic read. `Repair.NEW` leaves out
-            the absent keys, and `Repair.NEW_AND_ABSENT` gives up.
+        records: The results of the original read, by key; None for an absent key.
+        newest_before: A version that the records' slot had reached before the original read. A
+            record with a higher version counts as recently written.
+        kind: What to do if the keys do not fit into one atomic read. `Repair.NEW_AND_ABSENT` gives
+            up. `Repair.NEW` rereads the absent keys with the other keys instead, and so can miss
+            a key that was created and deleted again.
 
     Returns:
-        The snapshot. None on failure, for example if a node cannot read so many records atomically.
+        The snapshot, with every key of `records`. None if no snapshot could be read.
     """
     changing = {key for key, record in records.items() if _may_be_changing(record, newest_before)}
     if kind is Repair.NEW and len(changing) > SLICE_RECORDS:
@@ -114,10 +120,14 @@ async def repair(
 
 
 async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
-    """Return whether each store key in `versions` still has the given version.
+    """Return whether each store key in `versions` still has the version that was read earlier.
 
-    The version `ABSENT` means that the key must not exist. If the keys do not fit into one request,
-    several are sent in turn. True then means that the versions were current when the first one ran.
+    The version `ABSENT` means that the key must not exist.
+
+    Many keys need several requests, which are sent one after the other. True then means that all
+    keys had their versions at the time of the first request. This holds because versions never
+    repeat: a key that is unchanged at a later request was also unchanged at the first. The
+    exception is an absent key beyond the first request, which might have existed in between.
     """
     # Absent keys go first: a later batch would not notice a key that was created and deleted again
     # since the first batch.

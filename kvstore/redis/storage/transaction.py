@@ -189,24 +189,23 @@ class Transaction:
 
     @property
     def size(self) -> int:
-        """The number of records that this transaction writes or checks when it commits.
+        """The number of store records that count towards the limit on the size of a commit.
 
-        Not counted are:
-
-        - The B+ tree pages of new collections, because they can be stored before the commit.
-        - The markers that WATCH uses for absent keys.
-        - The notification to other gateways.
+        These are the Redis keys that this transaction reads or writes, the B+ tree pages that it
+        changes, and the changed records that name the key of a collection (`owners`). Pages of new
+        collections do not count, because they can be stored before the commit.
         """
         pages = sum([page[0] not in self.created for page in self.pages]) if self.pages else 0
         return len(self.heads.keys() | self.read_set) + pages + len(self.owners)
 
     def length(self) -> tuple[int, int]:
-        """Estimate how many bytes this transaction writes.
+        """Estimate how many bytes this transaction writes, for the limits on the size of a commit.
 
         Returns:
-            Two sizes: that of the atomic commit itself, and that of the data which can be stored in
-            earlier requests. Such data is the B+ tree nodes of new collections, and the part of the
-            Pub/Sub messages that exceeds the size of one record.
+            Two sizes, whose sum is the total. The first is the data that must be in the atomic
+            commit. The second is the data that can be stored before the commit, in separate
+            requests: the B+ tree pages of new collections, and the part of the Pub/Sub messages
+            that does not fit into one record.
         """
         before: list[Node] = []
         nodes: list[Node] = []

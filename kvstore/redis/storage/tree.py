@@ -310,11 +310,15 @@ def _ends(node: Node) -> list[int]:
 
 
 def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
-    """Split a B+ tree node into nodes that each fit a page. An empty node gives an empty list.
+    """Split a B+ tree node that is larger than a page, and return the resulting nodes.
 
-    `new` is the number of entries that were just inserted at index `at`. If they were inserted at
-    the start or the end of the node, as in a queue, the old entries stay together in a full page,
-    and only the excess goes to another page.
+    A node that fits is returned as it is, and an empty node gives an empty list. A resulting node
+    can still exceed a page if its entries are very long.
+
+    `new` entries were just inserted at index `at`. After an insert in the middle, the resulting
+    pages are about half full, which leaves room for more inserts. After an insert at either end,
+    the pages are filled completely, starting from the opposite end. This suits a queue, which would
+    never fill the gaps in its older pages.
     """
     if not node.keys:
         return []
@@ -341,8 +345,10 @@ def _fewest_children(separator_bytes: int) -> int:
     """Return the minimum number of children that an inner B+ tree node has after a split.
 
     `separator_bytes` is the length of the node's longest separator key. The minimum is normally 2.
-    If two keys of that length do not fit into a page, nodes are allowed to exceed the page size,
-    and the minimum is higher. Otherwise such long keys would make the tree very deep.
+
+    With very long keys, splitting down to the page size would leave two children per node, and make
+    the tree very deep. So if two such keys do not fit into a page, the minimum rises to at most 16,
+    and the nodes exceed the page size.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2

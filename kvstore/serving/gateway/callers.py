@@ -99,8 +99,9 @@ class _ValidKey:
     def is_overdue(self) -> bool:
         """Whether the API key must be validated again before a request can use it.
 
-        This is true `_CACHE_TTL_S` seconds after the last validation. It is False while the store
-        is unavailable, because valid API keys stay valid during an outage.
+        A validation expires after `_CACHE_TTL_S` seconds. But if the last check could not reach the
+        store, the key is not overdue: during an outage, the gateway deliberately keeps accepting
+        the keys that were valid before.
         """
         return (
             not self._is_store_unavailable and time.monotonic() - self._confirmed_at >= _CACHE_TTL_S
@@ -110,17 +111,22 @@ class _ValidKey:
     def needs_rechecks(self) -> bool:
         """Whether a background task must keep checking that this API key has not been revoked.
 
-        True if the API key has been granted access to something, such as a model. Other API keys
-        are checked only when they are used, because each denied read goes into the audit log.
+        A check reads a store key, with the API key as the access token. So this is True once the
+        API key is known to have access to some store key. Without such access, each check would be
+        denied and fill the audit log, so the API key is checked only when a request uses it.
 
-        During an outage of the store, this is True for every API key, so that client requests need
-        not wait for a check.
+        This is also True if the last check could not reach the store. Requests then skip their own
+        checks, and the background task must find out when the store is back.
         """
         return self._is_store_unavailable or any(self.may_read.values())
 
     @property
     def is_unused(self) -> bool:
-        """Whether the API key is idle: it was last validated over `_UNUSED_S` seconds ago."""
+        """Whether the API key was last validated at least `_UNUSED_S` seconds ago.
+
+        Use this only for a key without background checks (see `needs_rechecks`). Such a key is
+        validated when requests use it, so an old validation means that the key is idle.
+        """
         return time.monotonic() - self._confirmed_at >= _UNUSED_S
 
     async def check(self, *, if_overdue: bool = False) -> None:
@@ -151,16 +157,19 @@ class _ValidKey:
 class Callers:
     """Checks the API keys of the model gateway's callers, and which models each key can use.
 
-    There is no method to close it: its background tasks end with the event loop.
+    An API key is an access token of the cluster. It is checked by reading from the cluster with it.
+
+    There is no method to close this object: its background tasks end with the event loop.
 
     Args:
-        cluster: The address of the cluster, whose access tokens are the API keys.
+        cluster: The address of the cluster.
 
     Attributes:
         is_open: Whether callers need no API key.
 
     Raises:
-        SetupError: the gateway has an administrator's certificate, so any key would be accepted.
+        SetupError: the gateway has an administrator's TLS certificate. Nodes give full rights to a
+            connection with that certificate and ignore its token, so any API key would pass.
     """
 
     def __init__(self, cluster: str) -> None:

@@ -60,12 +60,18 @@ Its status is a 4xx, so that the replica does not count as failed.
 class TemplateCheck(NamedTuple):
     """Two test requests that show whether an inference engine can resume a partial chat answer.
 
-    Each request asks for only one token of output. `passes` compares the two responses.
+    To resume an answer, the gateway appends it to the request as the last message. The engine's
+    chat template then turns the messages into a prompt, and might alter that message, for example
+    by dropping its ``<think>`` block.
+
+    So the request is sent without and with the partial answer, and each response reports the number
+    of prompt tokens. `passes` checks that they differ by the number of tokens in the partial
+    answer. Each test request asks for only one token of output.
 
     Attributes:
-        plain: The client's original request.
-        prefilled: The same request, with the partial answer appended as its last message.
-        pieces: The text of each token of the partial answer.
+        plain: The request without the partial answer.
+        prefilled: The request with the partial answer.
+        pieces: The partial answer, as one string per token.
     """
 
     plain: Call
@@ -73,13 +79,18 @@ class TemplateCheck(NamedTuple):
     pieces: list[str]
 
     def passes(self, plain: Transcript, prefilled: Transcript) -> bool:
-        """Return whether the inference engine correctly continued a partial chat answer.
+        """Return whether two test responses show that the engine can resume a partial chat answer.
 
-        The prompt must have grown by exactly the tokens of the partial answer, and the output must
-        be plain text that does not repeat them.
+        All of these must hold:
+
+        - Both responses report their number of prompt tokens.
+        - The number in `prefilled` is higher by exactly the number of tokens in the partial answer.
+        - The output in `prefilled` is ordinary message text, without tool calls or a separate
+          reasoning field.
+        - That output does not start by repeating the partial answer.
 
         Args:
-            plain: The response to the client's original request.
+            plain: The response to the request without the partial answer.
             prefilled: The response to the same request with the partial answer appended.
         """
         if not (plain.has_usage and prefilled.has_usage) or prefilled.texts is None:

@@ -51,14 +51,18 @@ _CACHE_ENTRIES_MAX: Final = 50_000
 class Conversation(NamedTuple):
     """The features of a model request that identify its conversation, for session affinity.
 
+    If the client sent a session id, `opening` is that id, and the other fields are empty. Otherwise
+    the fields come from the prompt, which is either a list of chat messages or a single text.
+
     Attributes:
-        opening: The text that all requests of the conversation share: a session id if the client
-            sent one, and otherwise the start of the prompt.
-        steps: Hashes of ever longer prefixes of the prompt. The first covers the opening, and each
-            further one covers one more message (or line, in a plain prompt). Empty if the opening
-            is a session id, or is the whole of a plain prompt.
-        document: A hash of a long text at the start of the prompt, such as a document that the
-            client asks about; empty if there is none.
+        opening: The start of the prompt, which each request of the conversation repeats: the
+            messages up to and including the first user message, or the first `PROMPT_CHARACTERS`
+            characters of a text.
+        steps: Hashes of ever longer prefixes of the prompt, to tell apart conversations with the
+            same opening. The first covers the opening, and each further one adds a message or a
+            line of text. Empty for a text that ends with its opening.
+        document: A hash that identifies a long text at the start of the prompt; empty if there is
+            none. Different questions that follow the same long text get the same hash.
     """
 
     opening: str
@@ -168,15 +172,20 @@ class Conversations:
         """Number of consecutive requests that began with `_last_document`."""
 
     def keys(self, conversation: Conversation, calls: Callable[[str], int]) -> Keys:
-        """Return the values that are hashed to route a request to a model revision and replica.
+        """Return the routing keys that are hashed to choose a request's model revision and replica.
 
-        Requests of one conversation get the same values (session affinity). The call also updates
-        the statistics that detect prompt prefixes which many conversations share.
+        Normally both keys identify the request's conversation, so that its requests reach the same
+        replica (session affinity). A prompt prefix that many conversations share cannot identify
+        one of them. So this method also records each prompt's prefixes, to detect shared ones.
+
+        If the prompt starts with a long document, the replica key identifies the document instead,
+        so that questions about it reach the replica that has it cached. This is not done if many
+        conversations use the document, or if that replica is too busy.
 
         Args:
             conversation: The request's identifying features, from `conversation_of`.
-            calls: A function that takes a routing value, and returns the number of requests in
-                progress at the replica to which that value routes.
+            calls: A function that takes a replica key, and returns the number of requests in
+                progress at that key's replica.
         """
         opening, steps, document = conversation
         own = 0  # the step that identifies the conversation: the first after all shared prefixes

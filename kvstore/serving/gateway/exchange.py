@@ -47,8 +47,8 @@ class Upstream(NamedTuple):
     """What a gateway needs to forward requests: an HTTP session, model replicas and timeouts.
 
     Attributes:
-        wait_s: How long a request can wait for an available replica, in seconds from the start of
-            the request.
+        wait_s: The timeout in seconds for finding an available replica. It is measured from the
+            start of the client's request, so a retry does not restart it.
     """
 
     http: aiohttp.ClientSession

@@ -69,8 +69,9 @@ class Failover:
 
     Attributes:
         state: The state of the request.
-        engine_failures: The number of failed attempts in which the request itself might have made
-            the inference engine fail. Attempts at an unavailable replica do not count.
+        engine_failures: The number of failed attempts, except those at an unavailable replica. The
+            request itself might have caused these failures, for example by crashing the inference
+            engine, so this number limits its retries.
     """
 
     def __init__(self) -> None:
@@ -119,15 +120,16 @@ class Failover:
     def assign_blame(self) -> None:
         """Penalize the model replicas that failed this request, unless the request was at fault.
 
-        Call this once, however the request has ended. Unavailable replicas do not count here,
-        because `on_failure` has already taken them out of rotation. The first matching case holds:
+        Call this once when the request ends, whatever its outcome. Replicas that were unavailable
+        do not count here, because `on_failure` has already taken them out of rotation. For the
+        other failed replicas, the first rule that matches applies:
 
-        - Another replica answered: the failed replicas are taken out of rotation.
-        - An engine rejected the original request, or several replicas failed: the request is at
-          fault, so no replica is penalized.
-        - One replica timed out: it is taken out of rotation.
-        - One replica's stream was interrupted: the interruption is counted. Several in a row take
-          the replica out of rotation.
+        1. Another replica answered: the failed replicas are taken out of rotation.
+        2. Several replicas failed, or an engine rejected the request: the request is at fault, so
+           no replica is penalized. A refusal to continue an interrupted answer does not count.
+        3. One replica failed with a timeout: it is taken out of rotation.
+        4. One replica failed, and the streamed answer was interrupted: the interruption is counted
+           against that replica. Several interruptions in a row take it out of rotation.
         """
         is_undecided = len(self._suspects) == 1 and self.state is not State.REFUSED
         was_interrupted = self.state in (State.INTERRUPTED, State.CONTINUING, State.ABANDONED)
