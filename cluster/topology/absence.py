@@ -57,14 +57,13 @@ def check_replaceable(topology: Topology, node: Node) -> None:
 def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> set[str]:
     """Return the machines that are down, but whose slots must not be given to other nodes.
 
-    A machine that is down keeps its slots if all of these are true:
+    Normally the slots of a dead node are given to other nodes. But suppose that replicas are spread
+    over machines, and fewer machines are running than a slot has replicas. Each running machine
+    then has a replica of every slot already. Taking over the slots of a machine with several nodes
+    would add second replicas, which could fill its disk.
 
-    - The cluster places each slot's replicas on different machines.
-    - Fewer machines are running than a slot has replicas.
-    - The machine has more than one node.
-
-    Each running machine then already has a replica of every slot. Reassigning the slots would put
-    second replicas on these machines, which could fill their disks.
+    So in that situation, return the machines that have several nodes and no running active node. A
+    machine with a single node is treated like any other dead node.
 
     ``dead`` has the ids of the nodes that are down.
     """

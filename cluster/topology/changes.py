@@ -181,8 +181,8 @@ class EnableTransactions(msgspec.Struct, frozen=True):
     """A request to enable cross-slot transactions, provided that every node supports them.
 
     ``able`` has the ids of the nodes that are known to support them (rule 31 of `protocol.md`). A
-    node learns these ids from its own handshakes with its peers. So this request, unlike a
-    `TopologyChange`, cannot be forwarded to another node.
+    node collects these ids from its handshakes with its peers, and then commits the change itself.
+    The request is not sent over the network, so it is not part of the `TopologyChange` union.
     """
 
     able: frozenset[int]
@@ -348,8 +348,9 @@ def _join(topology: Topology, join: Join) -> Topology:
 def _zone_of_machine(topology: Topology, machine: str) -> str:
     """Return the default zone for a new node on ``machine``: that of the nodes already there.
 
-    Return an empty string if those nodes have no common zone, or if ``machine`` is the cluster's
-    only machine.
+    The default exists so that a slot's replicas stay on different machines. A cluster on a single
+    machine cannot have that anyway, so there the result is an empty string. It is also empty if the
+    machine has no nodes yet, or its nodes are in different zones.
     """
     # Without this default, the new node would count as being in another zone, and would get second
     # copies of slots that its machine already holds.
@@ -395,10 +396,12 @@ def _remove(topology: Topology, node: Node, *, force: bool) -> Topology:
 
 
 def _check_voters_allow_removal(topology: Topology, node: Node) -> None:
-    """Refuse the immediate removal of ``node`` if it is one of only two voters.
+    """Refuse to remove ``node`` from the cluster at once if it is one of only two voters.
 
-    Voters are the nodes that replicate the topology. Each topology change needs a majority of them,
-    so removing one of two would block all later changes.
+    Voters are the nodes that replicate the topology. With two voters, each topology change needs
+    both. A removal would cut ``node`` off while it still counts towards that quorum, so no later
+    change could commit. The node must leave gracefully instead, which hands over its replicas
+    first.
     """
     # An immediate removal is never necessary with two voters. The removal itself needs both, so the
     # node is alive and can leave gracefully.

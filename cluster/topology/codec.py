@@ -50,11 +50,11 @@ def found_topology(
 
 
 def encode_topology(topology: Topology) -> bytes:
-    """Encode a topology as MessagePack; equal topologies give equal bytes.
+    """Encode a topology as a MessagePack array of its fields; equal topologies give equal bytes.
 
-    The fields are encoded as an array that ends with `Topology.primary_zone` and
-    `Topology.transactions`. Earlier releases refuse a document with fields that they do not know.
-    So each of these two is omitted if it is unset and no field follows it.
+    The last two fields, `Topology.primary_zone` and `Topology.transactions`, are newer than the
+    rest, and releases that do not know them refuse an array that has them. So they are dropped from
+    the end of the array while they are unset.
     """
     fields = msgspec.structs.astuple(topology)
     if not topology.transactions:

@@ -77,13 +77,15 @@ def next_starts(
 def is_old_copy(starts: tuple[Start, ...], remembered: Start) -> bool:
     """Return whether this node's data directory was rolled back, for example to a snapshot.
 
-    ``starts`` is the history of process starts on this node's disk, and ``remembered`` is the
-    latest start of this node that a peer knows. The directory was rolled back if the history lacks
-    that start, or has a lower progress counter (`Start.marks`) for it. The history has a limited
-    length, so a start from before its first entry is no sign of a rollback.
+    A node records each start of its process on disk, as ``Start(number, nonce, marks=0)``. The
+    nonce is a random id. ``marks`` is a counter that the node increases periodically while it runs.
+    ``starts`` is this history, and ``remembered`` is the latest entry that a peer has heard of.
 
-    In the example, each start is ``Start(number, nonce, marks)``. The first two remembered starts
-    match the history. The third has a higher counter, and the fourth has another nonce (random id).
+    The directory was rolled back if the history lacks the remembered start, or has fewer marks for
+    it. But the history has a limited length, so a start from before its first entry gives False.
+
+    In the example, the peer's entry matches in the first two calls. In the last two, it has more
+    marks or a different nonce.
 
     >>> starts = (Start(4, 77, 9), Start(5, 88))
     >>> is_old_copy(starts, Start(4, 77, 9)), is_old_copy(starts, Start(5, 88))

@@ -41,11 +41,13 @@ FOUNDING_VERSION: Final = pack_version(NO_BALLOT, 0)
 def voters(topology: Topology) -> tuple[NodeId, ...]:
     """Return the voters: the nodes that should replicate the topology document.
 
-    The first voter is the preferred primary of the slot that stores the document.
+    Voters are picked one at a time from the active nodes, by these criteria in order:
 
-    The oldest member of each zone is chosen, then the second oldest of each zone, and so on. Nodes
-    on machines with fewer voters are preferred. So once the cluster has enough nodes, a new node
-    changes the voters only if it is in a new zone or on a new machine.
+    1. The zone with the fewest voters so far.
+    2. The machine with the fewest voters so far, if data slots are spread over machines too.
+    3. The node that joined first, so that a new node rarely changes the voters.
+
+    The first voter is the preferred primary of the slot that stores the document.
 
     The number of voters is odd, because an even number tolerates no more failures than the odd
     number below it. A cluster of two nodes is the exception: both are voters, so that a copy is

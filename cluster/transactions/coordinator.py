@@ -390,12 +390,14 @@ class Coordinator:
     # -- the home's part, and answers ------------------------------------------------------------
 
     def _answer_or_hold(self, home: Home, call: Call, own: Atomic) -> bool:
-        """Answer or queue a client's call that must not be executed now.
+        """Answer or queue a client's call if it must not be executed now.
 
-        A duplicate gets the result of its earlier attempt (rule 5 of `protocol.md`). A call is
-        refused if the slot is overloaded or a disk is full, and is queued if the check for
-        duplicates has to wait. ``own`` is the part of the transaction whose keys are in the
-        coordinating slot.
+        - A duplicate gets the result of its earlier attempt (rule 5 of `protocol.md`).
+        - A call is queued while the index that finds duplicates is still being built.
+        - A call is refused if the slot is overloaded, a disk is full, or a duplicate cannot be
+          ruled out.
+
+        ``own`` is the part of the transaction whose keys are in the coordinating slot.
 
         Returns:
             True if the call was answered or queued, and False if it can be executed.
@@ -410,15 +412,16 @@ class Coordinator:
     def _answer_conflict(
         self, home: Home, call: Call, conflict: Result, expired: list[bytes]
     ) -> None:
-        """Tell a client that a condition of its transaction, such as a key's version, has failed.
+        """Tell a client that its transaction failed a condition, such as an expected key version.
 
-        The answer is sent only when it is certain. For a retried call, the conflict is first
-        replicated as the call's result, so that no other attempt can still succeed (rule 5 of
-        `protocol.md`). For a first attempt, a quorum first confirms that this node is still the
-        primary (rule 3 of `protocol.md`).
+        The answer waits until the failure is certain:
 
-        ``expired`` has the expired keys that were found while the conditions were checked. These
-        keys are deleted.
+        - If the client has retried the call, another attempt could still succeed. To prevent that,
+          the failure is first replicated as the call's result (rule 5 of `protocol.md`).
+        - Otherwise a quorum must first confirm that this node is still the primary. A former
+          primary could have checked the condition against stale data (rule 3).
+
+        ``expired`` lists the expired keys that the check came across. They are deleted.
         """
         self.conflicts_total += 1
         if reject(home.slot, home.primary, call, conflict, expired, self._ctx) is not None:

@@ -133,14 +133,14 @@ class Participant:
         return ctx.disks.refusal(slot, part, ctx.store) if ctx.disks.full else None  # R32
 
     def _propose_intent(self, locks: SlotLocks, id_: CoordinationId, part: Atomic) -> Failed | None:
-        """Prepare ``part``, a transaction's conditions and writes in one slot, and vote on it.
+        """Run the prepare phase of two-phase commit in one slot, and vote.
 
-        If all conditions hold, replicate the pending writes (the intent) and vote yes. Otherwise
-        vote no, reporting the conflict.
+        ``part`` has the transaction's conditions and writes for this slot. If a condition fails,
+        vote no. Otherwise replicate the writes as pending (the intent), and vote yes.
 
         Returns:
-            Normally None. If the pending writes of all transactions on this node would exceed their
-            size limit, an error is returned instead, and the caller must send the no vote.
+            None if this method takes care of the vote. An error if the intent would take this
+            node's intents over `INTENTS_BYTES_MAX`; the caller must send it as a no vote.
         """
         ctx = self._ctx
         slot = locks.slot
@@ -202,10 +202,11 @@ class Participant:
             locks.replies.setdefault(step, needs)
 
     def send_committed(self, locks: SlotLocks) -> None:
-        """Send the replies to coordinators that had to wait for a write of this slot to commit.
+        """Send the held-back replies whose write in this slot is now committed.
 
-        These are the votes of two-phase commit, and the acknowledgements (`Finished`) of its second
-        phase.
+        In two-phase commit, a slot replies to the coordinator with a vote, and later with an
+        acknowledgement (`Finished`). A reply is held back until a quorum has stored the write that
+        it depends on.
         """
         committed = locks.primary.committed
         for step in [step for step, needs in locks.replies.items() if needs <= committed]:

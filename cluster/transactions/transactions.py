@@ -305,11 +305,12 @@ class Transactions:
     def unfinished(self) -> set[int]:
         """Return the slots that still have to confirm that they applied a transaction's writes.
 
-        This covers the transactions that this node coordinates and has decided to commit. A backup
-        waits for these slots, so that its snapshot does not have only a part of a transaction.
+        A backup waits for these slots, so that its snapshot does not have only a part of a
+        transaction.
 
-        A decision counts even before a quorum has stored it. Decisions that this node has inherited
-        from a slot's previous primary count too, even before this node serves that slot.
+        The result covers each transaction for which this node, as coordinator, holds a decision to
+        commit. That includes decisions that a quorum has not stored yet. It also includes decisions
+        inherited from a slot's previous primary, even before this node serves that slot.
         """
         homes = self._ctx.coordinating.values()
         return {n for home in homes for each in home.decisions.values() for n in each.awaited}
@@ -378,10 +379,10 @@ def _call_of(waiter: Waiter) -> Call | None:
 
 
 def _newest_ballot(body: StepBody) -> Ballot:
-    """Return the ballot (election round) that a message's sender knows for the receiving slot.
+    """Return the ballot (election round) that a message carries for the slot it is sent to.
 
-    A result higher than the receiver's own ballot shows that the slot has elected a newer primary.
-    Return `NO_BALLOT` if the message contains no ballot of the receiving slot.
+    The slot's primary compares the result with its own ballot. If the result is higher, a newer
+    primary has been elected. Return `NO_BALLOT` if the message carries no ballot for that slot.
     """
     if type(body) is Inquire:
         return body.id.ballot

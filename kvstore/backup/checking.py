@@ -50,9 +50,10 @@ def find_damage(
 
 
 def without_traceback(error: CorruptValue) -> CorruptValue:
-    """Return a copy of an error without its traceback.
+    """Return a copy of an error without its traceback, so that keeping it takes little memory.
 
-    A saved traceback would keep all the records that were being read in memory.
+    A traceback keeps the local variables of its stack frames alive. Here these can hold the
+    contents of a backup file.
     """
     return CorruptValue(str(error))
 

@@ -122,10 +122,11 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True):
         return self.after + date + (PARTIAL if self.is_partial else ENDING)
 
     def following(self, newest: str) -> Backup:
-        """Return a copy of this metadata whose file name sorts after the name ``newest``.
+        """Return a copy of this backup's metadata, named so that it sorts last in its folder.
 
-        A name normally begins with the backup's date, but clocks can be wrong. If necessary, a
-        prefix is added to the name.
+        ``newest`` is the name that sorts last so far, or empty. The order of the names tells which
+        backup is the newest. A name normally begins with the backup's date, but clocks can be
+        wrong. So if the date does not sort after ``newest``, the name gets a prefix.
         """
         dates = newest.rpartition(".")[0].split(_AFTER)
         names = (
@@ -214,14 +215,15 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Return a large value's record with a suffix added to, or removed from, its upload id.
+    """Add a version suffix to the upload id in a large value's record, or remove the suffix.
 
-    This applies only if the value was appended to after a forced recovery (`kvstore accept-loss`).
-    Any other record is returned unchanged.
+    A backup names a large value's file after its upload id and size. A forced recovery
+    (`kvstore accept-loss`) can lose an append, and a later append can reach the same size with
+    different content. The suffix, made from the record's version, gives the two contents different
+    file names.
 
-    ``change(upload_id, suffix)`` adds or removes the suffix, and returns the new id. The suffix
-    contains the record's version. A backup names a large value's file after the upload id, so the
-    suffix keeps these file names unique (see `as_in_backup`).
+    So the record is changed only if it is a large value that was appended to, and was written after
+    a forced recovery. ``change(upload_id, suffix)`` returns the new id.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -172,11 +172,12 @@ class _Copying:
         self._existing_files = data_files(self._folder)
 
     def _check_eras(self, earlier: Backup) -> None:
-        """Refuse to back up nodes that missed a forced recovery which an earlier backup reflects.
+        """Refuse the backup if the nodes have outdated data, compared with the backup ``earlier``.
 
         A forced recovery (`kvstore accept-loss`) lets a cluster continue without nodes that were
         declared lost (rule 19 of `protocol.md`). It increases a counter, the era, of each recovered
-        slot. So nodes with a lower era than the backup ``earlier`` have outdated data.
+        slot. If the lost nodes are started again, they still have the old era and the old data.
+        This check detects an attempt to back up such nodes.
 
         Raises:
             BadRequest: a slot has a lower era on the nodes than in ``earlier``.

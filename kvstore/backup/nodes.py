@@ -87,15 +87,19 @@ class Nodes:
     async def take_snapshot(self, say: Callable[[str], None]) -> Snapshot:
         """Ask the nodes to take a consistent snapshot of the cluster, retrying if necessary.
 
-        For each slot, the result lists the nodes from which the slot can be read. If no complete
-        snapshot is possible within `LEADER_WAIT_S`, an incomplete one is accepted, unless it has no
-        slot at all. The list is then empty for each slot without a reachable primary.
+        At first, only a complete snapshot is accepted. After `LEADER_WAIT_S`, a partial one is
+        accepted too, if it has at least one slot. A partial snapshot lacks the slots without a
+        reachable primary, or may have only a part of a transaction.
 
         Args:
             say: Called with a message for the user when there is a new reason for a delay.
 
+        Returns:
+            The snapshot. For each slot, it lists the nodes from which the slot can be read; that
+            list is empty for a missing slot.
+
         Raises:
-            Unavailable: the nodes did not agree on a snapshot in time.
+            Unavailable: there was not even a partial snapshot within `SNAPSHOT_TIMEOUT_S`.
         """
         begun = self._core.now()
         why = "no node answers"

@@ -235,11 +235,14 @@ class Restoring:
         self.damage[str(error)] = without_traceback(error)  # keyed by text, to avoid repeats
 
     def _undelete_model(self, key: bytes, value: bytes) -> bool:
-        """Restore the revision list of a model that was deleted from the model registry.
+        """Restore a model that was deleted from the model registry; return whether it was restored.
 
-        Deleting a model leaves a tombstone record that keeps only its last revision number. If
-        ``key`` holds such a tombstone, fill it from the backed-up ``value`` and return True.
-        Otherwise return False.
+        ``key`` is the key of the model's record, and ``value`` is that record in the backup.
+        Deleting a model leaves its record in the cluster, without revisions. A restore that skips
+        existing keys would therefore not bring the model back.
+
+        If the cluster has such an empty record, copy the backup's revisions and aliases into it.
+        Revision numbers that were assigned after the backup are not reused.
         """
         tries = count(1)
         while True:

@@ -53,7 +53,8 @@ class Surplus:
         database: An empty database, from `temporary_database`.
         folder: Where the backup is.
         client: A client of the cluster.
-        choice: Which keys are restored. No others are deleted.
+        choice: The options of the restore. Only keys that begin with
+            ``choice.into + choice.prefix`` are candidates for deletion.
     """
 
     def __init__(

@@ -270,7 +270,10 @@ def _restore(job: Restoring, found: Backup) -> None:
 
 
 def _compare(surplus: Surplus, found: Backup, slot_count: int) -> None:
-    """Make ``surplus`` collect the keys that are in the cluster but not in the backup ``found``.
+    """Find the keys that ``restore --exact`` must delete, and record them in ``surplus``.
+
+    These are the keys that the cluster has and the backup lacks. ``found`` is the backup, and
+    ``slot_count`` is the cluster's number of slots. Nothing is deleted yet.
 
     Raises:
         BadRequest: the backup is partial or damaged, so these keys cannot be determined.

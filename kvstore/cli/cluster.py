@@ -331,7 +331,11 @@ def _repeat(show: Callable[[], None]) -> None:
 
 
 def _captured(show: Callable[[], None]) -> str:
-    """Return the output of `show`, or the `Unavailable` message, so `--watch` survives outages."""
+    """Call ``show``, and return the text that it prints to stdout.
+
+    If ``show`` raises `Unavailable`, return the error's text instead. This keeps ``--watch``
+    running while the cluster is down.
+    """
     screen = io.StringIO()
     try:
         with contextlib.redirect_stdout(screen):

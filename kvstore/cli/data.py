@@ -417,9 +417,12 @@ def scan(
     -o json prints one JSON object per line, which `kvstore load` can read. -o name prints only the
     keys. -o wide prints versions and whole values.
 
-    If PREFIX contains a complete hash tag ({tag}), the keys are sorted, and --start, --stop and
-    --reverse can be used. Otherwise the slots are read one after the other, so a scan might show
-    only a part of a transaction's writes.
+    Keys with the same hash tag ({tag}) are stored in the same slot. So if PREFIX contains a
+    complete hash tag, one slot is read: the keys are sorted, and --start, --stop and --reverse can
+    be used.
+
+    With any other PREFIX, all slots are read, one after the other. The keys are then not sorted,
+    and the scan might show only a part of a transaction's writes.
     """
     within = checked_range(key_argument(prefix), key_argument(start), key_argument(stop), reverse)
     with connect(url, timeout) as client:
@@ -503,15 +506,17 @@ def report_unreadable(page: ScanPage) -> None:
 
 
 def read_value(text: str | None, *, as_json: bool) -> Any:
-    """Return the value that the command-line argument VALUE, given as ``text``, stands for.
+    """Return the value to store, given ``text``, the command-line argument VALUE.
 
-    "@PATH" stands for a file's content, and "-" or None for stdin. Any other text is the value
-    itself. With ``as_json``, the value is parsed as JSON. Otherwise stdin or a large file is
-    returned as an open file.
+    "@PATH" means the content of a file. "-" or None means stdin. Any other text is itself the
+    input.
+
+    With ``as_json``, the input is read into memory and parsed as JSON. Without ``as_json``, stdin
+    and regular files over 1 MiB are returned as open files, so that the caller can stream them.
 
     Raises:
-        BadRequest: The file cannot be read, or the value should be JSON and is not.
-        ValueTooLarge: The input is longer than any value could be, even as JSON.
+        BadRequest: The input is missing, cannot be read, or is not valid text or JSON.
+        ValueTooLarge: Input that is read into memory is longer than `INPUT_BYTES_MAX`.
     """
     content: str | bytes
     if text is None or text == "-":

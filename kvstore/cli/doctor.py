@@ -317,7 +317,11 @@ def python_check(build: str) -> Check:
 
 
 def _open_files(directory: Path) -> int:
-    """Return the open file limit of the node running in ``directory``, or else of a new node."""
+    """Return the limit on open files for the node whose data directory is ``directory``.
+
+    If the node is not running, or its limit cannot be read, return the limit that a node would get
+    if it were started now.
+    """
     with suppress(OSError, ValueError):
         soft_limit, _ = open_files_limits(int((directory / "PID").read_text()))
         return soft_limit

@@ -54,11 +54,13 @@ def zones_of_nodes(
 
 
 def replacing_settings(host: str, settings: NodeSettings) -> dict[str, str]:
-    """Return the extra settings that make this machine's nodes replace those on ``host``.
+    """Return the extra settings with which this machine replaces the old machine ``host``.
 
-    A machine runs one process per node, and its nodes are named NAME, NAME.1, NAME.2 and so on.
-    With the setting ``replace = NAME``, this machine's first process replaces NAME, its second
-    process replaces NAME.1, and so on.
+    The old machine's nodes must be named NAME, NAME.1, NAME.2 and so on. The result contains
+    ``{"replace": NAME}``, which makes the first process here replace NAME, the second NAME.1, and
+    so on. It also sets "processes" if several are needed and ``settings`` gives no number.
+
+    If this machine has already joined the cluster in an earlier run, "replace" is left out.
 
     Raises:
         BadRequest: The cluster has no machine ``host``.

@@ -150,10 +150,14 @@ class Commands(click.Group):
 def _with_shared_options(
     ctx: click.Context, command: click.Command | None, args: list[str]
 ) -> list[str]:
-    """Return ``args`` with the shared options that the user typed before the command's name.
+    """Add the shared options that were typed before a command's name to the command's ``args``.
 
-    For example, ``kvstore --url U get KEY`` is run as ``kvstore get --url U KEY``. If ``command``
-    is a group, the options are inserted after the name of its subcommand.
+    Shared options, such as ``--url``, may be typed before or after the name. For example,
+    ``kvstore --url U get KEY`` is run as ``kvstore get --url U KEY``. If ``command`` is a group,
+    the options are inserted after the name of its subcommand.
+
+    Returns:
+        The arguments with which to run the command.
     """
     given = [
         word

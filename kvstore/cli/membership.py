@@ -169,13 +169,17 @@ def _name_of(text: str, topology: TopologyStatus) -> str:
 async def _wait_drained(
     url: str, title: str, names: Sequence[str], epoch: int, timeout: float
 ) -> bool:
-    """Wait until the nodes ``names`` have left the cluster, and return True.
+    """Wait until the nodes in ``names`` have left the cluster, showing the progress.
 
-    Return False if an operator cancels their leaving. A running node removes itself when its data
-    has moved; the other nodes remove a dead one.
+    Args:
+        url: The cluster's URL.
+        title: What the progress line calls the leaving nodes.
+        names: The names of the leaving nodes.
+        epoch: The topology version in which they began to leave. Older versions are ignored.
+        timeout: The timeout of each request, in seconds. The wait itself has no limit.
 
-    ``epoch`` is the topology version in which the nodes began to leave. ``title`` is the label for
-    them in the progress line.
+    Returns:
+        True once all of them have left. False if an operator cancels the leave.
     """
     nodes = (await learn_routes(url, timeout)).nodes
     addresses = [node.http_address for node in nodes]

@@ -189,8 +189,8 @@ def promote(
 def demote(url: str, timeout: float, name: str, alias: str) -> None:
     """Remove an alias, such as canary, from a model.
 
-    Programs that watch the alias keep the revision that they have loaded. But a model server that
-    runs as a canary stops serving.
+    Programs that watch the alias keep the revision that they have loaded. There is one exception:
+    model servers that were started with --alias canary stop serving when that alias is removed.
     """
     with _registry(url, timeout) as registry:
         registry.demote(name, alias)
@@ -355,9 +355,10 @@ def clean(url: str, timeout: float, limit: int | None) -> None:
 
 
 def _reason(output: str, service: Served, number: int) -> str:
-    """Return why a revision is not served, with control characters escaped unless for JSON.
+    """Return the reason why revision ``number`` is not served, or an empty string.
 
-    The reason may quote an engine's output, which can contain terminal escape sequences.
+    The reason may quote an inference engine's log, which can contain terminal escape sequences. So
+    control characters are escaped, unless the format ``output`` is "json".
     """
     reason = service.reasons.get(number, "")
     return reason if output == "json" else shown(reason)

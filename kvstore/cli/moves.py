@@ -41,9 +41,11 @@ class Moves(NamedTuple):
 
     @property
     def waits_for_nodes(self) -> bool:
-        """Whether the totals of moving slots are incomplete.
+        """Whether `total`, the cluster-wide count of moving slots, may still be incomplete.
 
-        That is the case until every running node has reported its moves for the newest topology.
+        After a topology change, each node counts which of its slots must move. This is True until
+        all running nodes have answered, report the same topology version, and have finished
+        counting.
         """
         epochs = {node.epoch for node in self.nodes}
         return bool(self.unknown) or len(epochs) != 1 or not all(n.placed for n in self.nodes)

@@ -131,7 +131,10 @@ def status_of(error: KVError) -> ExitStatus:
 
 
 def shortened(message: str, length_max: int = MESSAGE_CHARS_MAX) -> str:
-    """Cut the middle out of a long message: its start says what happened, its end what to do.
+    """Cut the middle out of a message that is longer than ``length_max`` characters.
+
+    Both ends are kept, because the start of a message says what happened and the end says what to
+    do. Each end gets half of ``length_max``. The marker " [...] " between them is not counted.
 
     >>> shortened("no such field: " + "x" * 100 + "; add --key", 30)
     'no such field:  [...] xxxx; add --key'

@@ -77,13 +77,13 @@ async def judge_machine(report: ClusterReport, host: str, timeout: float) -> Mac
 
 
 async def check_links(url: str, leaving: Sequence[str], timeout: float) -> None:
-    """Check that the nodes which remain after ``leaving`` have left can all reach each other.
+    """Before some nodes leave the cluster, check that all the other nodes can reach each other.
 
-    After a restart or a brief outage, nodes reconnect within seconds, so the check is retried for
-    `RECONNECT_WAIT_S`.
+    ``leaving`` names the nodes that are about to leave. A failed check is retried for
+    `RECONNECT_WAIT_S`, because nodes take a few seconds to reconnect after a restart or an outage.
 
     Raises:
-        BadRequest: Some remaining nodes cannot reach each other, or a named node does not exist.
+        BadRequest: Some other nodes cannot reach each other, or a node in ``leaving`` is unknown.
         Unavailable: No node answers.
     """
     end = time.monotonic() + RECONNECT_WAIT_S

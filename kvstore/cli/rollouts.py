@@ -50,9 +50,11 @@ def wait_for_replicas(
 
 @contextmanager
 def promoting(url: str, timeout: float, name: str) -> Iterator[Registry]:
-    """Provide a model registry for a ``with`` block that promotes a revision.
+    """Provide a model registry for a ``with`` block that promotes or rolls back a model.
 
-    Afterwards, print a note if the promotion has reset the canary's share of traffic to 0.
+    A model can send a share of its traffic to a trial revision, the canary. If the canary is also
+    the current revision, replacing the current revision resets this share to 0, so that the
+    replaced revision gets no more traffic. If that happens in the block, print a note afterwards.
     """
     from kvstore.models import Registry
     from kvstore.models.aio.trials import CANARY
@@ -78,7 +80,12 @@ def _share_of_canary(db: Client, name: str) -> object:
 
 
 def is_unknown_model(db: Client, name: str) -> bool:
-    """Return whether a model certainly has neither revisions nor replicas."""
+    """Return whether the model ``name`` does not exist, so that the user can be warned of a typo.
+
+    A model exists if it has a revision in the registry, or an inference replica (a model server).
+    An invalid name gives True. If the lookup fails, for example for lack of permission, return
+    False.
+    """
     from kvstore.models import Registry
     from kvstore.models.index import is_name
     from kvstore.serving.rollout import replicas_of

@@ -248,10 +248,13 @@ class DistinctKeys:
 
 
 def regular_file(path: Path) -> Path | None:
-    """Return the regular file that a path refers to, following symlinks. It need not exist yet.
+    """Return the regular file that an output path refers to, following symlinks.
+
+    Callers write to a temporary file, and then rename it to the returned path. That path need not
+    exist yet.
 
     Returns:
-        None if the path leads to a device, a pipe or a directory: these cannot be replaced.
+        None if ``path`` leads to a device, a pipe or a directory, which a rename must not replace.
     """
     if path.exists() and not path.is_file():
         return None
@@ -262,8 +265,10 @@ def regular_file(path: Path) -> Path | None:
 def claimed(part: Path) -> Iterator[None]:
     """Create and lock ``part``, a temporary output file, for the duration of the ``with`` block.
 
-    If another command holds the lock, wait for it. On a system that cannot rename open files, the
-    file is created but not locked.
+    If another command holds the lock, wait for it.
+
+    On Windows the file is created but not locked. A lock would keep the file open, and Windows
+    cannot rename an open file, which the caller does inside the block.
     """
     if not MOVES_OPEN_FILES:  # the caller renames the file in the block, so it cannot be open
         part.touch()

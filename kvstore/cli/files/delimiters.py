@@ -71,11 +71,11 @@ def find_delimiter(
     texts = [text for _, text in sample if text and text.strip()]
 
     def is_in_keys(other: str) -> bool:
-        """Return whether the character ``other`` occurs in the first cell of every sample line.
+        """Return whether ``other`` occurs in the first cell of every sample line.
 
-        The first cell is the text before ``chosen``, the best delimiter so far, and before any
-        double quote. That cell is usually the row's key, and keys rarely contain a delimiter
-        character. So True suggests that ``other`` is the real delimiter.
+        The first cell is taken to end at ``chosen``, the best delimiter so far, or at a double
+        quote. It is usually the row's key, and a key rarely contains a delimiter. So if ``other``
+        is always there, this "cell" is probably several cells, and ``other`` is the real delimiter.
         """
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 

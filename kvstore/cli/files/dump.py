@@ -261,9 +261,10 @@ class _Writer:
     def walk(self, position: Position) -> Iterator[Position]:
         """Dump the keys from ``position`` on, and yield a resume position after each page of keys.
 
-        A large value gets a page of its own: a page that has other keys too is read again with
-        fewer keys. The large value is written in chunks of `PIECE_BYTES`. If the output is a
-        regular file, a position is also yielded after each chunk.
+        A large value is written in chunks of `PIECE_BYTES`. If the output is a regular file, a
+        position is also yielded after each chunk. Such a position identifies the value by its page,
+        so a large value must be alone on its page. If a page has a large value among several keys,
+        the page is read again with a lower key limit.
         """
         limit = PAGE_KEYS
         while True:

@@ -144,10 +144,10 @@ def _is_row(value: Any, shape: Shape) -> bool:
 def _single_object(values: Values, shape: Shape, note: Callable[[str], None], form: str) -> Values:
     """If a file is one JSON object, such as ``{"a": 1, "b": 2}``, yield an entry for each member.
 
-    ``values`` are the file's top-level JSON values. If the file has any other content, they are
-    yielded unchanged.
+    ``values`` are the file's top-level JSON values. Unless there is exactly one value and it is an
+    object, the values are yielded unchanged.
 
-    There are two exceptions, in which the object is not split. They are checked in this order:
+    A single object is not split in these two cases, which are checked in this order:
 
     - The object looks like one key-value entry: it has a member "key" or "value", and at most
       `_ROW_FIELDS_MAX` members. The object itself is yielded, or an error if it is invalid.
@@ -179,8 +179,9 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 def _is_no_entry(value: Any) -> bool:
     """Return whether ``value`` is a JSON object that does not look like a key-value entry.
 
-    An object looks like an entry if it has a field "key" or "value", and its fields match a dump
-    from kvstore, etcd or Consul.
+    To look like an entry, an object needs a field "key" or "value". In addition, it must either be
+    a row of an etcd or Consul dump, or have no field names other than those that `kvstore dump`
+    writes.
     """
     if not isinstance(value, dict):
         return False

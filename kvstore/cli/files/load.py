@@ -140,11 +140,16 @@ def load(
 
     With --key FIELD, each row is stored as a whole, and its field FIELD is the key. Without --key,
     each row needs the fields "key" and "value", and may have "expires_at" and "content_type". In
-    CSV, "value" is text; use a column "json" for JSON values. A JSON file may have one object per
-    line, an array of objects, or one object with many keys.
+    CSV, "value" is text; use a column "json" for JSON values.
+
+    A JSON file may have one object per line, or an array of objects. It may also be a single object
+    such as {"a": 1, "b": 2}, whose members are stored as separate keys.
+
+    To import a part of FILE, use --only: it selects the keys that begin with the given text. It
+    applies to the keys as they are in FILE, before --prefix is added.
 
     After a mistaken delete, use --if-absent to restore the missing keys without overwriting newer
-    values. --only is matched against the keys as they are in FILE, before --prefix is added.
+    values.
 
     To resume an interrupted load, run the same command again. Exit status 2 means that the file was
     refused, or that rows were left out.
@@ -390,9 +395,10 @@ class Job:
         return chain(left, stretches)
 
     def _store_parts(self, order: SlotOrder, end: int, bar: Bar) -> None:
-        """Write the rows in ``order`` to the cluster in slot order, saving progress for a resume.
+        """Write the rows that ``order`` has sorted by slot to the cluster, one batch at a time.
 
-        ``end`` is the number of input rows that had been read when sorting stopped.
+        Progress is saved between batches, so that an interrupted load can resume. ``end`` is saved
+        with it: the number of rows, counted from the start of the file, that the sort covers.
         """
         size = self._source.count_bytes
         earlier = self._sorted

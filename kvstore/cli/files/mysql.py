@@ -168,10 +168,14 @@ class Export:
     def _encloses(
         self, lines: list[Line], line_end: str, note: Callable[[str], None], *, has_text: bool
     ) -> bool:
-        """Guess from sample lines whether a MySQL export quotes its cells (``ENCLOSED BY``).
+        """Guess whether a MySQL export puts quotes around its text cells (``ENCLOSED BY``).
 
-        ``has_text`` says whether an earlier row had a text cell without quotes, which is evidence
-        against quoting. If the guess is uncertain, ``note`` is called with a message for the user.
+        Args:
+            lines: A sample of the file. It begins with the first row that contains a quote.
+            line_end: The row terminator.
+            note: Called with a message for the user if the guess is uncertain.
+            has_text: Whether a row before the sample had an unquoted cell other than a number or
+                NULL. That is evidence against ``ENCLOSED BY``.
         """
         number = lines[0][0]
         sample = list(_records(lines, line_end))
@@ -200,15 +204,19 @@ class Export:
         return False
 
     def _needs_enclosure(self, record: Record, line_end: str) -> bool:
-        """Return whether ``record``, a row with quotes, shows that a MySQL export quotes its cells.
+        """Return whether a row shows that a MySQL export quotes its cells (``ENCLOSED BY``).
 
-        MySQL quotes cells if the export uses ``ENCLOSED BY``. Otherwise a quote is an ordinary
-        character. Any one of these signs in the row counts as evidence of quoted cells:
+        Without ``ENCLOSED BY``, MySQL puts a backslash before a delimiter or line end inside a
+        value, but not before a quote. So such an export cannot have any of these, and each gives
+        True:
 
-        - A quote is escaped with a backslash.
-        - A line break inside the row is not escaped with a backslash.
-        - The row is complete, but splitting it at the delimiter does not give one cell per column.
-        - A quoted cell contains a doubled quote, as in CSV, and the delimiter is not a tab.
+        - A quote with a backslash.
+        - A line end without a backslash inside the row.
+        - A number of cells that does not fit the columns, unless the row is cut off.
+
+        A doubled quote inside a quoted cell also gives True, because that is how CSV escapes a
+        quote. This sign is ignored if the delimiter is a tab, which suggests MySQL's default,
+        unquoted format.
         """
         if '"' in _ESCAPE.findall(record.text) or line_end[0] in _ESCAPE.sub("", record.text):
             return True

@@ -86,8 +86,8 @@ class Assembly:
 
     Args:
         client: The client of the cluster.
-        if_absent: Whether to skip keys that already exist. If True, an interrupted upload restarts
-            from the beginning instead of resuming.
+        if_absent: Whether to skip keys that already exist. If True, an interrupted upload starts
+            again from the beginning, because `Client.open` cannot resume in its create-only mode.
     """
 
     def __init__(self, client: Client, *, if_absent: bool = False) -> None:
@@ -130,14 +130,18 @@ class Assembly:
         return bad
 
     def end(self, following: Row | Piece | None = None) -> list[BadRow]:
-        """Abort the upload in progress, if any, because the dump lacks the rest of its value.
+        """Abort the upload of the current large value, if one is in progress.
 
-        Return a list with one `BadRow` that reports the incomplete value, or an empty list.
+        Call this when no more pieces of that value will come, for example at the end of the dump
+        file. If the upload is still in progress then, the value is incomplete.
 
         Args:
-            following: The next row of the dump file. If it has the same key, the value was
-                overwritten during the dump, and this row has the newer value. Then the incomplete
-                value is not reported.
+            following: The next row of the dump file, if any. If it has the same key, the value was
+                overwritten while the dump was made, and this row has the newer value.
+
+        Returns:
+            One `BadRow` that reports the incomplete value. The list is empty if no upload was in
+            progress, or if ``following`` has a newer value.
         """
         if self._file is None:
             return []

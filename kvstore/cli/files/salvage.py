@@ -254,9 +254,8 @@ class StoppedNodes:
     def _key_behind_damage(self, slot: int, above: bytes) -> bytes | None:
         """Return the key at which to resume reading a slot after a damaged block on disk.
 
-        For each copy of the slot, find the first key after its last damaged block. Return the
-        lowest of these keys, or None if there is none. Only keys greater than ``above`` are
-        considered.
+        This is the lowest key after ``above`` from which at least one copy of the slot is readable
+        up to the slot's end. Return None if there is no such key.
         """
         found = [
             first_key_behind_damage(

@@ -164,7 +164,11 @@ def open_source(path: str) -> Source:
 
 
 def _ask_for_encoding(name: str, error: UnknownEncoding) -> str:
-    """Return an error message with a sample in common encodings, so the user can choose one."""
+    """Return the error message for the file ``name``, whose text encoding is unknown.
+
+    The message shows a few words of the file, decoded in each plausible encoding. The user can then
+    see which ``--encoding`` option is right.
+    """
     width = max(map(len, error.readings), default=0)
     choices = [f"  --encoding {e:{width}}  {text}" for e, text in error.readings.items()]
     advice = "Name its encoding with --encoding"

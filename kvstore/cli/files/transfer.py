@@ -80,10 +80,10 @@ def upload(
     if_version: str | None = None,
     content_type: str = "",
 ) -> str:
-    """Store a file under a key; return the version.
+    """Store the content of a file under a key, and return the key's new version.
 
     Raises:
-        BadRequest: the file cannot be read as a whole.
+        BadRequest: the file cannot be opened or read, or it became shorter during the upload.
     """
     try:
         with path.open("rb") as source:
@@ -167,9 +167,10 @@ def _escaped(name: str) -> str:
 
 
 def _cache() -> Path:
-    """Return the directory for the resume tokens of uploads.
+    """Return the directory that holds the resume tokens of uploads, creating it if possible.
 
-    If the directory is unusable, an interrupted upload starts again from the beginning.
+    The returned path may be unusable, for example if the user has no home directory. That is not an
+    error, because an upload works without a saved token; it just cannot be resumed.
     """
     try:
         directory = cache_folder()

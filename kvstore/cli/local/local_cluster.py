@@ -48,9 +48,12 @@ It is long because a busy machine may answer slowly.
 class LocalNode:
     """One node of a local cluster, run as a subprocess.
 
-    Two attributes can be changed before the node is started. ``host`` is the node's address.
-    ``prefix`` is a command that is put in front of the node's command line, for example to run the
-    node in a network namespace. The attribute ``credentials`` is used by `url` and `open`.
+    Attributes:
+        host: The node's IP address or host name. It can be changed before the node is started.
+        prefix: A command that is put in front of the node's command line, for example to run the
+            node in a network namespace. It can be changed before the node is started.
+        credentials: The access token and TLS certificates with which `url` and `open` reach the
+            node. By default there are none.
     """
 
     def __init__(self, name: str, port: int, http_port: int, directory: Path) -> None:
