@@ -130,10 +130,13 @@ def revoke(url: str, timeout: float, name: str) -> None:
 
 
 def _keep_names(url: str, timeout: float, removed: set[Token], why: str) -> None:
-    """Store the names of removed access tokens, so that `kvstore models usage` can show them.
+    """Store the names of access tokens that were just removed, for `kvstore models usage`.
 
-    ``why`` ("expired" or "revoked") is appended to each name. Nothing is stored if the cluster has
-    no usage records of models.
+    The serving gateway counts model usage by token id. The usage report needs the stored name to
+    label the usage of a token that no longer exists. If the cluster has no usage counters, nothing
+    is stored.
+
+    ``why`` is "expired" or "revoked", and is appended to each name.
     """
     from kvstore.serving.records import KEY_NAMES, USAGE, USAGE_KEPT_S
 

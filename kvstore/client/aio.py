@@ -573,22 +573,18 @@ class AsyncClient:
         order. If all keys have the same hash tag (``{tag}``), the transaction is faster and has
         higher size limits.
 
-        Transactions can be nested: `function` may call `transact` on the same client. Without `tx`,
-        the inner transaction normally commits separately. In two cases it is merged into the outer
-        transaction if possible, so that its writes stay uncommitted until the outer one commits:
+        To nest transactions, call `transact` inside `function` and pass the outer transaction as
+        `tx`. The inner transaction then *joins* the outer one: it is committed with the outer one,
+        or not at all.
 
-        - It writes a key that the outer transaction has read. A separate commit would invalidate
-          that read.
-        - It uses a key that an earlier merged transaction has written.
-
-        After a merge, the outer function might need such a write to be committed already, for
-        example because it reads the key through the client instead of the transaction. The outer
-        function then runs again, and in the new run the inner transaction commits separately.
+        Without `tx`, an inner transaction normally commits separately. But it tries to join if it
+        writes a key that the outer one has read, or uses a key that a joined one has written. Such
+        an automatic join can fail or be cancelled, so prefer `tx`. The manual has the rules, under
+        "Nested transactions".
 
         Args:
             function: Receives the transaction, and reads and writes through it.
-            tx: An outer transaction. If given, `function` runs as part of that transaction and
-                within its timeout, whichever keys `function` uses.
+            tx: The outer transaction to join. Its timeout then applies.
             operation_id: The id from an `OutcomeUnknown` that an earlier `transact` raised. If that
                 transaction was committed, this call returns None and does not call `function`.
             timeout: Seconds for all runs of the function; None is the client's timeout.
@@ -600,10 +596,10 @@ class AsyncClient:
             DeadlineExceeded: conflicts with other writers lasted until the timeout; the
                 transaction was not committed.
             OutcomeUnknown: the transaction may have been committed.
-            BadRequest: the transaction exceeds a limit. Also raised if its keys have different hash
-                tags while a node runs release 0.5 or older. Also raised if the transaction has
-                conflicted with itself twice, because the function reads a key in the transaction
-                and then writes that key through the client.
+            BadRequest: the transaction exceeds a limit, or its keys have different hash tags while
+                a node runs release 0.5 or older. Also raised if the function keeps causing its own
+                retry: in two runs, it reads the same key in the transaction and then changes that
+                key outside the transaction.
         """
         deadline = self._driver.deadline(timeout)
         return await transact(self._driver, function, tx, operation_id, deadline)

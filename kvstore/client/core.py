@@ -133,8 +133,9 @@ class ClientCore:
 
     Args:
         seeds: Addresses of the nodes from which to fetch the first routing table.
-        token_aware: Whether to send each request to the primary of its key. False if one node takes
-            all requests, as for a client inside a node's own process.
+        token_aware: Whether to route each request to the primary of its key. (The name is unrelated
+            to access tokens.) If False, one node gets all requests, as for a client inside a node's
+            own process.
         retries_overload: Whether to retry when a node is overloaded. If False, the error reaches
             the caller at once; the HTTP API uses this to answer with status 429.
         now: A monotonic clock in seconds. Deadlines are on this clock.
@@ -295,10 +296,11 @@ class ClientCore:
         return (yield from self.execute([op], slots, deadline, own=own))[0]
 
     def _ask_seed(self, op: Get, key: bytes, deadline: float) -> Flow[Outcome | None]:
-        """Send a get to the first seed node, before the client has a routing table.
+        """Send a get to the first seed node; return the result, or None on failure.
 
-        Return the result, or None on failure. This speeds up a client's first call: any node can
-        answer a get, and over a long distance the large table takes longer to fetch than the get.
+        A new client uses this for its first get, so that the get need not wait for the routing
+        table. The table is large, and slow to fetch over a long distance. The get works without
+        it, because any node can answer for any key.
 
         Raises:
             AuthError: the node does not accept the client's credentials.
@@ -784,9 +786,10 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether `failed` refuses only this attempt of a write, and says nothing about earlier ones.
+    """Whether an earlier attempt of a write may have been applied although its retry `failed`.
 
-    If so, an earlier attempt might still have been applied. This is true of every error code except
-    `Code.WRONG_TYPE`, which is the final result of all attempts (rule 3 of `protocol.md`).
+    The result is False only for `Code.WRONG_TYPE`. That error comes from executing the write. The
+    primary executes a retry only after it has checked that no earlier attempt was applied (rule 5
+    of `protocol.md`).
     """
     return failed.code is not Code.WRONG_TYPE

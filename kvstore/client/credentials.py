@@ -66,10 +66,11 @@ class ClientCredentials:
     def token_for(self, address: str) -> str:
         """Return the access token to send to the node at ``address`` (``host:port``).
 
-        The result is empty if the client does not use TLS and ``address`` is not a loopback
-        address, so that the token never crosses the network unencrypted. A node without TLS needs
-        no token. Call this for each new connection, because the client also connects to addresses
-        from the routing table, not only to those in its URL.
+        The token must not cross the network unencrypted. So a client without TLS sends it only to
+        a loopback address. For any other address, such a client gets an empty string.
+
+        Call this for each new connection: the client also connects to addresses from the routing
+        table, not only to those in its URL.
         """
         token = self.token
         if self.token_file is not None:

@@ -43,12 +43,15 @@ class ScanPlace(NamedTuple):
 
 
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
-    """Return the scan position `place` with the cluster's slot count added, if that is safe.
+    """Return the scan position `place` with the slot count added, unless that breaks old releases.
 
-    The position becomes the scan's cursor. With the slot count in the cursor, a cluster that has a
-    different number of slots can reject the cursor. But releases up to 0.5 read the count as extra
-    bytes at the end of the last scanned key. If such a release could then skip a key, or find the
-    key too long, `place` is returned unchanged.
+    The position is then encoded as a cursor. The count lets a cluster with a different number of
+    slots reject that cursor.
+
+    The cursor stores the count as a suffix of the last scanned key. Releases up to 0.5 mistake the
+    suffix for a part of the key, and continue the scan after this longer key. They would skip
+    `next_key` unless the longer key sorts before it. They would also reject a key over the size
+    limit. In these two cases, `place` is returned unchanged.
 
     Args:
         place: A scan position without a slot count.

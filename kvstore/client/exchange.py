@@ -172,10 +172,11 @@ class LinkLost(NamedTuple):
 
     @classmethod
     def ended_by(cls, refused: Refused) -> LinkLost:
-        """Build the `LinkLost` event for a watch connection that a node closed with `Refused`.
+        """Build the `LinkLost` for a watch connection that a node closed with a `Refused` frame.
 
-        The event gets the reason code of `refused`. Only the code "auth" is replaced by an empty
-        string, so that the watch reconnects: the client may have a new access token by now.
+        The frame's reason code is copied, except for "auth", which would end the watch with an
+        `AuthError`. That code becomes an empty reason, after which the watch reconnects. The
+        client may have replaced a revoked access token by then.
         """
         # "auth" can mean that the access token was revoked, and the client may already have a new
         # token. The handshake of the next connection decides whether the client is really refused.

@@ -68,8 +68,9 @@ class Tree:
     Args:
         folder: The folder to list, with a trailing slash; empty for the root.
         depth: Maximum number of path components below the folder; None for no limit.
-        patterns: Glob patterns for the first path components below the folder. The listing is
-            allowed to omit names that do not match.
+        patterns: One glob pattern per level below the folder, starting at the top. A key is left
+            out if one of its path components does not match the pattern of its level. Levels
+            without a pattern, or beyond `depth`, are not filtered.
     """
 
     def __init__(self, folder: str, depth: int | None, patterns: Sequence[NamePattern]) -> None:
@@ -126,8 +127,8 @@ class Tree:
 def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flow[None]:
     """Fill the file listing `tree` by scanning the keys that begin with `prefix`.
 
-    `deadline` does not limit the whole scan. The time that is left at the start of this call is the
-    timeout of each round of requests.
+    The scan takes several rounds of requests, and can run past `deadline`. Each round gets a fresh
+    timeout, whose length is `deadline` minus the time at which the scan started.
     """
     timeout_s = deadline - core.now()
     raw_prefix = checked_prefix(prefix)
@@ -163,9 +164,13 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
 
 
 def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
-    """Add the keys of a scan page that sort above `after` to a file listing (`tree`).
+    """Add the keys of one page of a scan to the file listing `tree`.
 
-    Return the key after which the scan continues, and the number of keys that were not skipped.
+    `after` is the scan's position: keys up to it are skipped. Each added key advances the
+    position. `tree` can advance it further, past keys that the listing does not need.
+
+    Returns:
+        The new position, and the number of keys in the page that were not skipped.
     """
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):

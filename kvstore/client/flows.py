@@ -416,10 +416,14 @@ class Conflicts:
         return Pause(self._core.chance.random() * min(pause, (self._deadline - now) / 16))
 
     def check_time(self, error: Unavailable) -> None:
-        """Raise `DeadlineExceeded` if time has run out and an earlier attempt had a conflict.
+        """Raise `DeadlineExceeded` instead of `error` if conflicts may have used up the time.
 
-        `error` is the failure of the latest attempt. The exception reports both `error` and the
-        conflicts, because either may have used up the time.
+        Call this when an attempt has failed with `error`. If the deadline has passed and earlier
+        attempts had conflicts, `error` alone would be misleading. So the new exception reports
+        both `error` and the number of conflicts.
+
+        In other cases this method returns, and the caller re-raises `error`. It also returns if
+        `pause` has already reported the conflicts.
         """
         if self._count and not self._has_given_up and self._core.now() >= self._deadline:
             raise DeadlineExceeded(f"{error} (before that, {self._conflicts_text})") from error
@@ -540,8 +544,9 @@ def _read(
 ) -> Flow[Outcome]:
     """Return the generator that reads a key with the given consistency.
 
-    If `turn_ms` is not 0, the read queues at the node behind other clients that are updating the
-    key (see `cluster.operations.Get`).
+    A read-modify-write can pass a non-zero `turn_ms` to avoid conflicts. The read then queues at
+    the primary behind other such reads of the key. Once it is answered, the next read in the queue
+    waits until this caller has written the key, for at most `turn_ms` milliseconds.
     """
     eventual = consistency != LINEARIZABLE and is_eventual(consistency)
     raw_key = check_key(key)

@@ -60,10 +60,10 @@ class OwnId(NamedTuple):
     Attributes:
         id: The id of the request's first write. Further writes are numbered consecutively
             (`kvstore.client.runs`).
-        settles: True if the request repeats an earlier write in order to learn (settle) that
-            write's unknown outcome. A rejection of the request is then reported as "outcome
-            unknown", because the earlier write might have been applied. False if the caller chose
-            the id in advance, to make retries safe.
+        settles: Where the id comes from. True: from the "outcome unknown" error of an earlier
+            write, which this request repeats to learn (settle) its outcome. That write may have
+            been applied, so a failure such as an overload is reported as "outcome unknown" again.
+            False: the caller made the id up, as with an HTTP ``Idempotency-Key``.
     """
 
     id: OperationId

@@ -256,8 +256,9 @@ def _conflict(what: str, current: bytes, key: Key | None = None) -> VersionConfl
 def _failure(failed: Failed, message: str, left: str) -> KVError:
     """Return the exception that corresponds to ``failed.code``, with the text ``message``.
 
-    ``left`` is the text "; nothing was written", or empty. It is appended to the message only for
-    temporary failures (overload, timeout, unavailability), after which the caller can retry.
+    For a temporary failure (overload, timeout, unavailability), the text also advises a retry.
+    ``left`` is inserted before that advice, to say what state the failure has left. It is
+    "; nothing was written", or empty if the operation was a read or ``message`` already says so.
     """
     match failed.code:
         case Code.BAD_REQUEST:

@@ -50,9 +50,12 @@ UNBOUNDED: Final = KeyRange()
 def checked_range(prefix: Key, start: Key | None, stop: Key | None, reverse: bool) -> KeyRange:
     """Validate the range arguments of a scan, and return them as a `KeyRange`.
 
-    Only keys with the same hash tag (``{...}``) are sorted. So `start`, `stop` and `reverse` need a
-    `prefix` that contains a complete hash tag. `start` and `stop` are whole keys: for the prefix
-    ``log:{7}:a``, they must begin with ``log:{7}``.
+    Only keys with the same hash tag (``{...}``) are sorted. So to use `start`, `stop` or `reverse`,
+    the `prefix` must contain a complete hash tag.
+
+    `start` and `stop` are whole keys, not suffixes of `prefix`. Each must match `prefix` up to the
+    end of the hash tag, and can differ after that. For example, with the prefix ``log:{7}:a`` they
+    must begin with ``log:{7}``.
 
     Raises:
         BadRequest: the arguments break these rules, or a bound is not a valid key.

@@ -72,16 +72,16 @@ def node_ms(left_s: float, attempt_s: float) -> int:
     """Return the server-side timeout to send with a request, in milliseconds.
 
     A node sends one reply for all operations of a request. If one operation cannot reach a quorum,
-    the node replies only when this timeout expires. So the timeout is chosen to expire before the
-    client stops waiting. Otherwise the client would lose the results of the other operations, and
-    would treat the node as unhealthy.
+    the node replies only when this timeout expires. That reply must arrive before the caller's
+    deadline, or the results of the other operations are lost.
+
+    So the timeout is at most `left_s` minus a margin for the reply to travel back. It is also at
+    most `attempt_s` and `REQUEST_TIMEOUT_MS_MAX`. `attempt_s` needs no margin, because the client
+    waits for a round trip longer than that. The examples show each of the three limits.
 
     Args:
         left_s: Seconds until the caller's deadline.
-        attempt_s: The timeout of this attempt, from `attempt_timeout_s`.
-
-    The examples show the three limits on the result: `attempt_s`, `left_s` minus a margin for the
-    reply to travel back, and `REQUEST_TIMEOUT_MS_MAX`.
+        attempt_s: Seconds that the node gets for this attempt, from `attempt_timeout_s`.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)

@@ -287,17 +287,17 @@ class RoutingTable:
     def learn_primary(
         self, address: str, slots: list[int], results: list[Result], leads: dict[int, int]
     ) -> None:
-        """Update the routing table from the reply of the node at `address`.
+        """Record the node at `address` as the primary of the slots that it has served itself.
 
-        The node is recorded as the primary of each slot in which it executed an operation
-        successfully.
+        A node that is not a slot's primary forwards the operation, and lists the slot in `leads`.
+        So a result that is not `Failed`, for a slot that is not listed, shows that the node is the
+        primary. The listed slots are left to `learn_leads`.
 
         Args:
             address: The node that replied.
             slots: The slot of each operation in the request.
             results: The result of each operation.
-            leads: The reply's hints (slot to node id) that name another primary. These slots are
-                skipped.
+            leads: From the reply: the node id of the primary, for each slot that has another one.
         """
         for slot, result in zip(slots, results, strict=False):
             if slot not in leads and type(result) is not Failed:
@@ -321,12 +321,14 @@ class RoutingTable:
     def note_unserved(
         self, address: str, slots: list[int], leads: dict[int, int], now: float
     ) -> None:
-        """After a request in which no operation was served, avoid the responsible nodes for a time.
+        """Avoid for a while the nodes at which a request failed for lack of a primary or quorum.
 
-        The request went to the node at `address`, with operations for `slots`. If that node
-        forwarded a slot's operation to the slot's primary, the primary is responsible; `leads` maps
-        each such slot to the primary's node id. For the other slots, the node at `address` is
-        responsible.
+        Call this if every operation in the request failed in that way. The request went to the
+        node at `address`, with operations for `slots`.
+
+        For each slot, the last node that handled the operation is avoided. If the operation was
+        forwarded, that is the slot's primary; `leads` maps each such slot to the primary's node
+        id. Otherwise it is the node at `address`.
         """
         last_nodes = {
             self._address_of_node.get(leads[slot], address) if slot in leads else address
@@ -373,16 +375,20 @@ class RoutingTable:
         return found
 
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
-        """Return the address to send a slot's request to: its primary, unless that failed recently.
+        """Return the address of the node to which a slot's request should be sent.
 
-        A primary that has failed is avoided until its backoff expires. After that, new requests go
-        to it again. Retries keep avoiding it until it has served a request or sent a routing table,
-        because a retry has less time left to lose on an unresponsive node.
+        This is normally the slot's primary. If the primary is unknown or has failed, it is the
+        node that is most likely to be up. Any node can forward the request.
+
+        A first attempt avoids a failed primary until the primary's backoff has expired. A retry
+        has less time left to lose, so it avoids the primary until that node has served a request
+        or sent a routing table.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.
             now: The current time on the client's clock, in seconds.
-            not_again: For a retry, the address at which the previous attempt failed.
+            not_again: For a retry, the address at which the previous attempt failed. That address
+                is returned only if the client knows no other.
         """
         avoided = self.avoided.get(primary, _NO_FAILURE)
         is_usable = avoided.failures == 0 if not_again else avoided.until <= now

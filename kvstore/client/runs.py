@@ -45,9 +45,11 @@ class Run:
             before the first attempt. The primary needs it to detect duplicates. Empty if all
             operations are reads.
         primary: The address of the slots' primary, according to the routing table.
-        retry: Whether an earlier attempt might have reached a node.
-        ambiguous: Whether an earlier attempt might have been executed. If so, a rejected retry
-            does not prove that a write was not applied.
+        retry: The flag in the request that tells the primary to check for duplicates. It is set if
+            a node may have seen the operation ids before.
+        ambiguous: Whether the client knows of an earlier attempt whose outcome is unknown, such as
+            one without a reply. If so, a rejected retry does not prove that a write was not
+            applied. Unlike `retry`, this is not sent to the node.
         attempts: The number of attempts so far.
         unknowns: How many attempts a node answered with "outcome unknown".
         due: When to send the next attempt, on the client's clock.
@@ -122,13 +124,14 @@ class Run:
 
 
 def own_numbers(ops: list[Operation], first: int) -> list[int]:
-    """Return the number of each operation, for a request whose id was supplied by the caller.
+    """Number the operations of a request whose id the caller supplied; return the numbers.
 
-    The numbers become part of the ids by which nodes detect repeated writes. Writes are numbered
-    consecutively from `first`. A read uses up no number: it shares that of the next write.
+    The numbers become part of the ids by which nodes detect repeated writes. They start at `first`,
+    and advance after each write but not after a read. For example, with `first` = 5, the operations
+    put, get, put get the numbers 5, 6, 6.
 
-    Never change this scheme: a request that is repeated through another node or release must get
-    the same ids, or its writes would be applied twice.
+    Never change this scheme. A caller may repeat its request at a node that runs another release.
+    If the numbers differed there, the writes would be applied twice.
     """
     numbers = []
     for op in ops:
@@ -153,8 +156,11 @@ def grouped(slots: list[int], primaries: list[str] | None) -> dict[str, list[int
 def chunks(group: list[int], ops: list[Operation], size_bytes: int) -> list[list[int]]:
     """Split the operations for one node into chunks that each fit into one request.
 
-    `group` and the returned chunks are lists of indices into `ops`. `size_bytes` is the approximate
-    size of all keys and values.
+    Args:
+        group: The operations for the node, as indices into `ops`. Each chunk is such a list too.
+        ops: The operations for all nodes.
+        size_bytes: The approximate size of the keys and values of all `ops`. It allows a shortcut:
+            if even this total fits into one request, the operations need not be measured.
     """
     room = REQUEST_BYTES_TARGET
     overhead = len(group) * _OPERATION_OVERHEAD_BYTES

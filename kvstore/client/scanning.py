@@ -239,8 +239,9 @@ class Walk:
         """Return up to `limit` more keys and their records, for a page that comes with a cursor.
 
         Unlike `next_records`, this method can read one key ahead, which it leaves for the next
-        page. The cursor can safely include the cluster's slot count only if that next key is known
-        (see `with_slot_count`).
+        page. The cursor needs that key. A cursor normally consists of the page's last key plus a
+        suffix, and releases up to 0.5 mistake both together for the key to continue after. So the
+        suffix is added only if the next key is known to sort later (see `with_slot_count`).
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
@@ -556,12 +557,12 @@ def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
 def _next_window(walked: int, used: int, full: float) -> int:
     """Return how many slots a scan should fetch in its next round of requests.
 
-    Each round aims to return a target amount of data. The number of slots grows while rounds return
-    less than that, and shrinks if they return more. In the examples, the last round read 32 slots:
+    Each round aims to return a target amount of data. The last round gives an estimate of the
+    number of slots for that: ``walked / full``.
 
-    - All were empty, so the next round reads `WINDOW_GROWTH_MIN` times as many: 4 * 32 = 128.
-    - 30 had keys, but only 1% of the target. `WINDOW_GROWTH_MAX` limits the growth: 16 * 30 = 480.
-    - They returned four times the target, so the next round reads a quarter: 32 / 4 = 8.
+    A few slots are a poor sample, so the estimate is capped. The cap is the largest of
+    ``WINDOW_GROWTH_MIN * walked``, ``WINDOW_GROWTH_MAX * used`` and `WINDOW_SLOTS_MIN`, but at most
+    `WINDOW_SLOTS_MAX`. If the last round found no data, the result is the cap.
 
     Args:
         walked: Number of slots that the last round read.

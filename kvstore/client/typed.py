@@ -121,9 +121,12 @@ class _Converter:
     def _as_field(self, value: Any) -> Any:
         """Convert a value that cannot be stored directly, such as a set, to plain data.
 
-        The value is serialized as if it were a field of a dataclass or Pydantic model. If that data
-        would not be read back as the same value, ``value`` is returned unchanged. The put then
-        rejects it with an explanation.
+        Such values are already supported as fields of a dataclass or Pydantic model, where the
+        field's annotation says how to restore them. This method uses the same encoding, with the
+        converter's type in the role of the annotation.
+
+        If the data would not be read back as the same value, ``value`` is returned unchanged. The
+        caller's attempt to store it then fails, with an error that explains why.
         """
         with suppress(BadRequest, *MISFITS):
             packed = pack_field(value, of_model=names_pydantic(self._kind))
@@ -132,17 +135,15 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether storing `value` is a deliberate schema change, to a subclass of the old type.
+        """Whether `value` migrates a key from this converter's type to a subclass of that type.
 
-        The old type is the converter's type. `update` accepts such a value even if it cannot be
-        read back as the old type.
+        `update` rejects an instance of the converter's type that cannot be read back as that type.
+        But it accepts a value of another type, so that users can migrate their data. An instance
+        of a subclass fits both descriptions. It counts as a migration if all of these hold:
 
-        `value` must be an instance of the old type, and `packed` is its serialized form. The result
-        is True if all of these hold:
-
-        - The class of `value` is a record class (see `is_record`), such as a dataclass.
-        - The old type is not that class, and does not list it, for example in a union.
-        - `packed` can be read back as that class.
+        - The subclass is a record class (see `is_record`), such as a dataclass.
+        - The converter's type does not itself name the subclass, as ``Base | Subclass`` would.
+        - `packed`, the serialized `value`, can be read back as the subclass.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False
@@ -163,8 +164,9 @@ def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool 
     Sets, decimals and similar values are accepted only with a type, which is needed to read them
     back.
 
-    With ``must_fit``, a value that is an instance of the type is also checked: its stored form must
-    be readable as that type.
+    `update` sets ``must_fit``, to reject an instance of the type that could not be read back. An
+    example is a dataclass with a number in a ``str`` field. A value of another type is not checked,
+    so that `update` can migrate a key to a new type.
 
     Raises:
         WrongType: the ``must_fit`` check failed.

@@ -140,16 +140,18 @@ class Content:
         return [list(islice(rest, len(of_part))) for of_part in of_parts]
 
     def _check_era(self, deadline: float) -> Flow[None]:
-        """Check that `kvstore accept-loss` cannot have changed the value that is being read.
+        """Check that this reader does not mix bytes from before and after `kvstore accept-loss`.
 
-        That command recovers a slot from a copy that may lack recent writes, such as parts that
-        were appended to the value. A later append can then store different bytes under the keys of
-        the lost parts. Each recovery raises the *era*, a number in the slot's versions (rule 19 of
-        `protocol.md`), so this method compares eras.
+        That command recovers a slot from a copy that may lack recent writes. So it can undo an
+        append to the value that is being read. A later append then stores different bytes in the
+        place of the lost ones.
+
+        Each recovery increments the *era*, a number in the slot's versions (rule 19 of
+        `protocol.md`). This method reads the value's key again, and takes the era of its current
+        version. If the key is absent, it takes the current era of the key's slot.
 
         Raises:
-            ValueReplaced: a recovery happened after the value was stored, and the value's key has
-                been written or removed since.
+            ValueReplaced: that era is higher than the era of the version that is being read.
         """
         core = self._core
         raw_key = check_key(self._key)

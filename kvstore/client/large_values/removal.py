@@ -29,14 +29,14 @@ def delete_upload(
 ) -> Flow[None]:
     """Delete the record that tracks the upload of a large value, unless the value is in use.
 
-    `upload` is the content of that record, and `version` is its version. The record is deleted only
-    if it still has this version.
+    Once the record is gone, the garbage collector deletes the value's content. So for a finished
+    upload, this function first reads the value's key. It keeps the record if the key still refers
+    to this upload, or if the read fails.
 
-    The value is in use if the upload is complete and the value's key still refers to this upload.
+    An unused value cannot come into use later. A key that was overwritten or deleted never refers
+    to the same upload again, and an unfinished upload cannot finish without its record.
 
-    After the deletion, the value cannot come into use, so the deletion is safe. A key that was
-    overwritten or deleted never refers to this upload again, and an unfinished upload cannot
-    complete without its record.
+    `upload` is the content of the record. The record is deleted only if it still has `version`.
     """
     if upload.state is State.PUBLISHED:
         found = yield from core.execute_one(Get(upload.key), upload.key, deadline)
@@ -52,18 +52,20 @@ def delete_upload(
 def delete_orphans(
     core: ClientCore, deadline: float, parts: Mapping[bytes, list[bytes]]
 ) -> Flow[set[bytes]]:
-    """Delete the orphaned parts (chunks) of large values.
+    """Delete the orphans among the given parts (chunks) of large values.
 
-    Each upload of a large value has a record that tracks it. A part is orphaned if the record of
-    its upload does not exist.
+    Each upload of a large value has a record that tracks it. A part is an orphan if the record of
+    its upload does not exist. A node's garbage collector calls this periodically, so it finds an
+    orphan again if the delete fails or times out.
 
     Args:
         core: The client's core.
-        deadline: When to stop trying. Remaining parts are found again later.
+        deadline: When to stop trying.
         parts: The keys of the parts to check, grouped by upload id.
 
     Returns:
-        The ids of the uploads whose record exists.
+        The ids of the uploads whose record was found. The garbage collector caches them, so that it
+        need not check their parts again for a while.
     """
     uploads = list(parts)
     found = yield from _execute(core, deadline, [Get(upload_key(upload)) for upload in uploads])

@@ -60,13 +60,17 @@ def reserve(
 ) -> Flow[int]:
     """Reserve disk space for the rest of an upload; return the bytes reserved by other uploads.
 
+    The result does not say whether the reservation was made. To find out whether the upload fits,
+    the caller checks that the result plus `size` is at most `room`. If the existing reservations
+    cannot be read, the result is 0 and nothing is reserved.
+
     Args:
         core: The client's sans-I/O core, which executes the requests.
         upload: The id of the upload.
         size: The number of bytes still to be uploaded; 0 releases the reservation.
         deadline: When to stop trying.
-        room: The cluster's free space in bytes. If it is less than ``size`` plus the reservations
-            of other uploads, nothing is reserved.
+        room: The cluster's free space in bytes. If the upload does not fit, nothing is reserved.
+            None skips this check.
     """
     name = blake2b(upload, digest_size=8).digest()
     deadline = min(deadline, core.now() + TIMEOUT_S)

@@ -230,7 +230,18 @@ class Upload:
             self.window_parts = max(WINDOW_PARTS, min(int(in_time), WINDOW_PARTS_MAX))
 
     def _verify_stored_part(self, op: Operation, deadline: float) -> Flow[Outcome]:
-        """Check that a stored part equals the part that `op` puts; raise `BadRequest` if not."""
+        """Handle a put of a part (chunk) that failed because the part is already stored.
+
+        An earlier attempt may have stored the part without getting a reply, or just before the
+        upload was interrupted. So this method reads the stored part and compares it with `op`.
+
+        Returns:
+            `Done` if the bytes are equal, as if the put had succeeded. If the read does not find
+            the part, the outcome of that read.
+
+        Raises:
+            BadRequest: the bytes differ, so the upload was resumed with different content.
+        """
         assert isinstance(op, Put)
         found = yield from self._core.execute_one(Get(op.key), op.key, deadline)
         if type(found) is not Found:
@@ -304,9 +315,10 @@ class Upload:
         self._expected_size = size
 
     def _reserve(self, size: int, deadline: float) -> Flow[None]:
-        """Set the disk space reserved for this upload to `size` bytes; 0 releases the reservation.
+        """Change this upload's reservation of disk space to `size` bytes; 0 releases it.
 
-        Does nothing if the upload has made no reservation.
+        `_check_room` makes the reservation when the upload begins or resumes. Some uploads get
+        none, such as small ones. For those, this method does nothing.
         """
         if self._expected_size:
             yield from reserve(self._core, self._id, max(0, size), deadline)

@@ -114,10 +114,12 @@ class Writing:
     def failure(self) -> BaseException | None:
         """Return the exception that interrupted the writing of this value, or None.
 
-        Call this when the value's file is being closed. The result is the exception that is being
-        handled now, unless it was already being handled when this writer was created. After such an
-        exception the data may be incomplete, and must not be stored. This method adds a note to the
-        exception, to tell the user that the key keeps its old value.
+        Call this when the value's file is closed. If that happens while an exception is being
+        handled, as in a ``finally`` block, the data may be incomplete and must not be stored. The
+        exception is then returned, with an added note that the key keeps its old value.
+
+        A writer can also be created inside an ``except`` block. The exception of that block is
+        older than the writer, so it is ignored.
         """
         handled = sys.exception()
         if handled is None or handled is self._handled_before:

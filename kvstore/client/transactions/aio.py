@@ -204,13 +204,13 @@ async def _join(
 ) -> _Run[T]:
     """Run `function` as a nested transaction that commits as part of `parent`.
 
-    If `parent` has meanwhile buffered a write to a key that `function` has read, `function` runs
-    again, but `parent` does not. A conflict with another transaction's commit restarts the
-    outermost transaction.
+    Other tasks or threads can write to `parent` while `function` runs. If one of them writes a key
+    that `function` has already read, only `function` is retried. If a separate transaction commits
+    such a write, the outermost transaction is retried.
 
     `earlier` is given if `function` has already run as a separate transaction, without committing.
-    It holds the attempt and the outcome of that run. The outcome is reused if the values that the
-    run read are the same in `parent`.
+    It holds the attempt and the outcome of that run. If that run's reads are still valid inside
+    `parent`, its writes and outcome are reused, and `function` is not called again.
     """
     is_implicit = earlier is not None
     while True:

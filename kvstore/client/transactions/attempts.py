@@ -244,10 +244,15 @@ class Attempt:
         return key in self.reads and not (deletes and self.reads[key] is None)
 
     def stop_joining(self) -> VersionConflict:
-        """Abort this attempt, and stop merging nested transactions into this transaction.
+        """Abort the outermost attempt, and make its retries run without implicit joins.
 
-        In later attempts, a nested transaction that is called without ``tx=`` commits separately.
-        Return the error that the caller must raise.
+        In an *implicit join*, a nested transaction that was called without ``tx=`` commits as part
+        of the enclosing one. Call this when such a join turns out to be wrong, for example because
+        both transactions together exceed a limit. In the retries, such nested transactions commit
+        separately.
+
+        Return the error that the caller must raise. It is a `VersionConflict`, as for any other
+        abort that is followed by a retry.
         """
         self.root.has_stopped_joining = True
         return self.drop("an inner transaction must commit by itself")
@@ -320,13 +325,14 @@ class Attempt:
             raise self._conflict()
 
     def can_include(self, other: Attempt) -> bool:
-        """Whether `other`, an attempt of a nested transaction, can be merged into this attempt.
+        """Whether the keys of `other`, a nested transaction, allow it to commit with this attempt.
 
-        This applies to nested transactions called without ``tx=``. The answer depends on the keys'
-        hash tags (the part of a key in braces, which determines the key's slot):
+        This is asked if the nested transaction was called without ``tx=``. The answer depends on
+        the keys' hash tags (the part of a key in braces, which determines the key's slot):
 
-        - If neither attempt uses several tags, the merged attempt must not use several either.
-        - If one already uses several tags, the merged attempt must have at most
+        - If each attempt has at most one tag, both together must also have at most one. The reason
+          is that a transaction with several tags has lower limits, and older nodes refuse it.
+        - If either attempt already has several tags, both together must have at most
           `TRANSACTION_KEYS_MAX` keys.
         """
         if max(len(self._tags), len(other._tags)) <= 1:
@@ -360,10 +366,11 @@ class Attempt:
 
     @property
     def _is_joined_across_tags(self) -> bool:
-        """Whether this attempt includes a merged nested transaction, and uses several hash tags.
+        """Whether a nested transaction has joined implicitly, and the keys have several hash tags.
 
-        A hash tag is the part of a key in braces, which determines the key's slot. Only nested
-        transactions that were called without ``tx=`` are considered.
+        A nested transaction *joins implicitly* if it becomes part of this attempt although it was
+        called without ``tx=``. The keys are those of this attempt and of all that have joined it.
+        A hash tag is the part of a key in braces, which determines the key's slot.
         """
         # If a node rejects such an attempt, the outer and the nested transaction may still succeed
         # separately: a transaction with several hash tags has lower limits, and nodes of earlier

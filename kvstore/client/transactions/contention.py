@@ -41,8 +41,9 @@ class Attempts:
     Args:
         core: The client's sans-I/O core, which executes the requests.
         deadline: When to give up.
-        signal: A new event, on which other transactions of this client can wait for this one. It
-            must be a blocking or an asyncio event, to match the client.
+        signal: A new event, which `close` sets. Competing transactions of the same client use it to
+            wait until this transaction has ended. It must be a blocking or an asyncio event, to
+            match the client.
         is_nested: Whether this transaction was started inside another transaction's function.
     """
 

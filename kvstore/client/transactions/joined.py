@@ -91,11 +91,12 @@ class JoinedAttempt(Attempt):
         super().check_open()
 
     def check_time(self) -> None:
-        """Check that there is time left to run this nested transaction again.
+        """Check that there is time left to run this nested transaction again after a conflict.
 
         Raises:
-            VersionConflict: the deadline has passed. The outermost attempt is marked as
-                conflicting.
+            VersionConflict: the deadline has passed. This passes the conflict on to the outermost
+                transaction, which has the same deadline. Its retry loop then raises
+                `DeadlineExceeded`.
         """
         if self._core.now() >= self._deadline:
             raise self.root._conflict()
@@ -129,11 +130,12 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the attempt to which a read or write on the ``tx`` object of `attempt` belongs.
+    """Return the attempt that should record a read or write on the ``tx`` object of `attempt`.
 
-    This is normally `attempt` itself. The exception is a nested transaction that commits as part of
-    `attempt`, and whose function uses that outer ``tx`` object. The read or write then belongs to
-    the nested transaction's attempt; with several levels of such nesting, to the innermost one.
+    This is normally `attempt` itself. But the call can come from the function of a nested
+    transaction that commits as part of `attempt`. That function may use the outer ``tx`` object
+    instead of its own. The result is then the nested transaction's attempt. If several such
+    functions enclose the call, the innermost one counts.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -145,18 +147,21 @@ def innermost_part(attempt: Attempt) -> Attempt:
 
 
 def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
-    """Return the enclosing attempt that a nested transaction must be merged into, if any.
+    """Decide whether a nested transaction, called without ``tx=``, joins the one around it.
 
-    A merged transaction commits as part of the enclosing one, like a savepoint. None means that the
-    nested transaction commits separately.
+    To *join* is to commit as part of the enclosing transaction. `alone` is an uncommitted run of
+    the nested transaction, and `outers` are the attempts that enclose it, innermost first. There
+    are three reasons to join:
 
-    `alone` is a run of the nested function as a separate transaction, and `outers` are the attempts
-    that enclose it. Merging is needed in two cases:
+    - `alone` writes a key that an enclosing transaction has read. A separate commit would force
+      that transaction to retry.
+    - `alone` uses a key that an earlier joined transaction has written. That write is not committed
+      yet, so a separate transaction would not see it.
+    - `check_middle` has demanded it.
 
-    - A separate commit would change a key that an enclosing transaction has read, and so force that
-      transaction to retry.
-    - `alone` uses a key written by a nested transaction that was merged earlier. That write is not
-      committed yet, but the calling code assumes that it is.
+    Returns:
+        The attempt to join, which is ``outers[0]``. None if there is no reason to join, or if
+        joining is not allowed.
     """
     if alone.has_stopped_joining or not _can_join(alone, outers):
         return None
@@ -175,13 +180,18 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 def check_middle(parent: Attempt) -> None:
     """Prevent the writes of a call ``transact(function, tx=parent)`` from being applied twice.
 
-    The risk arises with three levels: the function of `parent` starts a *middle* transaction that
-    commits separately, and the middle transaction's function makes the call. Each retry of the
-    middle transaction would repeat the call, and add the same writes to `parent` again.
+    The risk needs three levels of nesting::
 
-    If the middle transaction can commit as part of its enclosing transaction, this function raises
-    `VersionConflict`, so that the middle transaction restarts as such a part. Otherwise, it marks
-    the middle transaction so that a retry of that transaction also restarts `parent`.
+        parent                                 the outer transaction
+            transact(middle)                   no tx=, so it is retried independently
+                transact(function, tx=parent)  adds its writes to parent
+
+    Each retry of ``middle`` would add the same writes to `parent` again. This function detects such
+    a middle transaction, and ties its retries to the outer ones in one of two ways:
+
+    - If ``middle`` is allowed to commit as part of the transaction around it (see `_can_join`), it
+      is aborted with `VersionConflict`. It then runs again as such a part.
+    - Otherwise ``middle`` continues, but a conflict in it will restart `parent` too.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]
@@ -196,16 +206,16 @@ def check_middle(parent: Attempt) -> None:
 
 
 def check_commit(alone: Attempt, outers: list[Attempt]) -> None:
-    """Check that a nested transaction does not make an enclosing one retry for ever.
+    """Stop a nested transaction that would make an enclosing one retry for ever.
 
     `alone` is a nested transaction that is about to commit separately, and `outers` are the
     transactions that enclose it. If `alone` writes a key that an enclosing transaction has read,
     the enclosing transaction must retry. The retry runs the nested transaction again, which can
-    cause the same conflict again.
+    cause the same conflict again. So this is allowed only once for each key.
 
     Raises:
-        VersionConflict: the same key would force an enclosing transaction to retry for the second
-            time. The current attempt of that transaction is aborted.
+        VersionConflict: it would happen a second time. This aborts the enclosing transaction, which
+            is then not retried: its ``transact`` raises `BadRequest`.
     """
     for outer in outers:
         root = outer.root

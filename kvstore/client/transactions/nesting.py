@@ -43,15 +43,16 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort an enclosing transaction if ``ops`` would miss a nested transaction's writes.
+    """Abort the current transaction if ``ops`` would miss writes that should look committed.
 
-    ``ops`` are sent directly through the client, so they see only committed data. But a nested
-    transaction that was called without ``tx=`` may have been merged into the enclosing one. Its
-    writes are then still buffered, although its caller assumes that they are committed.
+    A transaction's function can call a nested transaction without ``tx=``, and expect it to commit
+    at once. But the nested transaction may be merged into the outer one, so that its writes are
+    only buffered. If the function then calls the client directly, the operations of that call
+    (``ops``) do not see those writes.
 
     Raises:
-        VersionConflict: ``ops`` use a key with such a buffered write. When the enclosing
-            transaction is retried, its nested transactions commit separately.
+        VersionConflict: ``ops`` use a key with such a buffered write. The outer transaction is
+            retried, and its nested transactions then commit separately.
     """
     if is_own_request.get():
         return

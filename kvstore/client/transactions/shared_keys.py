@@ -29,12 +29,15 @@ class SharedKeys:
         """The commits to each key since the last turn there."""
 
     def needing_turn(self, keys: list[bytes], now: float) -> bytes | None:
-        """Return a key of `keys` that a transaction must reserve before it commits, or None.
+        """Return a key of `keys` for which a transaction needs a turn before it commits, or None.
 
-        Clients queue at the key's node for such a reservation (a turn). A key needs a turn after a
-        recent conflict with another client. It also needs one after every
-        `COMMITS_WITHOUT_TURN_MAX` commits, because a client that always wins has no conflicts, and
-        would let other clients starve.
+        A *turn* is a short reservation of a key, for which clients queue at the key's node. A key
+        needs a turn in two cases:
+
+        - This client has recently had a conflict with another client on the key.
+        - This client has made another `COMMITS_WITHOUT_TURN_MAX` commits to the key. A client that
+          always commits first sees no conflicts, while the others starve. By queuing now and then,
+          it lets the waiting clients go first.
         """
         for key in keys:
             if self._shared_until.get(key, now) > now:

@@ -119,11 +119,13 @@ class WaitingLine:
     def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
         """Return the queue entry that the transaction at `place` must wait for, or None.
 
-        The transaction must wait for its rivals: the earlier transactions in the queue that have
-        read a key that it wants to write. The result is the last rival whose entry has not expired.
+        The transaction's *rivals* are the earlier entries that have read a key that it wants to
+        write. The result is the last rival in the queue. Expired rivals are passed over, so that a
+        transaction that hangs cannot block the others.
 
-        The result is also None if a rival has waited `stall_s` seconds for a node's response,
-        because an outage is then likely.
+        If any rival's request to a node has been unanswered for `stall_s` seconds, the result is
+        None. An outage is then likely, and by waiting the transaction could time out without having
+        sent a request of its own.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]

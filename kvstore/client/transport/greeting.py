@@ -34,9 +34,10 @@ class Greeting:
     Attributes:
         welcomed: Whether the node accepted the client.
         has_failed: Whether the node's answer made the handshake fail.
-        refused: The stable reason code if the node refused the client.
+        refused: The reason code of a refusal, such as "auth" or "overloaded"; otherwise empty.
         cluster_id: The id of the node's cluster, once the node has accepted the client.
-        knows_transactions: Whether the node's release supports `PausedRead` requests.
+        knows_transactions: Whether the node's release supports cross-slot transactions. Only such a
+            node understands `PausedRead`, the request with which they read a snapshot of keys.
         decoder: The frame decoder to keep using after the handshake. It may already hold bytes that
             arrived after the node's answer.
     """

@@ -53,11 +53,11 @@ def reply_timeout_s(question: Question, allowance_s: float) -> float:
 
 
 def unsent_bytes(sock: socket.socket) -> int:
-    """Return the number of bytes in the socket's kernel send queue, or 0 if that is unknown.
+    """Return the number of bytes in the socket's kernel send queue; 0 if it is small or unknown.
 
-    Callers use this to see whether a transfer is making progress. A queue of at most
-    `INITIAL_WINDOW_BYTES` is reported as 0: TCP sends that much without waiting for an
-    acknowledgement, so those bytes have already left.
+    Callers use this to see whether a transfer is making progress. The queue also holds bytes that
+    were sent but are not yet acknowledged. TCP sends up to `INITIAL_WINDOW_BYTES` without waiting
+    for an acknowledgement. So a queue up to that size counts as completely sent, and gives 0.
     """
     size = system.unsent_bytes(sock)
     return size if size > INITIAL_WINDOW_BYTES else 0

@@ -300,10 +300,10 @@ class _Connection(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether the connection is open and its event loop is running, so that it can be closed.
+        """Whether the connection still needs closing, and its event loop is running to do that.
 
-        Always False on a simulated event loop (one that is not an `asyncio.AbstractEventLoop`),
-        because there are no sockets to close.
+        This is asked when a client is garbage collected without having been closed. A connection
+        on a simulated event loop has no socket and needs no closing, so the result is False.
         """
         is_real = isinstance(self._loop, asyncio.AbstractEventLoop)
         return is_real and not self.lost and self._loop.is_running()

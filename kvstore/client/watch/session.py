@@ -157,10 +157,12 @@ class WatchSession:
     def _begin_without_the_rest(self) -> bool:
         """Prepare to start the watch without its unreachable slots; return whether it can start.
 
-        The watch can start once every slot has a start position (a sequence number). An unreachable
-        slot that has no position yet gets position 0, so that none of its changes is missed. Return
-        False if a slot that is not known to be unreachable still has no position, because its node
-        has not yet answered the subscription request.
+        Every slot needs a start position: the sequence number after which its changes are wanted.
+        The position normally comes from the resume token, or from the node's answer to the
+        subscription. An unreachable slot without a position gets 0. The watch may then deliver old
+        changes of that slot, but it misses none that are made before it manages to subscribe.
+
+        Return False if another slot still lacks a position, because its node has yet to answer.
         """
         # Unreachable slots start at sequence 0. Starting "from now" would miss the writes between a
         # slot's recovery and the next attempt to subscribe.
