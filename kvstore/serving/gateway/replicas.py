@@ -238,9 +238,11 @@ class Replicas:
 
 
 def _calls(replicas: list[KnownReplica], key: str) -> int:
-    """Return the number of open requests at the replica to which ``key`` would be routed.
+    """Return the number of open requests at the replica that ``key`` hashes to.
 
-    ``key`` is the routing value of a request. Consistent hashing maps it to one of ``replicas``.
+    ``key`` identifies the long document at the start of a prompt. Requests about the same document
+    normally go to the same one of ``replicas``, chosen by consistent hashing. The caller uses the
+    result to see whether that replica is too busy for another request.
     """
     calls = {replica.name: replica.calls for replica in replicas}
     loads = set(calls.values())
