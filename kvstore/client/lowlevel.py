@@ -130,7 +130,7 @@ def plan_parallel_uploads(client: Client) -> None:
 
 
 def uses_transactions(client: Client) -> bool:
-    """Return whether the client knows that cross-slot transactions have ever run in its cluster.
+    """Return whether the client knows that cross-slot transactions are enabled in its cluster.
 
     If so, a scan may see only some writes of a transaction, because it reads slots at different
     times. The client learns the answer from the routing table; until it has one, the result is

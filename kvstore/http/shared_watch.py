@@ -215,8 +215,8 @@ class SharedWatch:
 
         Every message carries a resume token, which is about `token_bytes` long. If each change had
         its own message, long tokens would take up most of the stream. So changes are batched for up
-        to `BATCH_DELAY_S`, until they are larger than the token. With a short token, there is no
-        batching.
+        to `BATCH_DELAY_S`, until they are larger than the token or than `MESSAGE_BYTES_MAX`. With a
+        short token, there is no batching.
 
         Returns an empty list if nothing changes for `IDLE_WAKE_S`, and None once ``opened`` is
         closed.

@@ -262,9 +262,9 @@ class GarbageCollection:
     ) -> list[tuple[bytes, Upload, bytes]]:
         """Return those upload records in ``rows`` whose large values may be deleted now.
 
-        An upload record tracks the parts (chunks) of one large value. The value may be deleted once
-        its user key has not referred to it for a grace period (`is_garbage`). This method also
-        records when it first sees a value unused, which starts that period.
+        An upload record tracks the parts (chunks) of one large value. The value may be deleted
+        after a grace period in which its user key has not referred to it and the record has not
+        changed (`is_garbage`). This method also records when that period starts.
 
         Args:
             slot: The slot that holds the records.

@@ -146,7 +146,7 @@ class Content:
         append to the value that is being read. A later append then stores different bytes in the
         place of the lost ones.
 
-        Each recovery increments the *era*, a number in the slot's versions (rule 19 of
+        Each recovery increases the *era*, a number in the slot's versions (rule 19 of
         `protocol.md`). This method reads the value's key again, and takes the era of its current
         version. If the key is absent, it takes the current era of the key's slot.
 

@@ -199,10 +199,10 @@ class Attempt:
         self.guards[self._register_key(key)] = guard
 
     def note_implicit_join(self, inner: Attempt) -> None:
-        """Record that a nested transaction, called without ``tx=``, is merged into this attempt.
+        """Record that a nested transaction, called without ``tx=``, has joined this attempt.
 
-        Such a transaction first runs on its own, and is merged only if it turns out to depend on
-        the enclosing one. `inner` is that first run, which was not committed.
+        Such a transaction first runs on its own, and joins only if it turns out to depend on the
+        enclosing one. `inner` is that first run, which was not committed.
         """
         # Merging must not turn two transactions with one hash tag each into a transaction with two
         # hash tags. If either has used no key yet, that can only be checked as keys are added.

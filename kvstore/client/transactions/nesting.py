@@ -46,8 +46,8 @@ def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
     """Abort the current transaction if ``ops`` would miss writes that should look committed.
 
     A transaction's function can call a nested transaction without ``tx=``, and expect it to commit
-    at once. But the nested transaction may be merged into the outer one, so that its writes are
-    only buffered. If the function then calls the client directly, the operations of that call
+    at once. But the nested transaction may have joined the outer one, so that its writes are only
+    buffered. If the function then calls the client directly, the operations of that call
     (``ops``) do not see those writes.
 
     Raises:

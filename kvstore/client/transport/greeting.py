@@ -37,7 +37,7 @@ class Greeting:
         refused: The reason code of a refusal, such as "auth" or "overloaded"; otherwise empty.
         cluster_id: The id of the node's cluster, once the node has accepted the client.
         knows_transactions: Whether the node's release supports cross-slot transactions. Only such a
-            node understands `PausedRead`, the request with which they read a snapshot of keys.
+            node understands `PausedRead`, which reads a snapshot of keys by pausing their writers.
         decoder: The frame decoder to keep using after the handshake. It may already hold bytes that
             arrived after the node's answer.
     """

@@ -182,8 +182,8 @@ class Arrival:
         node's disk.
 
         Args:
-            topology: This node's current topology; None if it has none yet. It is sent if this node
-                lacks the first topology, which tells the founder that the cluster already exists.
+            topology: This node's current topology; None if it has none yet. If this node lacks the
+                first topology, it sends this one, so the founder learns that the cluster exists.
         """
         return make_founding(stored_founding(self._engine) or topology, self._me)
 

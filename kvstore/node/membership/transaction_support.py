@@ -76,7 +76,7 @@ class TransactionSupport:
 
         Those releases would ignore the locks of such transactions. So this disconnects the nodes
         that run them, and marks the data directory with a format that they cannot open. Further
-        calls do nothing.
+        calls do nothing. It is safe to call this from within the replication code.
 
         Raises:
             EngineError: the data directory cannot be marked. This error stops the node.
