@@ -429,7 +429,8 @@ class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     A write carries ``seen``, the position in the slot's log that the client last saw. To rule out a
     duplicate, the primary searches the log from there for the write's operation id. Even a first
     attempt can be a duplicate, because its retry may have overtaken it. A first attempt gets this
-    result if the search does not reach back to ``seen``. A retry gets `Code.UNKNOWN` in that case.
+    result if the search finds nothing and does not reach back to ``seen``. A retry gets
+    `Code.UNKNOWN` in that case.
 
     A client that has not retried the write now knows that nothing was written. It starts again as
     a new write, with a new operation id and with ``position`` as ``seen``. For a client that has

@@ -258,7 +258,7 @@ class _Owners:
 
         So while an owner of the slot has fewer partners than that, the next suitable node on the
         hash ring is preferred, because it may be a new partner. After that, a node that is already
-        a partner of all the owners is preferred.
+        a partner of all the owners is preferred, or the ring if there is no such node.
         """
         row = self.rows[slot]
         near = self._common(row)

@@ -146,7 +146,8 @@ def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
 
     The groups are zones or machines. Think of the ``copies`` as distributed in rounds. Each round
     gives one copy to every group that still has a node without one. The last round may run out of
-    copies, so the caller decides which groups take part in it.
+    copies, so the caller decides which groups take part in it. A group with fewer nodes than the
+    result gets only one copy per node.
 
     For example, three large groups need two rounds for 4, 5 or 6 copies. The result is 1 for all
     three numbers, and the last round distributes the remaining 1, 2 or 3 copies.

@@ -205,7 +205,8 @@ def best_of(promises: dict[NodeId, Promise], me: NodeId) -> NodeId | None:
     """Return the most up-to-date undamaged replica among those that voted for a candidate.
 
     Replicas are compared by the ballot (term of leadership) of their data, then by their last
-    sequence number. ``me`` wins ties.
+    sequence number. ``me`` wins ties. A damaged replica votes and reports its position too, but is
+    never chosen.
 
     Returns None if the candidate must wait for more votes. This happens when a damaged voter is
     ahead of all undamaged ones, because it may be the only voter with some committed write. But

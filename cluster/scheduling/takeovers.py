@@ -135,7 +135,7 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return until when this node leaves a leaderless slot to preferred members that are busy.
+        """Return the time until which this node delays a slot's election for other, busy members.
 
         A slot's members try to become its primary in order of preference. A member ahead of this
         node that has just taken over other slots is probably working, and has not reached this slot
