@@ -91,7 +91,7 @@ class WriteWindow:
     It keeps large writes from delaying small requests. The limit grows after a fast write, and
     shrinks after a slow one. If a small request was served recently (`note_small`), a slow write
     also causes a pause: no large write may begin for as long as the slow one took, up to
-    `PAUSE_MS_MAX`.
+    `PAUSE_MS_MAX`. While the event loop lags, no write counts as slow.
 
     In the example, two writes fill the window. The first takes 5 ms. The second takes 100 ms, and a
     small request is served meanwhile. So the limit shrinks, and a pause of 100 ms follows.

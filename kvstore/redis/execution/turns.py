@@ -157,7 +157,8 @@ class Turns:
 
         Two kinds of operations are added to the batch:
 
-        - A condition that fails if another gateway holds the partition's lock.
+        - A condition that fails if another gateway holds the partition's lock. Outside of a turn,
+          it checks the demand record, which is written together with the lock.
         - Deletes that release this gateway's lock and its turn (a short lease for writing), if it
           holds them.
 

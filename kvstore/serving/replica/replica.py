@@ -328,9 +328,9 @@ class Replica:
     async def _earlier_revisions(self) -> list[int]:
         """Return the model revisions to try, in order, after the wanted one has failed to load.
 
-        These are revisions that were promoted in the past. The one that this replica served last is
-        left out, because the caller has tried it already. Revisions that have failed to start and
-        have never run on any replica count as broken, and come last.
+        These are revisions that were promoted in the past. The wanted one and the one that this
+        replica served last are left out, because both have been tried already. Revisions that have
+        failed to start and have never run on any replica count as broken, and come last.
 
         If the wanted revision is broken too, that explains its failure, and the whole list is
         returned. Otherwise this machine might be at fault, so the list is cut to
