@@ -52,9 +52,13 @@ class AsyncAnnouncement:
         reached, no error is raised: the value is written later, when the key is renewed or
         registered again.
 
+        Pass a new object instead of modifying the current value. Each renewal writes the current
+        object again, and the key expires if that object can no longer be stored.
+
         Raises:
             BadRequest: the key is registered, and the value cannot be stored. The key keeps its
-                previous value.
+                previous value. If the key is not registered at the moment, such a value raises no
+                error, and the key stays absent until the next `change`.
         """
         await self._lease.change(value)
 

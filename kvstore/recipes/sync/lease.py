@@ -161,6 +161,9 @@ class Lease:
 
         If the cluster does not answer, other processes see the new value after the next renewal.
 
+        Pass a new object instead of modifying the current value. Each renewal writes the current
+        object again, and the lease is lost if that object can no longer be stored.
+
         Raises:
             BadRequest: the lease is held, and the value cannot be stored. The lease stays held,
                 with its previous value.
