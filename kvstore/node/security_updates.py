@@ -67,9 +67,9 @@ class SecurityUpdates:
                 security.guard.learn(decode_tokens(known))
 
     async def run(self) -> None:
-        """Poll for updates forever; return at once if the node has no certificate.
+        """Keep reloading the node's TLS certificate and the cluster's access tokens.
 
-        Without a certificate, callers need no tokens.
+        Returns at once if the node has no certificate, because such a node does not require tokens.
         """
         while credentials := self._security.credentials:
             await self._read_tokens()

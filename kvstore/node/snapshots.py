@@ -136,9 +136,11 @@ class _Hold(NamedTuple):
 class _MergedReports(NamedTuple):
     """The reports of all nodes on their parts of a backup snapshot, merged into one.
 
-    ``positions`` has the log position of each slot in the snapshot, concatenated. ``holders``
-    lists, for each slot, the nodes that have its data at that position, as indexes into
-    `Snapshot.nodes`.
+    Attributes:
+        positions: Each slot's log position in the snapshot, as one byte string: `VERSION_BYTES`
+            bytes per slot, in slot order.
+        holders: For each slot, the nodes that have its data at that position, as indexes into
+            `Snapshot.nodes`.
     """
 
     positions: bytes
@@ -155,16 +157,17 @@ class _MergedReports(NamedTuple):
         return {slot for slot, nodes in enumerate(self.holders) if not nodes}
 
     def needs_drain(self, *, has_drained: bool) -> bool:
-        """Return whether to discard this snapshot, and begin the next attempt with a drain.
+        """Return whether to wait for cross-slot transactions to finish, and retake this snapshot.
 
-        A drain is a wait for cross-slot transactions to finish. It is needed if the snapshot might
-        contain only some of a transaction's writes (rule 30 of `protocol.md`).
+        That wait is called a drain. Without it, the snapshot might contain only some of a
+        transaction's writes (rule 30 of `protocol.md`).
 
-        A transaction may never finish while a slot is `missing` or `unconfirmed`. So if there is
-        such a slot, at most one drain is tried: the result is False if ``has_drained`` says that
-        this snapshot was already taken after a drain.
+        Args:
+            has_drained: Whether this snapshot was already taken after a drain. If so, and some slot
+                has no primary confirmed by a quorum, the result is False: that slot could block a
+                transaction forever.
         """
-        # A transaction may never finish if one of its slots is missing from the snapshot, or has a
+        # A transaction can be stuck if one of its slots is missing from the snapshot, or has a
         # primary that no quorum has confirmed. The nodes do not report which slot coordinates a
         # transaction, so any such slot could be blocking it. In that case, drain only once.
         doubtful = self.missing | self.unconfirmed
@@ -487,9 +490,14 @@ class Snapshots:
     def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
         """Return why to refuse a snapshot that may be stale, or "" to accept it.
 
-        Called when the snapshot has all slots, but some slots are unconfirmed: too few of their
-        replicas answered to prove that the primary is still current. A newer primary could have
-        accepted writes that the snapshot lacks.
+        It is refused if it could contain half a transaction and the backup client does not accept
+        that. Otherwise it is refused only during a grace period, in which the client can try other
+        nodes.
+
+        Args:
+            found: The nodes' reports on the snapshot. For some slots, too few replicas answered to
+                rule out a newer primary with newer writes.
+            take: The backup client's request.
         """
         slots = len(found.unconfirmed)
         cause = f"too few nodes answer to confirm the leaders of {slots:,} slots"
@@ -510,14 +518,11 @@ class Snapshots:
         """Return whether to refuse, for now, a snapshot that might lack recent writes.
 
         Call this when too few replicas have answered to prove that each primary is still current. A
-        newer primary could have writes that the snapshot lacks.
-
-        The first refusal starts a period of `UNCONFIRMED_S` seconds, in which the backup can try
-        other nodes. After that period, the silent replicas are presumed dead, and one snapshot is
-        accepted. The next call starts a new period. So does a call that comes more than
-        `UNCONFIRMED_S` seconds after the last refusal.
+        backup that keeps retrying is refused for `UNCONFIRMED_S` seconds, so that it can try other
+        nodes. Then the silent replicas are presumed dead, and the snapshot is accepted.
         """
         now = self._loop.time()
+        # If there was no recent refusal, treat this as a new backup, which waits the full time.
         if now - self._last_refusal > UNCONFIRMED_S:
             self._first_refusal = now
         if now - self._first_refusal >= UNCONFIRMED_S:

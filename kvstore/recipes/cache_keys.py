@@ -40,16 +40,15 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return the cache key to use if `self.key` holds the result of a different `spelling`.
+        """Return this call with a second cache key, for use when its first key is taken.
 
-        ``f(1)`` and ``f(x=1)`` are two spellings of one call, and have the same `self.key`. But if
-        `cached` is applied on top of another decorator, that inner decorator might return different
-        results for them. So a result is stored together with its spelling. A call that finds
-        another spelling at `self.key` uses the key from this method instead.
+        ``f(1)`` and ``f(x=1)`` have the same cache key. But if ``f`` has another decorator below
+        `cached`, that decorator sees how the arguments were passed, and might return different
+        results. So if the key holds the result of ``f(1)``, then ``f(x=1)`` uses a second key.
 
         Args:
-            version: The version of the entry at `self.key`. It is hashed into the new key, so that
-                invalidation or expiry of that entry also invalidates the entry at the new key.
+            version: The version of the entry at the first key. It is hashed into the second key, so
+                that invalidation or expiry of the first entry also invalidates the second.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")

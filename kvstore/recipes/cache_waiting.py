@@ -67,10 +67,11 @@ class Caller:
 
     @property
     def attempt(self) -> str:
-        """The id shared by the runs of the cached function that are allowed to store this result.
+        """The id of the computation of the cached value that this caller takes part in.
 
-        The first caller that runs the function creates the id. A caller that has waited too long
-        starts a second run with the same id. The run that finishes first stores its result.
+        The id is written to the cache key when the function starts. When the function returns, its
+        result is stored only if the key still has this id. So a run that began before an
+        invalidation cannot store a stale result.
         """
         return str(self._claim["attempt"])
 
@@ -101,19 +102,17 @@ class Caller:
         return Step.WAIT if now - self._awaited_since < self._wait_s else Step.CLAIM
 
     def begin_run(self, replaced: dict[str, Any]) -> None:
-        """Prepare the marker that tells other callers that this caller is computing the result.
+        """Prepare the marker that tells other callers that this one is computing the result.
 
-        `claim` then returns the marker, to be written to the cache key. ``replaced`` is the value
-        that the marker will overwrite.
+        Afterwards, the method `claim` returns the marker, to be written to the cache key.
 
-        That value is another caller's marker if this caller has waited too long for the other's
-        result, and now runs the function too. The new marker then copies the `attempt` id from the
-        old one. A caller may store its result while the key has its `attempt` id, so whichever of
-        the two finishes first stores the result.
+        Args:
+            replaced: The cache key's current value, which the marker will overwrite.
         """
         run = uuid4().hex
-        # Two ids are inherited. `attempt` is shared by all runs that may store this result.
-        # `follows` is the previous attempt, if that was cancelled or invalidated.
+        # If `replaced` is the marker of a run that is taking too long, keep its `attempt` id. Then
+        # both runs may store the result, and the first to finish does. `follows` is the id of the
+        # previous attempt, if that was cancelled or invalidated.
         self._claim = {
             "computing": this_process(),
             "run": run,

@@ -48,17 +48,18 @@ that was ever locked.
 def acquire_with_fence(
     core: ClientCore, deadline: float, put: Put, now_us: int, places: bytes = b""
 ) -> Flow[tuple[str, int] | None]:
-    """Create a key if it is absent, and atomically store its next fencing token.
+    """Create a lock's key unless it exists or other clients wait for it; issue a fencing token.
+
+    The token is stored under a second key, in the same atomic write.
 
     Args:
         core: The sans-I/O part of the client, which routes and executes the operations.
         deadline: When to stop trying.
-        put: Writes the key on the condition that it is absent.
-        now_us: The Unix time in microseconds.
-        places: The key prefix of the queue of clients that wait for the key; empty to ignore that
-            queue. If a client is waiting, the key is not created. The queue is read together with
-            the key, which saves a round trip. It counts as empty if the caller has no permission to
-            read it.
+        put: Writes the lock's key on the condition that it is absent.
+        now_us: The Unix time in microseconds. It becomes the token, unless the previous token plus
+            one is higher.
+        places: The prefix of the keys that clients write to queue for the lock; empty to ignore the
+            queue. The queue counts as empty if the caller has no permission to read it.
 
     Returns:
         The key's version and the fencing token; None if the key exists, or others wait for it.
@@ -68,6 +69,7 @@ def acquire_with_fence(
     fence_key = fence_key_of(put.key, core.table.slot_count)
     reads: list[Operation] = [Get(put.key), Get(fence_key)]
     slots = [slot, slot]
+    # Reading the queue together with the key saves a round trip.
     if places:
         slots.append(slot_of(places, core.table.slot_count))
         reads.append(Scan(slots[-1], places, after=b"", limit=1, values=False))

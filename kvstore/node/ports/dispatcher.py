@@ -81,14 +81,11 @@ class Dispatcher:
     def dispatch(self, caller: Connection | LocalCall, requests: list[Request]) -> list[Request]:
         """Start the requests that one caller has sent together, and return those not started.
 
-        A single request is always started. Of several requests, all but the gets are started. The
-        gets are started too if they can be served as one batch. A request may be answered before
-        this method returns.
+        A request may be answered before this method returns.
 
         Returns:
-            The gets that were not started. Pass them to `dispatch` again one at a time. They may
-            read large values, so the server must be able to stop between two of them and let other
-            work run.
+            The `Get` requests, if they could not be served as one batch. Pass them to `dispatch`
+            again one at a time; a single request is always started.
         """
         first = requests[0]
         if len(requests) == 1:
@@ -104,6 +101,8 @@ class Dispatcher:
         if len(gets) < len(requests):
             others = [request for request in requests if type(request.ops[0]) is not Get]
             self.carry_out([(caller, others)])
+        # Unbatched gets may read large values. They are handed back so that the server can let
+        # other work run between two of them.
         return gets if gets and not self.gets.try_serve(caller, gets) else []
 
     def dispatch_soon(self, caller: LocalCall, request: Request) -> None:

@@ -69,7 +69,7 @@ NO_TLS: Final = (
 
 
 class Host(Protocol):
-    """Serves the connections of the port after their handshake."""
+    """The handler to which a node's listening TCP port passes the connections that it accepts."""
 
     def welcome(self, guest: NodeId) -> Welcome:
         """Build this node's reply to the handshake of a node or client."""

@@ -173,17 +173,17 @@ class Admission:
     def end(
         self, operations: int, size_bytes: int, waited_ms: int, requests: int = 1, served: int = 1
     ) -> None:
-        """Stop counting finished requests as in progress, and record a latency sample.
-
-        The samples show whether this node is overloaded. So a request is not sampled if it failed,
-        or if its delay may have another cause, such as its size or a wait for a primary.
+        """Stop counting finished requests as in progress, and check their latency for overload.
 
         Args:
             operations: The total number of operations in the finished requests.
             size_bytes: The total size of the values that they wrote.
-            waited_ms: The lowest latency among the sampled requests. Ignored if there are none.
+            waited_ms: The latency of the fastest request counted in ``served``; ignored if there is
+                none.
             requests: The number of finished requests.
-            served: The number of sampled requests.
+            served: How many of them are a valid measure of this node's load. The caller must leave
+                out requests that failed, or that may be slow for another reason, such as their
+                size.
         """
         if self.requests > self._most_requests:
             self._most_requests = self.requests

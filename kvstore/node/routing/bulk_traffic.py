@@ -222,11 +222,12 @@ class BulkQueue:
         self._wake()
 
     def advance(self) -> bool:
-        """Execute one batch of operations from the first queued request that is not blocked.
+        """Execute at most one batch of operations of a queued request; return whether one ran.
 
-        Returns whether a batch was executed. To keep the event loop iteration short, nothing is
-        executed if `begin` has just run the first batch of a newly queued request.
+        A request is skipped while it has to wait for other large writes.
         """
+        # `begin` has run a batch since the last call. To keep the event loop iteration short, leave
+        # the next batch for the next call.
         if self._has_run_slice:
             self._has_run_slice = False
             self._wake()

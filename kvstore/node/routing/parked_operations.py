@@ -47,17 +47,16 @@ class ParkedOperations:
     def is_full_for(self, ticket: Ticket, limit: int) -> bool:
         """Return whether to refuse an operation because too many requests wait for a primary.
 
-        ``limit`` is the node's limit on requests in progress. The waiting requests may use
-        1/`LIMIT_DIVISOR` of it, which leaves room for requests to slots that have a primary.
-
-        Even above that share, an operation is not refused in two cases:
-
-        - Its request has already had to wait on this node. For example, the operation was taken out
-          of this queue for a retry, and its slot still has no primary.
-        - It may already have reached a primary. A refusal would claim that it was not executed.
+        Args:
+            ticket: The operation, given as the request that contains it and its index there.
+            limit: The node's limit on requests in progress. Requests that wait for a primary may
+                use a fixed share of it.
         """
         pending, index = ticket
         full = len(self.requests) * LIMIT_DIVISOR >= limit
+        # The limit does not apply to a request that has waited on this node before: for example,
+        # its operation was only taken out of this queue for a retry. Nor does it apply to an
+        # operation that may have reached a primary: a refusal would claim that it was not executed.
         return full and not pending.has_waited and not pending.is_started(index)
 
     def pop(self, slot: int) -> list[Ticket]:

@@ -196,12 +196,11 @@ class RouteTable:
     def _slots_of(self, nodes: frozenset[NodeId]) -> set[int]:
         """Return the slots whose routes must be checked because ``nodes`` went down or came back.
 
-        These are the slots that one of ``nodes`` leads, according to either the routing table or
-        the leadership announcements from other nodes.
-
-        The announcements do not say which slots this node leads. So if this node's own gossip state
-        has changed, and it is among ``nodes``, all slots are returned.
+        These are the slots that one of ``nodes`` leads. If ``nodes`` includes this node, all slots
+        are returned.
         """
+        # The lookups below could miss the slots that this node leads. The announcements cover only
+        # other nodes, and the routing table names no leader that counts as down.
         if self._me in nodes:
             return set(range(len(self._leaders)))
         led = {n for n, leader in self._others.announced.items() if leader in nodes}

@@ -228,14 +228,7 @@ class Router:
             self._begin(others)
 
     def _begin(self, requests: Sequence[PendingRequest]) -> None:
-        """Start executing requests. `submit` calls this for all requests except single small puts.
-
-        To avoid blocking the event loop, these requests go to the `BulkQueue`, which executes them
-        in small batches:
-
-        - Requests that are large or have several operations.
-        - The remaining reads, once this call has read more than `SLICE_BYTES` from the store.
-        """
+        """Start executing requests. Single small puts take a faster path and do not come here."""
         reads = self._table.reads
         writes = []
         read_bytes_max = reads.work_bytes + SLICE_BYTES
@@ -251,6 +244,9 @@ class Router:
                 self.reads_total += count
             else:
                 self.writes_total += count
+            # To avoid blocking the event loop, the bulk queue executes expensive work in small
+            # batches. It gets large requests and those with several operations. Once this call has
+            # read more than `SLICE_BYTES`, it also gets the remaining reads.
             if count > 1 or pending.is_large or (is_read and reads.work_bytes > read_bytes_max):
                 self._bulk.begin(pending)
                 continue
@@ -720,15 +716,15 @@ class Router:
             pending.has_waited = True
 
     def on_finished(self, keys: Iterable[bytes]) -> None:
-        """Let the next waiting client update each of ``keys``, which a transaction has released.
+        """Unblock the next client that waits to update each key of a finished transaction.
 
-        Clients take turns for a read-modify-write of a contended key (`UpdateTurns`). Normally a
-        turn ends when this node answers the client's write. But a cross-slot transaction is
-        answered by its coordinating slot alone. Each of its other slots applies the committed
-        writes separately (rule 26 of `protocol.md`), and this method is called then.
-
-        ``keys`` are the keys that the transaction wrote or checked in those other slots.
+        Called when a cross-slot transaction applies its writes in a slot other than its
+        coordinating slot (rule 26 of `protocol.md`). ``keys`` are the keys that it wrote or checked
+        there.
         """
+        # Clients take turns to update a contended key. Normally a turn ends when this node answers
+        # the write. But the answer to a cross-slot transaction ends only the turns in its
+        # coordinating slot, so the turns in its other slots must be ended here.
         if self._turns.open:
             self._begin_turns(self._turns.end(keys))
 

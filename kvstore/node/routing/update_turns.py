@@ -107,10 +107,10 @@ class UpdateTurns:
         return [key for key, slot in zip(keys, slots, strict=True) if slot == slots[0]]
 
     def end(self, keys: Iterable[bytes]) -> list[Ticket]:
-        """Unblock the next waiting `Client.update` caller of each of ``keys``.
+        """End the current client's turn to update each key, and give the turn to the next in line.
 
-        Callers that update the same key take turns, and each waits in its initial read. Return the
-        tickets (request handles) of the reads that may now run.
+        An update is a read followed by a write. The read is held back until its client has the
+        turn. The result lists the reads that may now run.
         """
         return [ticket for key in keys if key in self.open for ticket in self._pass_turn(key)]
 

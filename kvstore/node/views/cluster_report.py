@@ -87,9 +87,14 @@ class NodeRow(MemberStatus, frozen=True, kw_only=True):
 
 
 class MachineRow(msgspec.Struct, frozen=True):
-    """A machine in the report, with the names of its nodes.
+    """One machine's entry in a `ClusterReport`.
 
-    ``stops_slots`` and ``must_stay`` are as in `NodeRow`, for all these nodes together.
+    Attributes:
+        nodes: The names of the nodes that run on the machine.
+        stops_slots: The number of slots that would become unavailable if the machine failed now;
+            None if unknown.
+        must_stay: Why the machine must not be stopped now. Empty if stopping it is safe; None if
+            unknown.
     """
 
     name: str
@@ -133,10 +138,13 @@ class SlotCounts(msgspec.Struct, frozen=True):
 class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the whole cluster, as compiled by the node named ``node``.
 
-    ``diagnosis`` lists the problems, the worst first, and ``problems`` has each of them as one line
-    of text. ``advice`` lists what an operator should do to prevent future problems; it affects
-    neither the overall ``level`` nor the ``headline``. ``keys`` is the number of keys, accurate to
-    1 % if ``keys_exact`` is true.
+    Attributes:
+        diagnosis: The problems, the worst first.
+        problems: The same problems, each as one line of text.
+        advice: What an operator should do to prevent future problems. It affects neither the
+            overall ``level`` nor the ``headline``.
+        keys: The estimated number of keys.
+        keys_exact: True if that estimate is within 1 %; False if it may be further off.
     """
 
     cluster: str
@@ -293,18 +301,19 @@ def _states(
 ) -> dict[str, str]:
     """Return each node's state, such as "alive" or "dead", by node name.
 
-    A node that has sent a report is alive. So is a node that is not connected to ``asked`` (the
-    node that collects the reports), but is connected to another node.
-
-    Every other node gets its most frequent state in the reports. If that state is "alive", it gets
-    `SILENT` instead, because it did not answer.
+    ``reports`` has the status reports that the node named ``asked`` has collected. A node that sent
+    one is alive. The state of any other node is inferred from what those reports say about it.
     """
     states = {}
     for member in members:
         name = member.name
+        # A node that `asked` has no connection to could not be asked for a report. It counts as
+        # alive if another node can reach it.
         if name in reports or _is_reached_only_by_others(name, asked, reports):
             states[name] = "alive"
             continue
+        # This node did not answer, so take the most common opinion of the nodes that did. If they
+        # believe that it is alive, it is shown as `SILENT`.
         views = Counter(report.down.get(name, SILENT) for report in reports.values())
         states[name] = views.most_common(1)[0][0] if views else member.state
     return states

@@ -121,12 +121,12 @@ class Health:
     def tick(self, offered_bytes: int = 0) -> None:
         """Run the periodic health checks; called by the node's timer.
 
-        Log it if damaged copies have been repaired. Also measure the free disk space and flush the
-        storage engine, each when it is due.
+        Logs any new repairs of damaged slot copies. Also measures the free disk space and flushes
+        the storage engine, each when it is due.
 
         Args:
-            offered_bytes: The size of the large values that are already on disk as files, but not
-                yet in the store. It is passed on to `check_space`.
+            offered_bytes: The disk space taken by large values that are still being written. It
+                counts as free, because the replication code accounts for these values itself.
         """
         self._check_repairs()
         space = self._space
@@ -147,10 +147,9 @@ class Health:
         """Measure the free disk space, and tell the replication core how much is left.
 
         Args:
-            offered_bytes: The total size of the files that hold incoming large values whose records
-                are not stored yet. The core charges a value against the free space when it stores
-                the record. So that these values are not charged twice, the core is told the free
-                space as if their files did not exist yet.
+            offered_bytes: The disk space taken by large values that this node has received, but not
+                yet added to its store. It is reported as free, because the core subtracts each
+                value's size when it stores the value.
         """
         space = self._space
         assert space is not None, "without a data directory no check is due"

@@ -180,17 +180,18 @@ class LossStatus(msgspec.Struct, frozen=True):
 
 
 class QuorumsStatus(msgspec.Struct, frozen=True):
-    """One node's report on where its slots are replicated, and on the failures that threaten them.
+    """One node's report on the replicas of its slots, and on the failures that threaten them.
 
-    The system slot (cluster metadata) is included. The report is about the slots that this node
-    leads, except for the two "unled" attributes, which are about slots without a known primary.
+    All counts include the system slot (cluster metadata).
 
     Attributes:
+        led: The number of slots that this node leads.
+        configs: The slots that this node leads, grouped by the nodes that replicate them.
         unled: The number of slots for which this node knows no primary.
-        unled_configs: The slots that have no known primary but have a copy on this node, grouped by
-            the nodes that replicate them.
-        losses: The failures that would make slots led by this node unavailable. Adding up the
-            counts of all nodes gives the counts for the cluster.
+        unled_configs: The slots that have no known primary but have a copy on this node, grouped in
+            the same way.
+        losses: Possible node and zone failures. Each entry counts the slots led by this node that
+            the failure would make unavailable. For the whole cluster, add up all nodes' counts.
         full: Whether this node's disk is full, so that it takes part in no writes.
         catching_up: For each reachable node, by name, the number of slots led by this node in which
             its replica has been lagging for some seconds.
