@@ -79,11 +79,20 @@ class Script:
         self._tries_until = time.monotonic() + TRIES_S_MAX
 
     def __call__(self, tx: Transaction, source: bytes, keys: bytes, *rest: bytes) -> Any:
-        """Run the script in a transaction, or use the outcome of an earlier run if it is valid.
+        """Execute an EVAL command in the transaction `tx`, and return the Lua script's reply.
+
+        A retry of the transaction calls this method again. The script's previous result is then
+        reused if the data that the script read has not changed.
+
+        Args:
+            tx: The transaction, which receives the script's reads and writes.
+            source: The Lua code.
+            keys: The `numkeys` argument of EVAL: the number of key names, in decimal digits.
+            rest: The key names, followed by the script's other arguments.
 
         Raises:
             RedisError: the script has failed.
-            ScriptPending: the script runs in the background, or waits for a process.
+            ScriptPending: the script is still running, or no Lua worker process is free yet.
             Missing: the script needs records that are not in the cache.
         """
         state = self.state
@@ -181,9 +190,8 @@ class Script:
 
         Args:
             tx: The transaction of the EVAL call.
-            depends: The first key of the EVAL call, or the empty key if the call declares none. It
-                is added to the read set if the script has read no key. Without it, the transaction
-                might send no request, and then no node would check the client's access token.
+            depends: The keys to add to the read set if the script itself has read none. Reading
+                them makes a storage node check the client's access token.
 
         Raises:
             RedisError: the script has failed. Its writes are discarded.

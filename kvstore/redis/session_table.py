@@ -23,9 +23,9 @@ class SessionCommand(NamedTuple):
             - "later": the command is queued, and runs after the transaction.
             - "never": the command is refused.
             - "twin": a second implementation (the `Command` of the same name) runs inside the
-              transaction. This is for commands on the whole database, such as KEYS. They are
-              refused if the database is spread over all nodes, where a transaction covers only
-              one shard.
+              transaction. This is for commands that read the whole database, such as KEYS. If the
+              database has several shards, "twin" acts like "never", because a transaction can
+              cover only one shard.
         is_open: Whether the command is allowed before authentication.
     """
 

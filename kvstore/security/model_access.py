@@ -27,8 +27,8 @@ class _Models(NamedTuple):
     """The models of the model registry that an access token's key prefixes grant access to.
 
     Attributes:
-        owners: The hashes of the names of the models that are granted one by one, each by its own
-            prefix, ``model-files:parts/NAME:``.
+        owners: Hashes of model names. Each prefix ``model-files:parts/NAME:`` of the token adds
+            the hash of NAME.
         has_broader_prefix: Whether the token has a prefix that can match several models, such as
             ``model-files:`` or ``model-files:parts/lla``.
     """
@@ -38,15 +38,14 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether a token's permission for one model also covers the store key `key`.
+    """Return whether `key` stores a file list or lease of a model that `prefixes` name.
 
-    A token gets access to the model NAME through the key prefix ``model-files:parts/NAME:``. But
-    two kinds of the model's records are not under that prefix: file lists, which name the files of
-    a revision, and leases, which protect a revision from deletion. The keys of these records
-    contain a hash of the model's name.
+    `prefixes` are an access token's key prefixes. The prefix ``model-files:parts/NAME:`` names the
+    model NAME. A file list names the files of a model's revision, and a lease protects a revision
+    from deletion.
 
-    So the result is True if `key` contains such a hash, and the token's `prefixes` include the
-    prefix of the model with that hash.
+    The result is False for any other kind of key, even one that starts with one of `prefixes`. It
+    is also False for a key from an earlier release, because such a key does not identify its model.
     """
     owner = model_keys.owner_of_key(key)
     return owner is not None and owner in _models_of(prefixes).owners
@@ -56,22 +55,14 @@ def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> 
     """Return whether an access token can write `key`, a file list or lease of the model registry.
 
     A file list names the files of a model's revision, and a lease protects a revision from
-    deletion. `read` and `write` are the token's key prefixes. A *model prefix*,
-    ``model-files:parts/NAME:``, grants access to one model.
+    deletion. `read` and `write` are the token's key prefixes.
 
-    The key of a file list or lease contains a hash that identifies its model. Keys from earlier
-    releases lack the hash. The first rule that matches applies:
+    The write prefix ``model-files:parts/NAME:`` allows the file lists and leases of the model NAME.
+    Otherwise `key` must start with a write prefix. Even then, a token that is limited to writing
+    specific models cannot write the keys of other models, except leases on models that it can read.
 
-    1. `key` has no hash: it must be under a write prefix.
-    2. `write` has the model prefix of the key's model: allowed.
-    3. `key` is a lease on a model that the token can download: it must be under a write prefix.
-    4. `write` has model prefixes of other models, and no wider prefix for the parts of several
-       models: refused.
-    5. Otherwise, `key` must be under a write prefix.
-
-    Rule 4 exists because a token for one model needs write prefixes for all file lists and leases
-    to delete revisions from earlier releases. Those prefixes must not let it change the newer
-    revisions of other models.
+    Keys from earlier releases do not identify their model, so they need only start with a write
+    prefix.
     """
     owner = model_keys.owner_of_key(key)
     if owner is None:
@@ -83,6 +74,9 @@ def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> 
     may_download = readable.has_broader_prefix or owner in readable.owners
     is_download_lease = key.startswith(_LEASES) and may_download
     is_limited_to_other_models = bool(writable.owners) and not writable.has_broader_prefix
+    # To delete revisions from earlier releases, a token for one model needs write prefixes for all
+    # file lists and leases. Those prefixes must not let it change the newer revisions of other
+    # models.
     if is_limited_to_other_models and not is_download_lease:
         return False
     return key.startswith(write)

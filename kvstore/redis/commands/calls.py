@@ -21,9 +21,10 @@ Call = tuple[Command, list[bytes]]
 
 
 class LastRun(NamedTuple):
-    """The timestamp that a command used in its last run, and the state of its keys at that time.
+    """The timestamp that a Redis command used, saved so that a retry can use the same one.
 
-    ``heads`` has the main record of each of the command's keys; None for an absent key.
+    The timestamp is reused only if the command's keys have not changed. To check that, `heads` has
+    the earlier state of each key; None for an absent key.
     """
 
     now_ms: int
@@ -33,22 +34,17 @@ class LastRun(NamedTuple):
 class Calls:
     """Runs a sequence of Redis commands, such as the body of a MULTI, in one transaction.
 
-    A command that fails changes nothing. If a command needs a record that is not cached, the
-    remaining commands still run, so that one request can fetch all missing records.
-    `Transaction.carry_out` raises the collected misses at the end.
+    A command that fails changes nothing, and the remaining commands still run.
 
-    If the sequence has to wait for a Lua script, all its commands run again afterwards. The
-    script's result can be reused only if the commands before it write the same data again. So
-    reruns are made repeatable:
-
-    - Given the same data, each run makes the same random choices.
-    - Expiry times and stream entry ids depend on the clock. So a command's timestamp is saved, and
-      reused if the command's keys have not changed since then. Saving begins at the second wait.
-      The first wait might only be for a Lua process to start, with no result to reuse yet.
+    To retry the transaction, call the same object again. Given the same data, the commands then
+    make the same random choices, as in SPOP.
     """
 
     def __init__(self, calls: Sequence[Call]) -> None:
         self._calls = calls
+        # While a slow Lua script runs, the transaction is suspended. Afterwards all commands run
+        # again. The script's result can be reused only if the commands before it write the same
+        # data as before. So the commands keep their random seed and their timestamps.
         self._seed = random.getrandbits(60)
         self._begun_ms = 0
         self._was_suspended = False
@@ -63,6 +59,8 @@ class Calls:
         for number, (command, arguments) in enumerate(self._calls):
             try:
                 now_ms = tx.now_ms
+                # Timestamps are saved only from the second suspension on. The first might only be a
+                # wait for a Lua process to start, when there is no script result to reuse yet.
                 if self._was_suspended and not command.name.startswith("eval"):
                     times[number] = self._time_of(tx, number)
                     now_ms = times[number].now_ms
@@ -71,6 +69,8 @@ class Calls:
                 answer = command.carry_out(inner, arguments)
                 tx.merge(inner)
             except Missing as missing:
+                # Run the remaining commands too, so that one request can load all uncached records.
+                # `Transaction.carry_out` raises the collected misses at the end.
                 tx.missed.append(missing)
                 continue
             except ScriptPending:  # all commands will run again
@@ -88,4 +88,6 @@ class Calls:
         command, arguments = self._calls[number]
         now = LastRun(tx.now_ms, [tx.peek(name) for name in command.keys_of(arguments)])
         before = self._times.get(number, now)
+        # Expiry times and stream entry ids depend on the timestamp, so a new timestamp would change
+        # what the command writes.
         return before if before.heads == now.heads else now

@@ -33,10 +33,11 @@ EXACT_REQUESTS_MAX: Final = 5
 
 
 class Attempts:
-    """Loads the records that Redis commands need, and counts conflicts with other writers.
+    """Loads the records for each attempt to run Redis commands, and limits the retries.
 
-    One instance serves all attempts of one read-only command, or of one group of commands that
-    commit together.
+    Commands run against cached records. After a cache miss, the caller loads the missing records
+    with `read` and runs the commands again. Use one instance for all these attempts, so that it can
+    detect a key that another writer changes between two reads.
 
     Args:
         page_cache: The gateway's shared cache, which reads the records from the cluster.
@@ -89,15 +90,16 @@ class Attempts:
             missing: The records to load.
             tx: The transaction in which the commands last ran. The more B+ tree pages it read,
                 the more pages are prefetched.
-            repair: How to reread the keys if concurrent writes keep them from being a consistent
-                snapshot. With None, they are not reread.
+            repair: If not None, try to load the keys in `missing` as a consistent snapshot, even if
+                that takes extra requests. The value is passed on to `snapshots.repair`.
 
         Returns:
             False on a conflict: a key has changed since an earlier call of this method loaded it.
             Otherwise True.
 
         Raises:
-            TooManyConflicts: `ATTEMPTS_MAX` calls have found a conflict or asked for nothing new.
+            TooManyConflicts: `ATTEMPTS_MAX` calls have made no progress. Such a call finds a
+                conflict, or requests only records that earlier calls have already requested.
         """
         self._requests += 1
         if self._requests > EXACT_REQUESTS_MAX and missing.pages:

@@ -48,7 +48,10 @@ class Flushes:
         """Runs flushes in order: an abandoned one must not delete keys set after a later one."""
 
     async def flush(self) -> None:
-        """Delete all keys, after the flushes that were begun before."""
+        """Run FLUSHDB: wait for earlier calls to finish, then delete all keys of the database.
+
+        The deletion continues even if the caller is cancelled.
+        """
         task = asyncio.create_task(self._delete_all())
         self._tasks.add(task)
         task.add_done_callback(self._forget)

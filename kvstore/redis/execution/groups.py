@@ -225,12 +225,9 @@ class Group:
         return None
 
     def _has_deleted(self, name: bytes) -> bool:
-        """Return whether this group has deleted the key `name`, such as by popping its last item.
-
-        Such a key is known to have no items, so a BRPOP that waits for it need not be retried. The
-        cache cannot show this: a key that is cached as absent might have received items from
-        another gateway since.
-        """
+        """Return whether the transaction that is being built has deleted the Redis key `name`."""
+        # Look only at the transaction's own writes. The cache can be stale: another gateway might
+        # have added items to a key that is cached as absent.
         return self.tx.heads.get(name, UNKNOWN) is None
 
     def _has_reply(self, unit: Unit) -> bool:

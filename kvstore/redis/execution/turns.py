@@ -55,11 +55,10 @@ class Turns:
 
     This object acquires and releases two things for this gateway:
 
-    - A *turn* is a short lease, which the primary node grants to one gateway at a time, in the
-      order of their requests. A turn is advisory: it does not stop a gateway that asks for none.
-      It can also expire before a slow commit ends.
-    - The partition's *lock* is for commits that need more than a turn. The lock is renewed until
-      the commit ends, and makes the commits of other gateways fail meanwhile.
+    - A *turn* is a short lease. The primary node grants it to one gateway at a time, in the order
+      of their requests. It is advisory: other gateways can still write without a turn.
+    - The partition's *lock* makes the commits of other gateways fail. It is renewed until it is
+      released, so it also protects a slow transaction.
 
     Args:
         store: The client of the cluster.
@@ -121,19 +120,16 @@ class Turns:
         self._turn_until = time.monotonic() + turn_ms / 1_000
 
     async def take_lock(self, attempt_s: float) -> None:
-        """Try to acquire the lock that stops other gateways from writing to this Redis partition.
+        """Try to acquire this Redis partition's write lock, waiting while another gateway holds it.
 
-        First queue with the other gateways for a turn to write (`take_turn`). Then write the lock
-        record, as soon as no other gateway holds the lock. A background task renews the record
-        until the lock is released.
+        A background task renews the lock until it is released.
 
-        If the record cannot be written, for example for lack of permission, return without the lock
-        once it is free. That is safe, because the lock only makes conflicts less likely. A commit
-        still detects them by checking the versions of its keys.
+        If the lock cannot be stored, for example for lack of permission, the caller continues
+        without it. That is safe, because each commit also checks the versions of its keys.
 
         Args:
             attempt_s: The duration of the last commit attempt that ended in a conflict; 0 if there
-                was none. The lock record's time to live is twice this duration, but at least
+                was none. The lock's time to live is twice this duration, but at least
                 `LEASE_S_MIN` and at most `LEASE_S_MAX`.
         """
         # A slow command blocks the event loop, and the lease cannot be renewed meanwhile.
@@ -153,20 +149,17 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit `writes` to this Redis partition in one atomic batch, unless it is locked.
+        """Commit `writes` atomically, unless another gateway has locked this Redis partition.
 
-        Two kinds of operations are added to the batch:
+        A successful commit also lets the next gateway write: it releases what this gateway has
+        acquired with `take_turn` or `take_lock`.
 
-        - A condition that fails if another gateway holds the partition's lock. Outside of a turn,
-          it checks the demand record, which is written together with the lock.
-        - Deletes that release this gateway's lock and its turn (a short lease for writing), if it
-          holds them.
-
-        If the access token lacks permission for these operations, they are left out. That costs
-        only fairness between gateways: the conditions in `writes` still detect conflicts.
+        The lock check and the release are each skipped if the access token does not permit them.
+        That is safe, because the conditions in `writes` still detect conflicts.
 
         Returns:
-            The version of the written keys, or None if a condition failed.
+            The version of the written keys. None if another gateway holds the lock, or if a
+            condition in `writes` failed.
         """
         if self._turn_until is None:
             return await self._commit_without_turn(writes)
@@ -191,9 +184,9 @@ class Turns:
                 await self._store.commit(releases)
 
     def forget(self) -> None:
-        """Mark the advisory write lease (turn) and the partition lock as no longer held.
+        """Stop renewing the partition's lock, and forget that this gateway holds a lock or lease.
 
-        This stops renewing the lock, and sends nothing to the cluster.
+        Unlike `release`, this sends nothing to the cluster.
         """
         if self._renewal is not None:
             self._renewal.cancel()
@@ -203,6 +196,7 @@ class Turns:
     async def _commit_without_turn(self, writes: list[Write]) -> bytes | None:
         if self._may_read_demand:
             with suppress(AuthError):
+                # This also detects a lock, because its holder stores the demand record too.
                 return await self._store.commit([*writes, self._no_demand])
         version = await self._store.commit(writes)
         self._may_read_demand = False

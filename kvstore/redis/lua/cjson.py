@@ -88,7 +88,7 @@ def _string(value: bytes) -> bytes:
 
 
 def decode(value: Any = None) -> Any:
-    """Read JSON. Bytes that are not UTF-8 stay as they are."""
+    """Parse JSON for a Lua script. Invalid UTF-8 inside a JSON string is kept byte for byte."""
     try:
         return _bytes_of(json.loads(text(value).decode(errors="surrogateescape"), parse_int=float))
     except ValueError as error:  # also for an unpaired surrogate

@@ -79,16 +79,12 @@ class Needs(NamedTuple):
         self.channels.update(other.channels)
 
     def without(self, state: State) -> "Needs":
-        """Return the part of this Lua script's data request that `state` does not contain.
-
-        The result lists the missing keys, collection pages and key prefixes. Requests for the
-        subscriber counts of Pub/Sub channels are always left out.
-        """
+        """Return the keys, pages and key listings that were requested but are not in `state`."""
         return Needs(
             names={name for name in self.names if name not in state.heads},
             pages={page for page in self.pages if page not in state.pages},
             prefixes={prefix for prefix in self.prefixes if prefix not in state.listings},
-            channels=set(),
+            channels=set(),  # the gateway has subscriber counts in memory, so none needs loading
         )
 
 

@@ -112,16 +112,17 @@ class ScriptState:
         self.phase = TRANSITIONS[self.phase][event]
 
     def start(self, inputs: State, *, is_speculative: bool) -> bool:
-        """Record that a run of the Lua script starts, and decide how to handle its cache misses.
+        """Record that a run of the Lua script starts.
 
         Args:
             inputs: The data that the script gets at its start.
-            is_speculative: Whether `inputs` lack records that the gateway has not loaded. The
-                script treats those records as absent, which might be wrong.
+            is_speculative: Whether `inputs` might be wrong, because an earlier command of the same
+                transaction had a cache miss.
 
         Returns:
-            True if the gateway should load uncached records on request, while the script waits.
-            False if it should answer the script's requests from memory only.
+            Whether this run should pause at a cache miss while the gateway loads the data. This is
+            True once `INCOMPLETE_RUNS_MAX` earlier runs had cache misses, unless `is_speculative`.
+            With False, the script continues as if the uncached data did not exist.
         """
         self._apply(Event.START)
         self.inputs = inputs
@@ -238,13 +239,7 @@ class ScriptState:
         )
 
     def record_use(self) -> None:
-        """Record that a transaction has used the Lua script's result, and reset the miss count.
-
-        The miss count is the number of runs that lacked records. Normally the gateway loads such
-        records between two runs. At a count of `INCOMPLETE_RUNS_MAX`, it makes the script wait for
-        them instead.
-
-        A used result ends that series of runs. If a conflict makes the script run again, counting
-        starts from zero.
-        """
+        """Record that a transaction has used the Lua script's result."""
+        # The script runs again if the transaction has a conflict. The cache misses of the runs so
+        # far should then no longer count towards `INCOMPLETE_RUNS_MAX`.
         self._incomplete_runs = 0

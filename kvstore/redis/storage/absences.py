@@ -75,19 +75,18 @@ async def read(store: Store, tag: bytes, names: Iterable[bytes]) -> dict[bytes, 
 
 
 def writes_of(tx: Transaction, versions: Mapping[bytes, bytes], tag: bytes) -> list[Delete | Check]:
-    """Return the operations to add to a commit so that WATCH works on absent keys.
+    """Return the operations to add to the commit of `tx` so that WATCH works on absent keys.
 
-    An absent key has no version. So WATCH stores a marker (absence record) for the key, and watches
-    the marker's version instead. The operations do two things:
+    An absent key has no version, so WATCH stores a marker record and watches that instead. The
+    operations have two effects:
 
-    - They delete the marker of each key that `tx` creates. Other clients that watch the key then
-      see a change.
-    - They make the commit fail if a marker that `tx` watches has changed.
+    - If `tx` creates a key, they delete its marker, so that clients that watch it see a change.
+    - If the client of `tx` has watched an absent key, they fail the commit if its marker changed.
 
     Args:
         tx: The transaction.
-        versions: The read set, with the version of each key.
-        tag: The prefix that is added to the transaction's Redis keys in the store.
+        versions: The read set of `tx`, with the version of each key.
+        tag: The prefix of the store keys under which the markers are stored.
     """
     created = [
         name for name, head in tx.heads.items() if head is not None and not versions.get(name)

@@ -72,15 +72,14 @@ class PageCache:
     ) -> Fetch:
         """Load missing records from the store into `cache`; return the Redis keys' versions.
 
-        One request reads the main records (`Head`) of all missing Redis keys, together with all
-        missing pages (B+ tree nodes of collections).
+        The result is not necessarily a consistent snapshot, because other clients can write while
+        the keys are being read. Its field `is_snapshot` says whether it is known to be one.
 
         Args:
             cache: The caller's view of the cache, which receives the records.
             missing: The records to read.
-            repair: What to do if concurrent writes might have made the main records inconsistent
-                with each other. A `Repair` value selects which ones to reread to get a snapshot.
-                With None, nothing is reread.
+            repair: If not None, reread keys when necessary, to try to get a snapshot. The value is
+                passed on to `snapshots.repair`.
         """
         for prefix in missing.prefixes:
             keys = await self._store.keys(self._tag + HEAD + prefix)
@@ -109,7 +108,8 @@ class PageCache:
         names = list(missing.names)
         pages = list(missing.pages)
         head_keys = [self._tag + HEAD + name for name in names]
-        # The heads come first, so that they share the request's first slice.
+        # One request reads both heads and pages. The heads come first, so that they share the
+        # request's first slice.
         keys = head_keys + [self._tag + page_suffix(page) for page in pages]
         if not keys:
             return Fetch({}, is_snapshot=True)

@@ -88,7 +88,7 @@ class Clock:
         self._fresh_until = time.monotonic() + MEASURE_INTERVAL_S
 
     async def close(self) -> None:
-        """Cancel a running measurement."""
+        """Cancel the background task that measures the storage nodes' time, if it is running."""
         if self._measuring is not None:
             self._measuring.cancel()
             await asyncio.gather(self._measuring, return_exceptions=True)

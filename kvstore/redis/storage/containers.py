@@ -328,7 +328,10 @@ class SortedSet(Container):
         return [(ranked[8:], unpack_score(ranked[:8])) for ranked, _ in found]
 
     def after(self, member: bytes, number: int) -> list[Entry]:
-        """Return up to `number` members that sort bytewise after `member`, with packed scores."""
+        """Return up to `number` (member, score) pairs whose members sort bytewise after `member`.
+
+        Each score is encoded as eight bytes; decode it with `unpack_score`.
+        """
         at, score = tree.find(self, self.roots[0], member)
         if score is not None:
             at += 1

@@ -32,11 +32,13 @@ PART_PAGES: Final = 1_000
 
 
 def draft_of(tag: bytes, collections: set[bytes]) -> bytes:
-    """Return the key of the draft record, which marks a large write as not yet committed.
+    """Return the store key of the record that marks new Redis collections as not yet committed.
 
-    ``tag`` is the key prefix of the partition's records, and ``collections`` has the ids of the
-    Redis collections that the write creates.
+    Args:
+        tag: The key prefix under which the collections are stored.
+        collections: The ids of the collections, such as lists or hashes, that one commit creates.
     """
+    # Collection ids are unique, so one of them is enough to identify the commit.
     return tag + DRAFT + min(collections)
 
 

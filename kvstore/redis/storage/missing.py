@@ -20,10 +20,10 @@ class Missing(Exception):
 
     Args:
         names: The Redis keys to load, including the keys to which the missing pages belong.
-        pages: The B+ tree pages of collections to load, each with the revision that is needed.
+        pages: The B+ tree pages to load. Maps each page's id to the hash of its expected content.
         prefixes: The key prefixes for which the command needs a list of all keys.
-        absences: Keys that did not exist when a client ran WATCH on them. The marker records that
-            WATCH stored for them must be loaded.
+        absences: Keys that did not exist when a client ran WATCH on them. For each, the gateway
+            must load the record that shows whether the key has been created since.
     """
 
     def __init__(

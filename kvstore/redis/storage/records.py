@@ -83,12 +83,10 @@ class Node(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def long_bytes(self) -> int:
-        """The `size_bytes` of this B+ tree node, except that a leaf with several entries gives 0.
-
-        This is a shortcut for finding nodes that are larger than a page. A leaf with several
-        entries need not be measured, because it is split when it outgrows a page. A leaf with one
-        long entry cannot be split, and an inner node with long keys can exceed a page too.
-        """
+        """The size of this B+ tree node in bytes, or 0 if the node is known to fit into a page."""
+        # A leaf with several entries need not be measured, because it is split when it outgrows a
+        # page. A leaf with one long entry cannot be split. An inner node with long keys can exceed
+        # a page too, because a split must leave it at least two children.
         return self.size_bytes if self.level or len(self.keys) == 1 else 0
 
 

@@ -39,65 +39,53 @@ REPAIRS_MAX: Final = 3
 
 
 class Repair(Enum):
-    """Tells `repair` what to do if it has too many keys to reread in one atomic read.
+    """Selects which keys the function `repair` rereads atomically to get a consistent snapshot.
 
-    To get a consistent snapshot, `repair` atomically rereads the keys that were recently written
-    ("new") and the keys that were absent. If there are over `SLICE_RECORDS` such keys:
-
-    - With `NEW_AND_ABSENT`, the repair fails.
-    - With `NEW`, only the new keys are reread atomically, and the absent keys are checked
-      afterwards. This is weaker: it misses a key that was created and deleted again in between.
+    "New" keys are those that were written recently. "Absent" keys are those that did not exist.
     """
 
     NEW_AND_ABSENT = auto()
+    """Reread both kinds of keys atomically, or give up if they do not fit into one atomic read."""
     NEW = auto()
-    """The last resort for a token that cannot take the lock, with more absent keys than a slice
-    holds. It misses a key that was created and deleted again between two reads."""
+    """The same, but with over `SLICE_RECORDS` such keys, check the absent ones separately. This can
+    miss a key that was created and deleted again between two reads. It is the last resort for an
+    access token that may not lock the partition."""
 
 
 def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:
     """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
-    A node reads the keys of a request in batches ("slices"), and can commit writes between two
-    slices. So several records count as a snapshot only in one of these cases:
-
-    - The request was `direct`, and the records fit into its first slice.
-    - All the records exist, and their versions show that none was written during the request.
-
     Args:
-        records: The results for the first keys of one read request, or for all of its keys. None
-            stands for an absent key.
+        records: The results of one read request, with None for an absent key. Results at the end
+            of the request may be left out.
         newest_before: A version that the records' slot had reached before the request was sent.
-            A record that is written during the request gets a higher version.
-        direct: Whether the request went straight to the slot's primary node. A node that forwards
-            requests can merge them, and then it is unknown where a slice begins.
+        direct: Whether the request went straight to the slot's primary node, without forwarding.
     """
+    # A node reads the first slice of a request without a write in between. But a node that forwards
+    # requests can merge them, and then it is unknown where a slice begins.
     if len(records) <= 1 or (direct and _fit_one_slice(records)):
         return True
+    # A record that was written during the request has a version above `newest_before`. An absent
+    # key has no version, so it might have been deleted during the request.
     return not any(_may_be_changing(record, newest_before) for record in records)
 
 
 async def repair(
     store: Store, records: Records, newest_before: bytes, kind: Repair
 ) -> Records | None:
-    """Turn the results of a read that overlapped with writes into a consistent snapshot.
-
-    First reread, in one atomic read, the keys that are likely to be changing: those that were
-    absent or recently written. Then reread the other keys. If they are unchanged, they had the same
-    values during the atomic read, so the snapshot is complete. If some have changed, add them to
-    the atomic read and try again, up to `REPAIRS_MAX` attempts in total.
+    """Reread the keys of a non-atomic read, to get a consistent snapshot of them.
 
     Args:
         store: The client of the cluster.
         records: The results of the original read, by key; None for an absent key.
-        newest_before: A version that the records' slot had reached before the original read. A
-            record with a higher version counts as recently written.
-        kind: What to do if the keys do not fit into one atomic read. `Repair.NEW_AND_ABSENT` gives
-            up. `Repair.NEW` rereads the absent keys with the other keys instead, and so can miss
-            a key that was created and deleted again.
+        newest_before: The newest version that was known in the keys' slot before the original read.
+            Keys with a higher version are likely to change again, so they are reread atomically.
+        kind: `Repair.NEW_AND_ABSENT` guarantees an exact snapshot. `Repair.NEW` can handle more
+            absent keys, but can miss a key that is created and deleted again during this call.
 
     Returns:
-        The snapshot, with every key of `records`. None if no snapshot could be read.
+        The snapshot, with every key of `records`. None if no snapshot could be read, for example
+        because too many keys are changing.
     """
     changing = {key for key, record in records.items() if _may_be_changing(record, newest_before)}
     if kind is Repair.NEW and len(changing) > SLICE_RECORDS:
@@ -111,6 +99,8 @@ async def repair(
         direct = primary is not None and primary == store.primary_of(first_key)
         if not (direct and _fit_one_slice(latest.values())):
             return None
+        # If the remaining keys are unchanged, they had the same values during the atomic read
+        # above, so the snapshot is complete. Any that changed join the next atomic read.
         others = await _read(store, records.keys() - changing)
         changed = {key for key, record in others.items() if record != records[key]}
         if not changed:
@@ -124,13 +114,13 @@ async def validate(store: Store, versions: Mapping[bytes, bytes]) -> bool:
 
     The version `ABSENT` means that the key must not exist.
 
-    Many keys need several requests, which are sent one after the other. True then means that all
-    keys had their versions at the time of the first request. This holds because versions never
-    repeat: a key that is unchanged at a later request was also unchanged at the first. The
-    exception is an absent key beyond the first request, which might have existed in between.
+    True means that all keys had these versions at the same moment, with one exception. If there are
+    too many absent keys to check in one request, the check can miss a key that is created and
+    deleted again during this call.
     """
-    # Absent keys go first: a later batch would not notice a key that was created and deleted again
-    # since the first batch.
+    # Many keys need several batches. Versions never repeat, so a key that is unchanged at a later
+    # batch was also unchanged at the first. That does not hold for an absent key, which might have
+    # been created and deleted again. So absent keys go first.
     keys = sorted(versions, key=lambda key: versions[key] != ABSENT)
     condition_bytes = max(map(len, keys)) + OVERHEAD_BYTES
     batch_keys = min(ATOMIC_WRITES_MAX, FRAME_BYTES_MAX * 3 // 4 // condition_bytes)

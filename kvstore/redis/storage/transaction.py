@@ -163,10 +163,11 @@ class Transaction:
         self.filled |= inner.filled
 
     def carry_out(self, run: Callable[[Transaction], T]) -> T:
-        """Run a command in this transaction.
+        """Run the command `run` in this transaction, and return its result.
 
         Raises:
-            Missing: the command had cache misses, even if it caught the exception itself.
+            Missing: the command needs records that are not in memory. The caller must load them and
+                run the command again. This is raised even if the command itself caught `Missing`.
         """
         self.missed.clear()
         try:
@@ -189,12 +190,8 @@ class Transaction:
 
     @property
     def size(self) -> int:
-        """The number of store records that count towards the limit on the size of a commit.
-
-        These are the Redis keys that this transaction reads or writes, the B+ tree pages that it
-        changes, and the changed records that name the key of a collection (`owners`). Pages of new
-        collections do not count, because they can be stored before the commit.
-        """
+        """The number of records, read or written, that count towards the size limit of a commit."""
+        # Pages of new collections do not count, because they can be stored before the commit.
         pages = sum([page[0] not in self.created for page in self.pages]) if self.pages else 0
         return len(self.heads.keys() | self.read_set) + pages + len(self.owners)
 

@@ -344,11 +344,8 @@ def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
 def _fewest_children(separator_bytes: int) -> int:
     """Return the minimum number of children that an inner B+ tree node has after a split.
 
-    `separator_bytes` is the length of the node's longest separator key. The minimum is normally 2.
-
-    With very long keys, splitting down to the page size would leave two children per node, and make
-    the tree very deep. So if two such keys do not fit into a page, the minimum rises to at most 16,
-    and the nodes exceed the page size.
+    `separator_bytes` is the length of the node's longest key. The result is 2 unless that key takes
+    more than half a page. It is then between 2 and 16, which keeps the tree shallow.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2

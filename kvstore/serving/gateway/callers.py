@@ -109,15 +109,10 @@ class _ValidKey:
 
     @property
     def needs_rechecks(self) -> bool:
-        """Whether a background task must keep checking that this API key has not been revoked.
-
-        A check reads a store key, with the API key as the access token. So this is True once the
-        API key is known to have access to some store key. Without such access, each check would be
-        denied and fill the audit log, so the API key is checked only when a request uses it.
-
-        This is also True if the last check could not reach the store. Requests then skip their own
-        checks, and the background task must find out when the store is back.
-        """
+        """Whether a background task must keep checking that this API key has not been revoked."""
+        # During an outage, requests accept the API key unchecked, so the background task must find
+        # out when the store is back. Otherwise, skip an API key that has no known read permission:
+        # each check is a read, and denied reads would fill the audit log.
         return self._is_store_unavailable or any(self.may_read.values())
 
     @property
@@ -239,10 +234,14 @@ class Callers:
         return record is not None and valid.may_read.get(record, False)
 
     async def _check(self, key: str, record: str | None) -> None:
-        """Check whether the API key may read the store key ``record``, and cache the result.
+        """Update the cached answer to whether the API key `key` may read the store key `record`.
 
-        If ``record`` is None, check only that the API key is valid. The store is asked only if no
-        fresh result is cached.
+        The store is asked only if no fresh answer is cached. A missing permission is cached, not
+        raised. If `record` is None, only the API key's validity is checked.
+
+        Raises:
+            _KeyRefused: the store has just rejected the API key as invalid.
+            KVError: the store does not answer.
         """
         valid = self._valid.get(key)
         if valid is not None and valid.is_overdue:

@@ -60,9 +60,10 @@ class Conversation(NamedTuple):
             characters of a text.
         steps: Hashes of ever longer prefixes of the prompt, to tell apart conversations with the
             same opening. The first covers the opening, and each further one adds a message or a
-            line of text. Empty for a text that ends with its opening.
-        document: A hash that identifies a long text at the start of the prompt; empty if there is
-            none. Different questions that follow the same long text get the same hash.
+            line of text. Empty for a text of at most `PROMPT_CHARACTERS` characters.
+        document: A hash that identifies a long text at the start of the prompt, such as a pasted
+            article; empty if there is none. Separate conversations about that text share this hash,
+            even if their first questions differ.
     """
 
     opening: str
@@ -172,15 +173,14 @@ class Conversations:
         """Number of consecutive requests that began with `_last_document`."""
 
     def keys(self, conversation: Conversation, calls: Callable[[str], int]) -> Keys:
-        """Return the routing keys that are hashed to choose a request's model revision and replica.
+        """Return two routing keys for a request: one chooses the model revision, one the replica.
 
         Normally both keys identify the request's conversation, so that its requests reach the same
-        replica (session affinity). A prompt prefix that many conversations share cannot identify
-        one of them. So this method also records each prompt's prefixes, to detect shared ones.
+        replica. If the prompt starts with a long document, the replica key identifies the document
+        instead, so that questions about it reach the replica that has it cached. This is not done
+        if many conversations use the document, or if that replica is too busy.
 
-        If the prompt starts with a long document, the replica key identifies the document instead,
-        so that questions about it reach the replica that has it cached. This is not done if many
-        conversations use the document, or if that replica is too busy.
+        Each call updates the statistics on recent prompts, which affect the keys of later requests.
 
         Args:
             conversation: The request's identifying features, from `conversation_of`.

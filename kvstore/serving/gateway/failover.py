@@ -120,17 +120,16 @@ class Failover:
     def assign_blame(self) -> None:
         """Penalize the model replicas that failed this request, unless the request was at fault.
 
-        Call this once when the request ends, whatever its outcome. Replicas that were unavailable
-        do not count here, because `on_failure` has already taken them out of rotation. For the
-        other failed replicas, the first rule that matches applies:
+        Call this once when the request ends, whatever its outcome.
 
-        1. Another replica answered: the failed replicas are taken out of rotation.
-        2. Several replicas failed, or an engine rejected the request: the request is at fault, so
-           no replica is penalized. A refusal to continue an interrupted answer does not count.
-        3. One replica failed with a timeout: it is taken out of rotation.
-        4. One replica failed, and the streamed answer was interrupted: the interruption is counted
-           against that replica. Several interruptions in a row take it out of rotation.
+        If another replica answered, the failed replicas are taken out of rotation. If none
+        answered, the request itself might be the cause. A replica is then penalized only if it was
+        the only one to fail, with a timeout or in the middle of its answer.
+
+        Unavailable replicas are ignored, because `on_failure` has already penalized them.
         """
+        # An unanswered request is at fault if several replicas failed, or an engine rejected it.
+        # The state is not REFUSED if an engine only declined to continue a half-sent answer.
         is_undecided = len(self._suspects) == 1 and self.state is not State.REFUSED
         was_interrupted = self.state in (State.INTERRUPTED, State.CONTINUING, State.ABANDONED)
         for replica, kind in self._suspects.items():
