@@ -112,16 +112,13 @@ class Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The field of a large value's manifest that locates the data added by appends.
 
-    A large value is divided into *parts* of `PART_BYTES`. A stored part never changes, so an append
-    writes new records. It stores each complete part as one record. It stores an incomplete part at
-    the end of the value as a series of smaller records, called *pieces*, which later appends
-    extend.
+    A large value is stored in numbered *parts* of `PART_BYTES`. If an append leaves the last part
+    incomplete, that part is stored in smaller *pieces*, which have their own numbering.
 
     Attributes:
-        from_part: The number of the first part that an append wrote. From this part on, the records
-            have other keys than those of the original upload (`Manifest.keys_of`).
-        first: The number of the first piece of the incomplete part, if there is such a part.
-        end: The number after that of the last piece. Pieces are numbered separately from parts.
+        from_part: The number of the first part that an append wrote.
+        first: The start of ``range(first, end)``, the piece numbers of the incomplete last part.
+        end: The exclusive end of that range.
     """
 
     from_part: int
@@ -156,6 +153,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
         appended = self.appended
         if appended is None or number < appended.from_part:
             return [part_key(self.upload, number)]
+        # A stored record never changes, so appends do not reuse the keys of the original upload.
         if self.part_size(number) == self.part_bytes:
             return [part_key(self.upload, _APPENDED_PARTS + number)]
         return [part_key(self.upload, _PIECES + n) for n in range(appended.first, appended.end)]

@@ -113,11 +113,15 @@ def incr_with_ttl(key: bytes, by: int, ttl_ms: int) -> Incr:
 
 
 class Touch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Give an existing key a new time to live (0: it no longer expires), and keep its value.
+    """Give an existing key a new time to live, and keep its value.
 
-    ``expect`` is an optional condition on the key, such as its version. With a condition,
-    ``ttl_ms`` is encoded as a negative number, so that nodes that do not support the condition
-    reject the operation (see `touch_if`). The property `lifetime_ms` gives the decoded time.
+    Build this operation with `touch_if`, and read its time to live from the property `lifetime_ms`.
+
+    Attributes:
+        key: The key.
+        ttl_ms: The time to live, or 0 for no expiry. If ``expect`` is set, this field holds -1
+            minus that time. Old nodes would ignore ``expect``, but they reject a negative time.
+        expect: An optional condition on the key, such as its version.
     """
 
     key: bytes
@@ -326,23 +330,21 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     A page can be empty and still have ``more`` set. The primary then found only expired keys, and
     deleted them. So the same request gets further when it is repeated.
 
-    This class also answers a *search*: a scan that asks which of the slots in `Scan.slots` have no
-    key with the scan's prefix. That answer has no keys, and uses ``of_all`` and ``empty``.
-
     Attributes:
         keys: The keys.
         records: The record of each key, if the scan asked for values.
-        more: Whether the scan must continue. After a search: whether any slot must still be read.
-        of_all: True if a search found no matching key in any of its slots.
-        empty: If ``of_all`` is False, the slots that the search has shown to have no matching key,
-            packed as 16-bit integers.
+        more: Whether the scan must continue.
     """
 
     keys: list[bytes]
     records: list[bytes]
     more: bool
+    # A `Scan` with `slots` set is a search: it asks which of those slots a scan can skip, because
+    # they have no key with the prefix. The answer has no keys, and `more` is `not of_all`.
     of_all: bool = False
+    """In the answer to a search: whether all of the searched slots can be skipped."""
     empty: bytes = b""
+    """If only some of the searched slots can be skipped: their numbers, as 16-bit integers."""
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False, omit_defaults=True):
@@ -424,17 +426,17 @@ def forbidden(detail: str) -> Failed:
 
 
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The result of a write that was not executed, because its ``seen`` position is too old.
+    """The result of a write that the primary refused because it could not rule out a duplicate.
 
-    A write carries ``seen``, the position in the slot's log that the client last saw. To rule out a
-    duplicate, the primary searches the log from there for the write's operation id. Even a first
-    attempt can be a duplicate, because its retry may have overtaken it. A first attempt gets this
-    result if the search finds nothing and does not reach back to ``seen``. A retry gets
-    `Code.UNKNOWN` in that case.
+    Each write carries the log position that its client last saw. The primary checks the log entries
+    after that position for a duplicate. This result means that the position was too old for a
+    complete check. See rule 5 of `protocol.md`.
 
-    A client that has not retried the write now knows that nothing was written. It starts again as
-    a new write, with a new operation id and with ``position`` as ``seen``. For a client that has
-    retried, this result does not settle the outcome. See rule 5 of `protocol.md`.
+    If the client sent the write only once, nothing was written, and it can start over with a new
+    operation id. If it has also sent a retry, the outcome is still unknown.
+
+    Attributes:
+        position: The slot's latest committed position, for the client to send when it starts over.
     """
 
     position: bytes

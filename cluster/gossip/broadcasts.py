@@ -51,14 +51,11 @@ class Broadcasts:
         self._insert(update, sends)
 
     def put_detail(self, update: MemberUpdate, *, sends: int) -> None:
-        """Queue a minor update about a member for gossip, without lowering that member's priority.
+        """Queue a minor update for gossip, such as one more node suspecting a member.
 
-        This is for an update that only adds a detail: one more node suspects the member. Such an
-        update matters little, so it is queued as if it had been sent ``sends`` times already.
-        Updates that have been sent less often go first.
-
-        The queue holds one update per member. If the replaced update has been sent fewer than
-        ``sends`` times, the new update takes over that lower count.
+        The update is treated as if it had been sent ``sends`` times already, which gives it a low
+        priority. It replaces any queued update about the same member. If the replaced update had a
+        higher priority, the new one inherits that priority.
         """
         queued = self._sends.get(update.node, sends)
         self.put(update, sends=min(queued, sends))

@@ -218,9 +218,10 @@ class _Owners:
         return [owner for owner in self.rows[slot] if owner != seat]
 
     def _common(self, row: Sequence[Seat]) -> list[Seat]:
-        """Return the nodes that could be added to a slot's owners ``row``, least loaded first.
+        """Return the candidates for one more copy of a slot, least loaded first.
 
-        A node qualifies only if it already shares slots with every node in ``row``.
+        ``row`` lists the slot's current owners. A candidate must already share slots with each of
+        them, and must fit the limits per zone and per machine.
         """
         if not row:
             return []
@@ -250,18 +251,13 @@ class _Owners:
                 self._add(slot, self._choose(slot, ring))
 
     def _choose(self, slot: int, ring: Ring) -> Seat:
-        """Choose an additional owner for a slot.
-
-        Two nodes are *partners* if they both own some slot. Each node should have about ``enough``
-        partners. With fewer, the load of a dead node would fall on few nodes. With more, there
-        would be more pairs of nodes whose joint failure makes a slot unavailable.
-
-        So while an owner of the slot has fewer partners than that, the next suitable node on the
-        hash ring is preferred, because it may be a new partner. After that, a node that is already
-        a partner of all the owners is preferred, or the ring if there is no such node.
-        """
+        """Choose one more node to hold a copy of ``slot``, within the zone and machine limits."""
         row = self.rows[slot]
         near = self._common(row)
+        # `self.enough` is the target number of partners per node. With fewer, the load of a dead
+        # node would fall on few nodes. With more, more pairs of failures would make a slot
+        # unavailable. While an owner is below the target, try the ring, which may give it a new
+        # partner. Otherwise prefer the nodes in `near`, which are partners of all owners already.
         if not near or any(len(self.partners[owner]) < self.enough for owner in row):
             for seat in ring.walk(slot):
                 if self.loads[seat] >= self.quotas[seat]:
@@ -404,10 +400,10 @@ class _Owners:
         raise AssertionError(f"the spread allows no placement within the limit of seat {start}")
 
     def part(self, left: int) -> None:
-        """Move slot copies so that no node has slots in common with too many other nodes.
+        """Reduce the number of partners of nodes that have too many, by moving slot copies.
 
-        At most ``left`` copies are moved. The pairs of nodes that have the fewest slots in common
-        are separated first.
+        Two nodes are *partners* if they both own some slot. Fewer partners mean fewer pairs of
+        nodes whose joint failure makes a slot unavailable. At most ``left`` copies are moved.
         """
         # In a cluster placed by an earlier release, nearly all pairs of nodes share slots. Because
         # of the limit `left`, such a cluster converges step by step as nodes join and leave.
@@ -420,6 +416,7 @@ class _Owners:
                 if len(partners) > self.most
                 for other, shared in partners.items()
             ]
+            # Start with the pairs that share the fewest slots: they take the fewest moves to split.
             for _, one, other in sorted(pairs):
                 if len(self.partners[one]) > self.most:
                     for slot in [slot for slot in self.slots[one] if slot in self.slots[other]]:
@@ -427,19 +424,18 @@ class _Owners:
                             left -= 1
 
     def _replace(self, slot: int, *givers: Seat) -> bool:
-        """Try to move one copy of ``slot`` to another node; return whether a copy was moved.
+        """Try to move a copy of ``slot`` from one of the nodes ``givers`` to another node.
 
-        ``givers`` are the owners that may give up their copy. The aim is that fewer pairs of nodes
-        have slots in common, because the joint failure of such a pair can make a slot unavailable.
-
-        So the copy moves only to a node that already shares more slots with the remaining owners
-        than the giver does. (With several remaining owners, each node's lowest count is compared.)
-        Repeated moves thus separate the pairs that share only a few slots.
+        The move is chosen so that the same few nodes tend to hold their slots together. Return
+        whether a copy was moved.
         """
         found: list[tuple[int, float, Seat, Seat]] = []
         for giver in givers:
             if self.loads[giver] > self.floors[giver]:
                 others = self._others(slot, giver)
+                # A node's score is the fewest slots that it shares with any one of `others`. The
+                # copy moves only to a node with a higher score than the giver's. So pairs of nodes
+                # that share few slots tend to end up sharing none.
                 now = min(self.partners[giver][s] for s in others)
                 for taker in self._common(others):
                     most = 2 * self.loads[taker] // self.enough  # or a few partners share all slots
@@ -508,16 +504,15 @@ class _Primaries:
     def _path(
         self, reached_from: dict[Seat, tuple[int, Seat | None] | None]
     ) -> list[tuple[int, Seat]]:
-        """Find the shortest chain of primary changes to a node that leads too few slots.
+        """Find the shortest chain of leadership handovers that ends at an underloaded node.
 
-        In a chain, each node hands the leadership of one slot to the next node. So the nodes in the
-        middle lead as many slots as before.
+        Each node in the chain hands one slot to the next, so the nodes in the middle lead as many
+        slots as before. The last node is one that leads fewer slots than its quota.
 
         Args:
-            reached_from: The nodes at which the chain may start. The search adds the nodes that it
-                reaches, each with the slot that it would take over and that slot's current primary.
-                To relieve a node that leads too many slots, pass ``{node: None}``. To find a
-                primary for a slot that has none, map each candidate to ``(slot, None)``.
+            reached_from: Its keys are the nodes at which the chain may start. The search modifies
+                this dict. To relieve an overloaded node, pass ``{node: None}``. To find a primary
+                for a slot that has none, pass ``{node: (slot, None)}`` with all candidate nodes.
 
         Returns:
             (slot, new primary) pairs; empty if there is no such chain.
@@ -535,6 +530,7 @@ class _Primaries:
                 return steps
             for heir, slots in self.heirs[seat].items():
                 if slots and heir not in reached_from:
+                    # Record the slot that `heir` would take over, and the node that hands it over.
                     reached_from[heir] = (next(iter(slots)), seat)
                     queue.append(heir)
         return []

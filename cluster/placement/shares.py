@@ -43,6 +43,7 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
         shares = fill(weights, [float(slot_count)] * len(weights), total)
         yield from zip((node.seat for node in group.nodes), shares, strict=True)
         return
+    # Search for the level at which the shares of the subgroups add up to `total`.
     low = 0.0
     high = slot_count / min(weights)
     for _ in range(_BISECTIONS):
@@ -56,11 +57,10 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
 
 
 def _share_at(level: float, group: Group, slot_count: int) -> float:
-    """Return how many slot copies the zone or machine ``group`` gets at a given load ``level``.
+    """Return how many slot copies a zone or machine gets, at ``level`` copies per unit of weight.
 
-    Each node gets ``level`` times its weight, but at most one copy of each slot. The sum is then
-    clamped to the minimum and maximum that the group may hold. `_divide` searches for the level at
-    which the shares of all groups add up to the required total.
+    No node counts for more than one copy of each slot. The result is clamped to the minimum and
+    maximum that ``group`` may hold.
     """
     if group.parts:
         share = sum(_share_at(level, part, slot_count) for part in group.parts)

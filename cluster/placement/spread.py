@@ -92,17 +92,13 @@ class Spread:
 def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
     """Return a `Group` for each zone, with the fewest and most copies of a slot that it may hold.
 
-    Each zone first gets an equal number of the slot's ``copies`` (`_base`), but at most one per
-    node. The remaining copies go to different zones, one each. To keep copies on separate machines,
-    each zone that has a node left gets a score: the number of copies already on the machine that
-    would get its next one. The zones with the lowest scores are chosen.
-
-    Several zones can tie at the highest chosen score. So zones with that score may take a remaining
-    copy, which raises only their maximum. Zones with a lower score must take one, which also raises
-    their minimum.
+    The limits spread the slot's ``copies`` as evenly as possible over the zones. Where zones must
+    get unequal numbers, the extra copies go to the zones that can best keep them on separate
+    machines.
     """
     zones = _split(nodes, lambda node: node.zone)
     machines = [_split(zone, lambda node: node.machine) for zone in zones]
+    # Each zone gets `base` copies, at most one per node. The `extra` copies go to different zones.
     base = _base(zones, copies)
     extra = copies - sum(min(base, len(zone)) for zone in zones)
     # For each zone that can take an extra copy: the copies already on the machine that gets it.
@@ -111,6 +107,8 @@ def _zones(nodes: Sequence[PlacedNode], copies: int) -> list[Group]:
         for index, zone in enumerate(zones)
         if len(zone) > base
     }
+    # The extra copies go to the least crowded zones. A zone below this cutoff must take one. Zones
+    # exactly at the cutoff are equally good, so each of them may take one but does not have to.
     crowding_max = sorted(crowding.values())[extra - 1]
     groups = []
     for index, zone in enumerate(zones):
@@ -142,15 +140,12 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return how many copies of a slot each group gets before the last round of distribution.
+    """Return the most copies that each group can get while at least one of ``copies`` is left over.
 
-    The groups are zones or machines. Think of the ``copies`` as distributed in rounds. Each round
-    gives one copy to every group that still has a node without one. The last round may run out of
-    copies, so the caller decides which groups take part in it. A group with fewer nodes than the
-    result gets only one copy per node.
+    The groups are zones or machines. A node holds at most one copy, so a small group may get fewer
+    than the result.
 
-    For example, three large groups need two rounds for 4, 5 or 6 copies. The result is 1 for all
-    three numbers, and the last round distributes the remaining 1, 2 or 3 copies.
+    For example, with three large groups the result is 1 for 4, 5 or 6 copies, and 2 for 7 copies.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

@@ -75,11 +75,11 @@ def on_chunk(slot: Slot, sender: NodeId, chunk: Chunk, ctx: Context) -> None:
 def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
     """Process one page of a full copy of a slot that this node is receiving.
 
-    The page is stored. If disk space is short, only its size is counted, to find out whether the
-    full copy would fit.
+    Normally the page is stored. When disk space is short, pages are measured instead, to find out
+    whether the whole slot would fit.
 
     Returns:
-        False if the page is a duplicate that must not trigger a request for the next page.
+        Whether the caller should request another page, provided that the copy is still in progress.
     """
     is_next = chunk.after == copy.after and chunk.at == copy.content.sequence
     has_records = bool(chunk.changes) or not chunk.more
@@ -94,6 +94,7 @@ def _receive_page(slot: Slot, copy: Copy, chunk: Chunk, ctx: Context) -> bool:
             return chunk.head is not None
         _measure_page(slot, copy, chunk, size, ctx)
     elif not (is_next and has_records):
+        # A late duplicate must not trigger another request, unless it is the copy's first page.
         return chunk.after == copy.after or chunk.head is not None
     elif ctx.disks.has_room(_required_free_bytes(copy, chunk, size)):
         ctx.store.fill(copy.content.prefix, chunk.changes, ())

@@ -167,23 +167,20 @@ def gather(slot: Slot, sender: NodeId, message: Install | Pulled, ctx: Context) 
 def _make_room(slot: Slot, size: int, whole_bytes: int, ctx: Context) -> bool:
     """Try to find disk space for the changes that a lagging slot is receiving; return success.
 
-    If the changes do not fit even alone, the transfer is recorded as waiting (`Disks.wait`), and
-    the result is False.
-
-    They may also fit alone, but not together with the changes that other slots are receiving. Then
-    the oldest transfer has priority. If that is this slot's, the other transfers are discarded and
-    the result is True. Otherwise the result is False.
+    When the transfers of several slots compete for space, the oldest has priority. So this call may
+    discard the incomplete transfers of other slots.
 
     Args:
         slot: The slot that is catching up.
         size: The bytes that must fit now: those of the changes received so far.
-        whole_bytes: The estimated bytes of the complete transfer. A waiting transfer has to start
-            over, so it waits for this much space.
+        whole_bytes: The estimated bytes of the complete transfer. If the disk has no room for
+            ``size``, the slot is recorded as waiting for this much space.
         ctx: The node's shared state, with all incomplete transfers.
     """
     disks = ctx.disks
     differences = ctx.differences
     if not disks.has_room(size):
+        # The transfer will have to start over, so it needs space for all of its changes.
         disks.wait(slot.number, whole_bytes, ctx.now_ms, ctx.now_ms)
         return False
     others = [number for number in differences if number != slot.number]

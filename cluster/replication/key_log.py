@@ -49,9 +49,8 @@ class LogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         keys: The keys that the operation changed.
-        result: The answer to the client, kept for retries. A `Done` is stored without its version,
-            which follows from the entry's ballot and sequence number. If it has no other content,
-            None is stored. `writes.logged_result` rebuilds the complete answer.
+        result: The reply to the client in shortened form, kept for retries. None stands for a plain
+            success. Use `writes.logged_result` to get the complete reply.
         deleted: The indices in ``keys`` of the keys that the operation removed. None in entries
             written by releases before 0.5.
     """
@@ -73,11 +72,13 @@ decode_entry = _decoder.decode
 
 
 class LoggedIds:
-    """A slot's log entries after the sequence number ``above``, indexed by operation id.
+    """An index of a slot's newest log entries by operation id, used to detect duplicate writes.
 
-    It detects retried writes (rule 5 of `protocol.md`). After a change of primary, every operation
-    of a batch is looked up, possibly hundreds in one slot. With this index, all lookups of a tick
-    share one read of the log.
+    It lets all writes of a batch share one read of the log. See rule 5 of `protocol.md`.
+
+    Args:
+        above: The index covers the entries whose sequence number is greater than this.
+        entries: Those entries, as (sequence number, encoded entry) pairs.
     """
 
     __slots__ = ("above", "entries")
@@ -129,13 +130,13 @@ def log_begin(sequence: int, long_begin: int = 0) -> int:
 
 
 def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
-    """Summarize a key log (a slot's latest operations) by its ballots and sequence range.
+    """Summarize a slot's log of recent writes by its ballots and its range of sequence numbers.
 
     Args:
         runs: For each ballot (election round) in the log, the ballot and its first sequence number.
         sequence: The sequence number of the newest entry.
-        long_begin: The sequence number of the oldest entry, or 0 for a log that keeps just the
-            newest 256 to 320 entries. For 0, `log_begin` computes the oldest from ``sequence``.
+        long_begin: The sequence number of the oldest entry, if the log keeps extra history. 0 if
+            the log has the default length, in which case its start is computed from ``sequence``.
     """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 
@@ -192,22 +193,15 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 
 
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
-    """Return the sequence number after which one replica must send its log to another.
+    """Return the sequence number after which ``source`` must send its log to ``receiver``.
 
-    ``source`` summarizes the sender's log, and ``receiver`` that of the replica that is catching
-    up. Normally the result is the sequence number of the newest entry that both logs hold.
-
-    The receiver must end up with exactly the source's log, including its oldest entries: the start
-    of a log is replicated state (rule 20 of `protocol.md`). So if the receiver has already deleted
-    some of those, the result is the number before the source's oldest entry.
-
-    If the logs share no entry, the result is None, and the receiver needs a full copy. The
-    exception is that both logs still start at the slot's first operation: then the result is 0.
-
-    See rule 11 of `protocol.md`.
+    Normally this is the number of the newest entry that both logs hold. It is lower if the receiver
+    also lacks the source's oldest entries. None means that the logs cannot be matched, so the
+    receiver needs a full copy of the slot. See rule 11 of `protocol.md`.
     """
     ours = _spans(source)
     others = _spans(receiver)
+    # If neither log has been trimmed, they share at least the empty state at sequence 0.
     best = 0 if source.begin == receiver.begin == 1 else None
     for ballot in ours.keys() & others.keys():
         our_first, our_last = ours[ballot]
@@ -215,4 +209,6 @@ def common_sequence(source: Outline, receiver: Outline) -> int | None:
         last = min(our_last, their_last)
         if last >= max(our_first, their_first) and (best is None or last > best):
             best = last
+    # R20: the receiver must end up with exactly the source's log. If it has deleted old entries
+    # that the source still has, the source sends its whole log.
     return source.begin - 1 if best is not None and receiver.begin > source.begin else best

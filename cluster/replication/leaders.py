@@ -52,10 +52,10 @@ class Leaders:
         return [number for number, leader in self.announced.items() if leader == node]
 
     def is_free(self, number: int, others: AbstractSet[NodeId]) -> bool:
-        """Return whether it is known that none of the nodes ``others`` leads the slot ``number``.
+        """Return whether the peers' announcements show that slot ``number`` has no leader.
 
-        That requires that each of them has reported all slots that it leads, and that no reachable
-        peer claims this slot.
+        The result is True if every node in ``others`` has announced the full list of slots that it
+        leads, and this node knows of no reachable leader of the slot.
         """
         return self._complete >= others and self.of(number) is None
 

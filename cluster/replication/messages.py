@@ -41,12 +41,11 @@ Change = tuple[bytes, bytes | None]
 class Accept(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """The primary's request to a replica to store the next operation (rule 1 of `protocol.md`).
 
-    ``entry`` is the operation's encoded entry for the key log, the slot's log of recent writes.
-
-    That log is either *short*, with the newest 256 to 320 entries, or *long*, with a start that the
-    primary chooses. ``long_begin`` announces such a choice: the replica keeps the entries from this
-    sequence number on, and deletes older ones. 0 makes the log short, and None means no new choice
-    (rule 20 of `protocol.md`).
+    Attributes:
+        entry: The operation's encoded entry for the slot's log of recent writes.
+        long_begin: Changes how much of that log the replica keeps (rule 20 of `protocol.md`). A
+            positive value is the sequence number of the oldest entry to keep. 0 restores the
+            default, which is to keep the newest 256 to 320 entries. None changes nothing.
     """
 
     slot: SlotNumber
@@ -70,10 +69,10 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Acks(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """Several `Ack` messages, merged into one message of parallel lists.
+    """Several `Ack` messages to one primary, merged into one message of parallel lists.
 
-    The ballot of an `Ack` is the pair (round, node id). Only the rounds are sent here, because the
-    node is always the receiver.
+    Each `Ack` names the primary's ballot, a pair of election round and node id. Only the rounds are
+    sent, because the primary knows its own node id.
     """
 
     slots: list[SlotNumber]
@@ -102,14 +101,14 @@ class Gap(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
         position: The ballot (election round) and the last sequence number of the sender's copy.
             None if the sender has no copy or a damaged one, and so needs a full copy.
         runs: Each ballot in the sender's log, with its first sequence number.
-        left_at: If the sender was once removed from the slot and has had no copy since, the slot's
-            position at that removal (rule 15 of `protocol.md`). The receiver does not use it.
+        left_at: Ignored by the receiver.
     """
 
     slot: SlotNumber
     ballot: Ballot
     position: Position | None
     runs: tuple[Run, ...]
+    # If the sender was removed from the slot and has no copy yet: the position at its removal (R15)
     left_at: Position
     long_begin: int = 0
 
@@ -169,12 +168,15 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """A candidate's request to the most up-to-date replica to send its state.
-
-    ``common`` is the sequence number of the last log entry that both replicas have, or None if the
-    candidate needs a full copy. ``keys`` are the keys that the candidate changed after that entry.
+    """A request for missing data, from a candidate for primary to the most up-to-date replica.
 
     See rules 9 and 11 of `protocol.md`.
+
+    Attributes:
+        common: The sequence number of the last log entry that both replicas have, or None if the
+            candidate needs a full copy.
+        keys: The keys that the candidate changed after that entry. These changes must be undone, so
+            the answer includes the other replica's records of these keys.
     """
 
     slot: SlotNumber
@@ -187,10 +189,12 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 class TailQuery(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Ask a replica which keys it changed after its log diverged from the primary's log.
 
-    ``common`` is the sequence number of the last entry that both logs have. It was computed for a
-    replica at the log position ``base``, so a replica that has moved on does not answer.
-
     See rule 11 of `protocol.md`.
+
+    Attributes:
+        base: The log position that the replica reported to the primary. If its position has changed
+            since, the query is out of date and the replica ignores it.
+        common: The sequence number of the last entry that both logs have.
     """
 
     slot: SlotNumber
@@ -272,9 +276,11 @@ class Install(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
 class More(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
     """Ask for the next page of an incremental state transfer (rule 11 of `protocol.md`).
 
-    ``after`` is the sequence number of the last log entry received. If it is None, the transfer has
-    turned out too large, and this message asks for a full copy instead. ``read_at`` is the newest
-    sequence number that the source replica had when it read the previous page.
+    Attributes:
+        after: The sequence number of the last log entry received. None asks for a full copy
+            instead, because the transfer has turned out too large.
+        read_at: The source's newest sequence number when it read the previous page. From it, the
+            source learns how many writes have arrived since, and sizes the next page to catch up.
     """
 
     slot: SlotNumber
@@ -356,14 +362,15 @@ class Establish(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 class Confirm(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
     """A primary's request to a replica to confirm that the primary still leads some slots.
 
-    The replica confirms a slot if it has a copy and has promised no higher ballot (election round).
-    One message serves all reads of a tick. See rule 6 of `protocol.md`.
+    The primary sends it before answering a batch of reads, so that it does not return stale data.
+    The replica confirms a slot if it has a copy and has promised no higher ballot (term of
+    leadership). See rule 6 of `protocol.md`.
 
     Attributes:
         number: Identifies the request; the answer (`Confirmed`) repeats it.
         slots: The slot numbers, packed as 16-bit integers.
-        rounds: The round of the sender's ballot in each slot, packed as 32-bit integers. A ballot
-            is the pair (round, node id), and the node is always the sender.
+        rounds: For each slot, the election round in which the sender leads it, packed as 32-bit
+            integers. A round and the sender's node id together form the ballot.
     """
 
     number: int

@@ -111,13 +111,12 @@ def _segment_entries(slot: Slot, begin: int) -> int:
 
 
 def _totals(slot: Slot, primary: Primary, now_ms: int) -> Segment:
-    """Return the current counters of a slot's log of writes, to be subtracted from later ones.
+    """Return a snapshot of the running totals of a slot's log: its entries and its bytes.
 
-    The difference measures the entries that were logged in between. The result reuses the fields of
-    `Segment`, but is not a range of entries. It has the slot's next sequence number, the time, and
-    the bytes that ``primary`` has logged so far, in total and in large batches. The bytes are not
-    yet multiplied by the number of replicas.
+    Subtract two snapshots to measure what was logged between them. The sizes are those of one
+    replica.
     """
+    # `Segment` is reused for its fields. Here they are totals, and describe no range of entries.
     return Segment(slot.sequence + 1, now_ms, primary.logged_bytes, primary.logged_batch_bytes)
 
 
@@ -186,21 +185,19 @@ class Retention:
         return not self.has_earlier and self.upgraded.issuperset((self._me, *slot.config.everyone))
 
     def may_trim(self, slot: Slot, begin: int) -> bool:
-        """Return whether the entries before ``begin`` may be deleted from a slot's log of writes.
+        """Return whether this node may trim a slot's log to start at sequence number ``begin``.
 
-        This node must serve the slot as its primary. The log must be long (`Slot.long_begin`), and
-        must have entries before ``begin``. And enough entries must remain:
-
-        - Every log keeps its newest 256 to 320 entries (`log_begin`).
-        - A log normally also keeps at least `entries_min` entries. This does not apply if most of
-          its bytes come from large batches of writes, because so many would take too much space.
-
-        See rule 20 of `protocol.md`.
+        Only the slot's serving primary may trim. The trim must delete something, and must leave the
+        log with its required minimum of entries. See rule 20 of `protocol.md`.
         """
+        # A short log (`long_begin` is 0) drops its old entries automatically. A long log must keep
+        # at least the entries that a short one would have: the newest 256 to 320.
         if slot.serving is None or not 0 < slot.long_begin < begin <= log_begin(slot.sequence):
             return False
         if self._keeps_minimum(slot, begin):
             return True
+        # A log whose bytes are mostly large batches may go below `entries_min`, because that many
+        # large entries would take too much space.
         log = self.logs.get(slot.number)
         return log is not None and _is_mostly_batches(log.size_bytes, log.batch_bytes)
 

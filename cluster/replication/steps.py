@@ -73,16 +73,18 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Finish(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """The commit or abort message of two-phase commit, sent to a participant.
 
-    The participant has stored the transaction's pending writes in a record, the *intent*. To
-    commit, ``version`` is the version of that record, and the participant applies the writes. To
-    abort, ``version`` is empty. After a commit or an abort, the participant deletes the intent.
+    The participant has stored the transaction's pending writes in a record, the *intent*. It
+    applies the writes only if ``version`` equals the version of that record. In either case it
+    deletes the intent. See rules 26 and 27 of `protocol.md`.
 
-    An intent with another version is deleted without being applied. A delayed duplicate of the
-    prepare request (`Lock`) can create one after the writes were already applied. See rules 26 and
-    27 of `protocol.md`.
+    Attributes:
+        id: Identifies the transaction.
+        version: The version of the intent to commit, or empty for an abort.
     """
 
     id: CoordinationId
+    # A delayed duplicate of `Lock` can create a second intent after the writes were applied. That
+    # intent has a different version, so the writes are not applied twice.
     version: bytes
 
 

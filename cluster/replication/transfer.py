@@ -83,17 +83,21 @@ def touched_keys(slot: Slot, above: int, ctx: Context) -> list[bytes] | None:
 
 
 def next_entries(slot: Slot, above: int, ctx: Context, count: int = 0) -> list[tuple[int, bytes]]:
-    """Read the next entries of a slot's log, to send to another replica in one message.
+    """Read one page of a slot's log, to send to another replica.
 
-    The result has (sequence number, encoded entry) pairs, starting after the sequence number
-    ``above``. The log is read in batches, until it ends or the result has enough entries or
-    `PAGE_BYTES` bytes. The last batch may exceed these limits.
+    Args:
+        slot: The slot whose log is read.
+        above: The page starts after this sequence number.
+        ctx: The node's shared state, with the store.
+        count: The number of entries wanted. A number below 256 is raised to 256.
 
-    Enough means ``count`` entries, but at least 256 (`KEY_LOG_ENTRIES_MAX`). Without that minimum,
-    large entries would take one round trip each.
+    Returns:
+        (sequence number, encoded entry) pairs. There may be more than ``count``. There are fewer if
+        the log ends first, or if the page reaches `PAGE_BYTES`, which it may overshoot.
     """
     entries: list[tuple[int, bytes]] = []
-    # The minimum keeps large entries from taking a round trip each.
+    # Some callers give no count, and one `log_page` may hold just one large entry. The minimum
+    # keeps such entries from taking a round trip each.
     count = max(count, key_log.KEY_LOG_ENTRIES_MAX)
     room = PAGE_BYTES
     while len(entries) < count and room > 0 and (more := log_page(slot, above, ctx.store, room)):

@@ -154,17 +154,22 @@ def reject(
 def answer_or_hold(
     slot: Slot, primary: Primary, call: Call, op: Write, ctx: Context, *, retried: bool
 ) -> bool:
-    """Handle a write that must not be executed now; return False if the caller should execute it.
+    """Check whether a write can be executed now, and answer or queue it if it cannot.
 
-    The result is True in these cases:
+    A duplicate gets the result of its earlier attempt. A write is refused if a duplicate cannot be
+    ruled out, if the slot is overloaded, or if disk space is lacking. It is queued while the index
+    that finds duplicates is being built.
 
-    - The write is a duplicate. It is answered with the result of its earlier attempt.
-    - The slot's log does not reach back far enough to rule out a duplicate. The client is told so.
-    - The slot is overloaded or lacks disk space. The write is refused.
-    - The index that finds duplicates is still being built. The write is queued.
+    Args:
+        slot: This node's replica.
+        primary: This node's state as the slot's primary.
+        call: The client's request.
+        op: The write. For a transaction across slots, only the part with the keys of this slot.
+        ctx: The node's shared state.
+        retried: Whether the client is known to have sent this write more than once.
 
-    ``op`` is the part of the call's operation that this slot stores. ``retried`` is the result of
-    `is_retried` for the call.
+    Returns:
+        True if the write was answered or queued. False if the caller should execute it.
     """
     if len(primary.waiting) >= SLOT_OPERATIONS_IN_FLIGHT_MAX:
         ctx.out.answers.append((call.ticket, _OVERLOADED))
@@ -193,15 +198,14 @@ def answer_or_hold(
 
 
 def _search_range(slot: Slot, call: Call) -> tuple[int, int]:
-    """Return where the search for an earlier attempt of a write should start, and where it does.
+    """Return two starting points for searching a slot's log for an earlier attempt of a write.
 
-    The search runs through the slot's log, up to the newest entry. See rule 5 of `protocol.md`.
+    See rule 5 of `protocol.md`.
 
     Returns:
-        Two sequence numbers, ``(seen, above)``. The client had seen the log up to ``seen`` when it
-        began the write, so a complete search starts after ``seen``. The actual search starts after
-        ``above``. That is later than ``seen`` if older entries were deleted, or are skipped to save
-        work. The search then cannot rule out an earlier attempt.
+        Two sequence numbers, both exclusive. The first is where a complete search would start: the
+        last entry that the client had seen before the write. The second is where the actual search
+        starts. If the second is greater, the search can miss an earlier attempt.
     """
     seen = unpack_version(call.seen).sequence if len(call.seen) == VERSION_BYTES else 0
     # For a first attempt, only recent entries are searched. Letting the client start again with a
@@ -255,6 +259,7 @@ def look_up(slot: Slot, primary: Primary, call: Call, ctx: Context) -> tuple[int
         return None  # nothing after `seen` was evicted, or the sender cannot keep `seen`
     if call.retry:
         return 0, _UNKNOWN
+    # Even a first attempt can be a duplicate, because its retry may have overtaken it.
     return 0, Stale(pack_version(primary.ballot, primary.committed))
 
 

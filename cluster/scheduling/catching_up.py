@@ -89,16 +89,15 @@ class CatchingUp:
             self._handovers.consider(slot)
 
     def tick(self) -> None:
-        """Let the reconnected peers catch up in more slots; call this periodically.
+        """Continue sending reconnected peers the writes that they missed; call this periodically.
 
-        Each peer catches up in a limited number of slots at a time. A slot stops counting against
-        that limit if the peer has not acknowledged it within `ANSWER_TIMEOUT_MS`. A peer with no
-        slots left is no longer tracked.
+        A peer is updated in a limited number of slots at a time. If a slot is not done within
+        `ANSWER_TIMEOUT_MS`, this class stops waiting for it and starts the next slot.
         """
         now_ms = self._ctx.now_ms
         for peer, sent in list(self.under_way.items()):
             for number in [n for n, since in sent.items() if now_ms - since > ANSWER_TIMEOUT_MS]:
-                del sent[number]
+                del sent[number]  # no retry here: `scheduling.sweep` finds such slots
             self._proceed(peer)
 
     def _proceed(self, peer: NodeId) -> None:

@@ -104,11 +104,11 @@ def log_range(slot: Slot, above: int) -> bytes:
 def measure_log(slot: Slot, begin: bytes, store: Store) -> tuple[int, bytes, int]:
     """Choose the next range of a slot's log entries to check for damage.
 
-    The replicas each hash this range and compare the hashes. ``begin`` is a pseudo-key from
-    `log_range` that says where the range starts.
+    The replicas each hash this range and compare the hashes. ``begin`` is the sequence number after
+    which the range starts, encoded as bytes by `log_range`.
 
     Returns:
-        The number of entries in the range, the pseudo-key of the following range (empty if there is
+        The number of entries in the range, the ``begin`` of the following range (empty if there is
         none), and the size of the entries in bytes.
     """
     entries = _log_entries_of_range(slot, begin, store)

@@ -72,11 +72,14 @@ class KeyLogs:
         self._has_trimmed = False
 
     def set_releases(self, upgraded: Iterable[NodeId], *, has_earlier: bool) -> None:
-        """Record which nodes run a release that can keep a long history of writes.
+        """Record which nodes run release 0.5 or later, which supports logs of over 320 entries.
 
-        ``upgraded`` lists such nodes. ``has_earlier`` says whether any node runs an older release.
+        During a rolling upgrade, this keeps the slots' logs short enough for the older nodes. See
+        rule 20 of `protocol.md`.
 
-        See rule 20 of `protocol.md`.
+        Args:
+            upgraded: Nodes that are known to run release 0.5 or later.
+            has_earlier: Whether any node is known to run an older release.
         """
         self.retention.upgraded.update(upgraded)
         self.retention.has_earlier = has_earlier
@@ -84,11 +87,10 @@ class KeyLogs:
     def on_lead_changed(self, slot: Slot) -> None:
         """Discard the measured size of a slot's log when this node gains or loses leadership.
 
-        If this node is now the primary and the log is *long*, a new measurement is queued. A long
-        log is one that may keep more than its newest 320 entries. Only those count against the disk
-        budget for logs.
+        If this node is now the primary and the log keeps extra history, it is measured again later.
         """
         self.retention.forget(slot.number)
+        # A short log (`long_begin` is 0) does not count against the disk budget for logs.
         if slot.long_begin and isinstance(slot.role, Primary):
             self.retention.unmeasured[slot.number] = None
 

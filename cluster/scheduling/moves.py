@@ -232,9 +232,11 @@ class Moves:
             self.advance(slot)
 
     def advance(self, slot: Slot) -> None:
-        """Propose the next membership change towards the slot's target nodes, when ready.
+        """Propose the next membership change that moves a slot towards its target nodes.
 
-        See rule 14 of `protocol.md`.
+        Does nothing if the change cannot be made yet, for example because the previous change is
+        not committed or a new replica is still catching up. If no change is left, the move is
+        recorded as finished. See rule 14 of `protocol.md`.
         """
         primary = slot.role
         if not isinstance(primary, Primary) or not primary.serving:

@@ -135,15 +135,13 @@ class Takeovers:
         return [*takewhile(lambda node: node != self._ctx.me, able_members(slot, self._ctx))]
 
     def _due_ms(self, number: int) -> int:
-        """Return the time until which this node delays a slot's election for other, busy members.
+        """Return the time until which this node leaves the takeover of slot ``number`` to others.
 
-        A slot's members try to become its primary in order of preference. A member ahead of this
-        node that has just taken over other slots is probably working, and has not reached this slot
-        yet. So the wait restarts at the latest such takeover, and lasts `RANK_DELAY_MS` for each
-        member ahead.
+        A slot's members try to become its primary in order of preference. If a member that is
+        preferred to this node has just taken over other slots, it will probably get to this slot
+        soon, so this node waits longer. Returns 0 if no takeover by such a member is known.
 
-        Returns 0 if no takeover by those members is known. Then only the normal wait applies, which
-        `add_orphans` has set. See rule 10 of `protocol.md`.
+        See rule 10 of `protocol.md`.
         """
         slot = self._slots[number]
         assert slot is not None
@@ -151,6 +149,7 @@ class Takeovers:
         took_ms = [
             self._last_takeover_ms[node] for node in before if node in self._last_takeover_ms
         ]
+        # The same delay as in `add_orphans`, but counted from the latest of these takeovers.
         return max(took_ms) + RANK_DELAY_MS * len(before) if took_ms else 0
 
     def note_takeover(self, node: NodeId) -> None:

@@ -73,10 +73,10 @@ class Waves:
             copied_bytes: Total size of the slot copies sent so far. Divided by the number of copies
                 (`count_move`), it gives the average size of a slot.
             now_ms: Monotonic time.
-            urgent_page_bytes: Given only if the slots to move are under-replicated: the average
-                size of one message (page) of a slot transfer.
+            urgent_page_bytes: None for ordinary moves. If the slots are under-replicated, pass the
+                average size of one message (page) of a slot transfer.
 
-        For one second after a user's request, at most 12 slots move:
+        `slow_down` records a user's request. For one second after it, at most 12 slots move:
 
         >>> waves = Waves()
         >>> waves.slow_down(asked_ms=5_000)
@@ -84,14 +84,14 @@ class Waves:
         (12, 128)
 
         In that second, the slots must also fit into 64 KiB together, but one slot may always move.
-        Here ten copies were sent, and ``size`` is their average size:
+        Here ten slots were copied, with an average size of 1 kB, 16 KiB or 1 MB:
 
         >>> waves.count_move(copies=10)
         >>> [waves.size(128, 10 * size, now_ms=5_000) for size in (1_000, 16_384, 1_000_000)]
         [12, 4, 1]
 
-        Under-replicated slots risk data loss, so their limits are higher. Up to 24 may move, as
-        long as one page of each fits into 2 MiB in total:
+        Under-replicated slots risk data loss, so their limits in that second are higher. Up to 24
+        may move, as long as one page of each fits into 2 MiB in total:
 
         >>> [waves.size(128, 10**9, 5_000, urgent_page_bytes=size) for size in (65_536, 1_000_000)]
         [24, 2]
@@ -144,16 +144,16 @@ class Waves:
         self._copies_total += copies
 
     def pass_time(self, now_ms: int, *, throttled: bool, moving: bool) -> None:
-        """Count the time since the last call as waiting time, if slot copies were throttled.
+        """Update the timing of the current batch of slot moves; call this periodically.
 
-        The pause after a batch of slot moves depends on how long the batch took. Waiting for the
-        rate limit on copies is left out of that duration (see `begin`).
+        The measured duration of a batch determines how long the node pauses before the next one.
 
         Args:
             now_ms: Monotonic time.
-            throttled: Whether copies of slots waited for the rate limit.
-            moving: Whether any slot is moving. If not, the batch is forgotten, whatever
-                ``throttled`` is, so that idle time does not count as its duration.
+            throttled: Whether data transfers are waiting for the rate limit. If so, the time since
+                the last call does not count towards the duration.
+            moving: Whether any slot is moving. If not, the measurement is discarded, so that idle
+                time does not lengthen the pause.
         """
         if throttled and self._at_ms:
             self._waited_ms += now_ms - self._at_ms
