@@ -65,7 +65,10 @@ class Pauses:
             self._delivery.send(slot, Resume(self._ctx.me, number))
 
     def on_pause(self, locks: SlotLocks, pause: Pause) -> None:
-        """Start delaying writes to the given keys. A repeated request does not extend the delay."""
+        """Start delaying writes to ``pause.keys``, which a transaction is about to read.
+
+        Receiving the same request again does not extend the delay.
+        """
         paused = PausedKeys(frozenset(pause.keys), self._ctx.now_ms)
         locks.pauses.setdefault((pause.node, pause.number), paused)
 

@@ -70,10 +70,10 @@ class SlotFile(msgspec.Struct, frozen=True, array_like=True):
     """The files with the content of its large values."""
 
     def with_rows(self, rows: list[Row]) -> SlotFile:
-        """Return a copy of this slot's metadata that also counts ``rows``.
+        """Return a copy of this slot's metadata, with ``rows`` added to its key and byte totals.
 
-        The rows are added to the key and byte counts. A large value is stored in a file of its own,
-        whose name is added to ``values``.
+        For each large value in ``rows``, the name of its backup file is added to the attribute
+        `values`. No file is written.
 
         Raises:
             RecordError: a record is damaged.
@@ -199,12 +199,8 @@ def value_file_name(content_id: bytes) -> str:
 def as_in_backup(record: bytes) -> bytes:
     """Convert a record from the cluster to the form that a backup stores.
 
-    Most records stay unchanged. The exception is a large value that was appended to after a forced
-    recovery (`kvstore accept-loss`): the record's version is added to the value's upload id.
-
-    The reason is that a backup names a large value's file by upload id and size. A forced recovery
-    can lose an append, and a later append can have the same size. Without the version, these two
-    different contents would get the same file name.
+    The conversion keeps two different large values from getting the same file name in the backup.
+    Most records are returned unchanged. `as_in_store` converts a record back.
     """
     return _with_upload(record, add)
 
@@ -215,17 +211,15 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Add a version suffix to the upload id in a large value's record, or remove the suffix.
+    """Return a large value's record with its upload id replaced by ``change(upload_id, suffix)``.
 
-    A backup names a large value's file after its upload id and size. A forced recovery
-    (`kvstore accept-loss`) can lose an append, and a later append can reach the same size with
-    different content. The suffix, made from the record's version, gives the two contents different
-    file names.
-
-    So the record is changed only if it is a large value that was appended to, and was written after
-    a forced recovery. ``change(upload_id, suffix)`` returns the new id.
+    The suffix is made from the record's version, and keeps the value's file name in a backup
+    unique. A record that needs no suffix is returned unchanged.
     """
     manifest = manifest_of(record)
+    # A value's file is named after its upload id and size. A forced recovery (`accept-loss`) can
+    # lose an append, and a later append can reach the same size with different content. So the
+    # suffix is needed only for values that were appended to, and written after such a recovery.
     if manifest is None or manifest.appended is None:
         return record
     version, _, content_type, expires_at_ms = decode_record(record, MANIFEST_FORMAT)

@@ -358,10 +358,10 @@ def _memory_of_pieces(pieces: Sequence[Piece]) -> int:
 
 
 def _in_whole_parts(record: bytes) -> bytes:
-    """Return a large value's record as if the value had been uploaded at once, without appends.
+    """Remove from a large value's record the details of where its appended data is stored.
 
-    In the cluster, the record says where appended data is stored. That does not apply to a backup,
-    which has the whole value in one file. Any other record is returned unchanged.
+    A backup has the whole value in one file, so these details are valid only in the cluster. A
+    record without them is returned unchanged.
     """
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:

@@ -71,7 +71,7 @@ class Surplus:
         database.create_function("pass_of", 1, pass_of)
 
     def list_cluster(self, slot_count: int, show: Callable[[float], None]) -> None:
-        """Scan the cluster, and save the candidates for deletion in the temporary database.
+        """Scan the cluster's keys and remember them, for later comparison with the backup.
 
         ``show`` is called with the progress, from 0 to 1.
 

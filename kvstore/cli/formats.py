@@ -59,12 +59,13 @@ def entry_bytes(form: str, key: str | bytes, entry: Entry) -> bytes:
 
 
 def piece_bytes(form: str, key: str | bytes, entry: Entry, offset: int, piece: bytes) -> bytes:
-    """Encode one chunk of a large value as a row.
+    """Encode one chunk of a large value as a row of a dump file.
 
     Args:
-        form: One of `FORMATS`.
-        key: The key.
-        entry: The entry of the whole value.
+        form: The file format, one of `FORMATS`.
+        key: The key under which the value is stored.
+        entry: The result of reading the key. It provides the value's metadata, such as its total
+            size and expiry time.
         offset: The chunk's byte offset in the value.
         piece: The chunk's bytes.
 

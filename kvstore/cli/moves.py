@@ -68,7 +68,7 @@ class Moves(NamedTuple):
 
     @property
     def reason(self) -> str:
-        """Why slots are moving, or an empty string if the nodes list no individual moves."""
+        """Why slots are moving, such as "copies go to n4". Empty if no move was reported."""
         moves = [move for node in self.nodes for move in node.moves]
         receivers = {name for move in moves for name in set(move.wanted).difference(move.members)}
         leavers = {name for move in moves for name in set(move.members).difference(move.wanted)}

@@ -50,11 +50,9 @@ def wait_for_replicas(
 
 @contextmanager
 def promoting(url: str, timeout: float, name: str) -> Iterator[Registry]:
-    """Provide a model registry for a ``with`` block that promotes or rolls back a model.
+    """Provide a model registry for a ``with`` block that promotes or rolls back model ``name``.
 
-    A model can send a share of its traffic to a trial revision, the canary. If the canary is also
-    the current revision, replacing the current revision resets this share to 0, so that the
-    replaced revision gets no more traffic. If that happens in the block, print a note afterwards.
+    Afterwards, print a note if the share of traffic for the model's canary revision fell to 0.
     """
     from kvstore.models import Registry
     from kvstore.models.aio.trials import CANARY
@@ -63,6 +61,8 @@ def promoting(url: str, timeout: float, name: str) -> Iterator[Registry]:
         registry = Registry(db)
         had_share = CANARY in registry.aliases(name) and _share_of_canary(db, name)
         yield registry
+        # A canary that was promoted keeps its alias. When another revision replaces it, the
+        # registry resets the canary's share, so that the old revision gets no more traffic.
         if had_share and _share_of_canary(db, name) == 0:
             click.echo(f"the canary of {name} is the revision left: its share is now 0", err=True)
 

@@ -113,17 +113,16 @@ def _encode_results(form: str, ops: list[Operation], outcomes: list[Outcome], bu
 
 
 def _check_id(id_: OwnId | None, ops: list[Operation]) -> None:
-    """Refuse a batch of several writes if its `Idempotency-Key` is valid for only one write.
+    """Refuse a batch of several writes that uses the operation id of a single earlier write.
 
-    Normally the client chooses the text of this header. But an "outcome unknown" response gives the
-    client the operation id of the affected write, to send in the header when it retries. That id
-    prevents a duplicate of that one write, and must not be used for other writes (rule 5 of
-    `protocol.md`).
+    When the outcome of a write is unknown, the response gives the client that write's operation id.
+    The client can send the id as the `Idempotency-Key` header to retry the write safely. The id
+    must not be used for other writes (rule 5 of `protocol.md`).
 
-    ``id_`` is derived from the header, and is None without one. ``id_.settles`` is True if the
-    header holds such an operation id.
+    ``id_`` is derived from that header, and is None if the request has no such header.
     """
     writes = sum(not isinstance(op, Get) for op in ops)
+    # `settles` is True for an id from an earlier response, and False for a key the client chose.
     if id_ is not None and id_.settles and writes > 1:
         raise ProblemError(
             "bad-header",

@@ -92,7 +92,9 @@ class ClusterClient:
         Args:
             ops: Operations on any keys.
             seconds: The time for all attempts together.
-            own: The operation id from the `Idempotency-Key` (`kvstore.http.idempotency`).
+            own: The id derived from the request's `Idempotency-Key` header, by which the cluster
+                detects a repeated request. The first write gets this id, and further writes get the
+                following ids. With None, new ids are generated.
         """
         return self.run(self._execute(ops, seconds, own))
 

@@ -62,9 +62,8 @@ async def list_keys(call: Call) -> Answer:
     adds the value's type, size and first characters instead.
 
     If a slot does not answer, the page normally ends before that slot, and the next page retries
-    it. ``skip_stopped=1`` skips such slots instead, and the response says how many were skipped.
-    The web UI's ``values=about`` implies this option. The option has no effect while all nodes are
-    up, because a slot that does not answer may then just be busy.
+    it. While a node is down, a request with ``skip_stopped=1`` or ``values=about`` skips such slots
+    instead, and the response says how many were skipped.
     """
     form = negotiate(call.request.headers)
     query = call.query
@@ -83,6 +82,7 @@ async def list_keys(call: Call) -> Answer:
     deadline = client.core.now() + call.timeout_s
     try:
         cursor_text = query.text("cursor") or None
+        # While all nodes are up, a slot that does not answer may just be busy, so do not skip it.
         skips = may_skip and bool(call.context.node.board.down())
         walk = Walk(
             client.core, prefix, values=values, cursor=cursor_text, within=within, skips=skips

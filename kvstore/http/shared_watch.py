@@ -103,15 +103,14 @@ class SharedWatch:
     def position_to_join(self, token: str | None) -> int | None:
         """Return the number of the message at which a new reader can join this watch.
 
-        `token` is the reader's resume token, or None if the reader wants only new changes.
-
-        Returns None if the reader needs another watch. That is the case if `_position_of` finds no
-        position for it, or if the position is anywhere after a reset event. A reset event says that
-        changes were missed. The watch then resends the current keys and leaves out changes that
-        they already include. So after a reset, a token no longer tells exactly what a reader has
-        received.
+        `token` is the reader's resume token, or None if the reader wants only new changes. The
+        result is None if this watch cannot serve the reader, for example because the token is older
+        than the buffered messages.
         """
         position = self._position_of(token)
+        # No reader may join after a reset event, with or without a token. After a reset, the watch
+        # resends the current values and omits the changes that those values already reflect. A
+        # reader that joined midway would miss some of the values, and so those changes too.
         return position if position is not None and position <= self._first_reset else None
 
     def _position_of(self, token: str | None) -> int | None:
@@ -213,16 +212,17 @@ class SharedWatch:
     async def _collect_changes(self, opened: AsyncWatch, token_bytes: int) -> list[bytes] | None:
         """Wait for key changes from the cluster watch ``opened``, and encode them for one message.
 
-        Every message carries a resume token, which is about `token_bytes` long. If each change had
-        its own message, long tokens would take up most of the stream. So changes are batched for up
-        to `BATCH_DELAY_S`, until they are larger than the token or than `MESSAGE_BYTES_MAX`. With a
-        short token, there is no batching.
+        `token_bytes` is the approximate size of the message's resume token. If the token is long,
+        several changes are batched so that they share it. This delays them by up to
+        `BATCH_DELAY_S`.
 
         Returns an empty list if nothing changes for `IDLE_WAKE_S`, and None once ``opened`` is
         closed.
         """
         batch: list[bytes] = []
         size = 0
+        # Batch until the changes are larger than the token, so that tokens do not take up most of
+        # the stream. A short token costs little, so then each change is sent at once.
         batch_bytes = MESSAGE_BYTES_MAX
         if token_bytes <= _SMALL_TOKEN_CHARACTERS:
             batch_bytes = 0

@@ -198,17 +198,13 @@ class Cache:
 
 
 def _is_copy(folder: Path) -> bool:
-    """Return whether a folder in the cache holds a downloaded revision (a *copy*).
-
-    Copies are in ``CACHE/MODEL/NUMBER-ID``, so they have names like ``1-0123abcd``. But a model can
-    have such a name too, and its folder must not be mistaken for a copy.
-
-    Downloads create hidden files, such as the manifest, next to each copy. So a folder with such a
-    name is a copy if it has a manifest next to it, or if it has no such hidden files inside it.
-    """
+    """Return whether a folder in the cache holds one downloaded revision of a model."""
     if not _COPY.fullmatch(folder.name):
         return False
     with suppress(OSError):  # another process is removing it
+        # Revision folders have names like "1-0123abcd", but a model can have such a name too.
+        # Downloads put hidden files, such as the manifest, next to each revision's folder. So a
+        # model's folder has these hidden files inside it, whereas a revision's has them beside it.
         return list_of(folder).exists() or not any(folder.rglob(".[0-9]*-*.ringkv*"))
     return False
 

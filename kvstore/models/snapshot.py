@@ -102,22 +102,21 @@ class Snapshot:
             raise changed(name)
 
     def check_all(self) -> None:
-        """Raise `BadRequest` if a weights file was modified while the files were being uploaded.
+        """Raise `BadRequest` if a weights file was modified in place since publishing began.
 
-        Call this after the last upload. A trainer may have overwritten some weights by then, so
-        that the revision could mix two checkpoints. A weights file that was deleted, or replaced by
-        renaming another file over it, passes this check.
-
-        A change to any other file only logs a warning, because `check` has already ensured that the
-        file was uploaded as it was when publishing began.
+        Call this after the last upload. If a trainer has overwritten weights in the meantime, the
+        revision could mix two checkpoints. A change to any other file only logs a warning.
         """
         others = []
+        # Deleting a weights file, or renaming another file over it, is allowed: neither changes the
+        # content of the original file, which the upload has read.
         for name, path in self._paths.items():
             with suppress(FileNotFoundError):
                 now = path.stat()
                 if self._is_unchanged(name, now):
                     continue
                 if name not in self.weights and not self._has_become_weights(name):
+                    # `check` has ensured that this file was uploaded with its original content.
                     others.append(name)
                 elif os.path.samestat(self._stats[name], now):
                     raise changed(name)

@@ -98,13 +98,13 @@ RECLAIM_AFTER_S: Final = 60.0
 class _PartsCheck(NamedTuple):
     """The result of the last search for orphaned parts (chunks) of large values in one slot.
 
-    Each large value has an upload record. A part is orphaned if that record no longer exists.
+    A part is orphaned if the upload record of its large value no longer exists. The result is kept
+    to decide when the slot must be searched again.
 
     Attributes:
         position: The slot's log position when the search began.
-        at: A time on the event loop's clock. The upload record of each part was seen to exist at
-            this time or later. Minus infinity if the search could not confirm that for all parts,
-            so that the search is repeated.
+        at: The time up to which the slot is known to have had no orphans, on the event loop's
+            clock. Minus infinity if the search found orphans or could not rule them out.
         parts: The number of parts that the search found in the slot.
     """
 
@@ -117,10 +117,10 @@ class GarbageCollection:
     """Deletes the abandoned uploads and the unused content of large values on one node.
 
     Args:
-        me: This node.
+        me: The id of this node.
         deps: What all components of the node share.
-        node: Executes this object's operations, such as deletes.
-        table: The replication core: the state machine of this node's slots.
+        node: The local node, to which the garbage collector sends its reads and deletes.
+        table: The state of this node's slots, including which of them it leads.
         is_backup_running: Returns whether a backup is running. A backup may still need the content
             of values that have been overwritten.
     """
@@ -260,11 +260,10 @@ class GarbageCollection:
     def _find_garbage(
         self, slot: Slot, rows: list[tuple[bytes, bytes]]
     ) -> list[tuple[bytes, Upload, bytes]]:
-        """Return those upload records in ``rows`` whose large values may be deleted now.
+        """Return the upload records whose large values have been unused long enough to delete.
 
-        An upload record tracks the parts (chunks) of one large value. The value may be deleted
-        after a grace period in which its user key has not referred to it and the record has not
-        changed (`is_garbage`). This method also records when that period starts.
+        An upload record tracks the parts (chunks) of one large value. The grace period starts when
+        this method first finds the value unused, so call it repeatedly.
 
         Args:
             slot: The slot that holds the records.
@@ -286,10 +285,12 @@ class GarbageCollection:
             except _UNREADABLE as error:
                 self._log_unreadable(key, error)
                 continue
+            # A value is in use while the key that it was uploaded to still refers to it.
             if manifest is not None and manifest.upload == upload_id:
                 self._unused_since.pop(upload_id, None)
                 continue
             known, since = self._unused_since.get(upload_id, (version, now))
+            # A change to the record, such as a renewal of the upload, restarts the grace period.
             if known != version:
                 since = now
             self._unused_since[upload_id] = version, since
@@ -305,14 +306,11 @@ class GarbageCollection:
             log.error("unreadable record of a large value", key=repr(key), error=str(error))
 
     async def _delete_orphans(self, keys: list[bytes]) -> bool:
-        """Delete the orphans among ``keys``, which are keys of parts (chunks) of large values.
+        """Delete the parts (chunks) of large values in ``keys`` whose upload record is gone.
 
-        Each large value has an upload record. A part is an orphan if that record no longer exists.
-
-        Returns True if there was no orphan: the record of each part has been seen to exist since
-        `_recheck_before`. False means that the caller must check these parts again later. Either
-        there was an orphan, or a record could not be read, or the cached answer for a record was
-        too old.
+        An upload record tracks the parts of one large value. Returns True if the upload records of
+        all these parts are confirmed to exist. False means that the caller must check the parts
+        again later.
         """
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
         now = self._now()
@@ -332,6 +330,8 @@ class GarbageCollection:
             for upload in parts:
                 self._seen_at.pop(upload, None)
             self._seen_at.update(dict.fromkeys(exist, now))
+        # `_seen_at` caches when each upload record was last seen. A record that was last seen
+        # before `_recheck_before` may have been deleted since, so it does not count as confirmed.
         return all(
             self._seen_at.get(upload, -math.inf) >= self._recheck_before for upload in uploads
         )

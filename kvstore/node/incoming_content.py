@@ -67,6 +67,7 @@ class IncomingContent:
     """Writes received parts (chunks) of large values to files before they are replicated.
 
     A message that carries such parts reaches the replication core only once the files are durable.
+    If the core does not add a part to the database, the part's file is queued for deletion.
 
     Args:
         store: The node's database, whose rows refer to the files.
@@ -75,9 +76,8 @@ class IncomingContent:
             values.
         offload: Runs a blocking function outside the event loop.
         receive: Passes messages of a peer to the replication core.
-        has_gathered: Takes a slot number and a part's key. Returns whether the replication core has
-            received that part from a peer, and waits for more messages before storing it. The
-            part's file must be kept during that wait.
+        has_gathered: Takes a slot number and a part's key. Returns whether the core is buffering
+            that part, to add it to the database later. The part's file is kept in that case.
     """
 
     def __init__(
@@ -136,16 +136,13 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Queue for deletion the files of received parts (chunks) that were not stored after all.
+        """Queue for deletion the files of received parts (chunks) that the database has not used.
 
-        An incoming part of a large value is first written to a file. The file is *offered* to the
-        database: if the replication core accepts the part, the part's row refers to that file. This
-        method withdraws the offers, and the files that no row has used are deleted later.
-
-        An offer stays open while its part may still be stored. That happens when a peer sends this
-        node its missed changes in several pages, which are stored only after the last page.
+        A file is kept while the replication core may still add its part to the database.
         """
         for key, slot in list(self._offered.items()):
+            # When this node catches up on a slot, a peer may send the changes in several pages. The
+            # core buffers them until the last page arrives, so their files are still needed.
             if slot is None or not self._has_gathered(slot, key):
                 del self._offered[key]
                 self._store.end_offer(key)

@@ -69,9 +69,9 @@ class DiskHealth(Protocol):
     def check_space(self, offered_bytes: int) -> None:
         """Measure the free disk space, and tell the replication core how much is left.
 
-        `offered_bytes` is the size of the files of large values that this node has received, but
-        not yet added to its store. It is added to the measured free space, because the replication
-        core accounts for these files itself.
+        `offered_bytes` is the size of the incoming large-value files that are on disk, but whose
+        records are not stored yet. The core subtracts their size when it stores the records. To
+        avoid subtracting it twice, this method reports their space as still free.
         """
 
     def on_alarms(self, alarms: Iterable[Finding]) -> None:

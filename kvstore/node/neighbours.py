@@ -202,13 +202,12 @@ class Neighbours:
     def link_up(self, other: NodeId, epoch: int) -> None:
         """Handle a newly opened data connection: tell the peer which slots this node leads.
 
-        The peer may have been offline for so long that its topology does not list this node. Such a
-        peer reports the epoch (version) of its topology when the connection opens. If this node has
-        a newer topology, this node sends that topology before the list of slots.
+        If the peer does not know this node because its topology is outdated, first send it the
+        newer topology.
 
         Args:
             other: The peer.
-            epoch: The epoch that the peer has reported; 0 if it has reported none.
+            epoch: The version of the peer's topology; 0 if the peer knows this node or is starting.
         """
         self._starting.discard(other)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have

@@ -259,12 +259,10 @@ class _Writer:
         self._show = show
 
     def walk(self, position: Position) -> Iterator[Position]:
-        """Dump the keys from ``position`` on, and yield a resume position after each page of keys.
+        """Dump the keys from ``position`` on, and yield checkpoints from which a dump can resume.
 
-        A large value is written in chunks of `PIECE_BYTES`. If the output is a regular file, a
-        position is also yielded after each chunk. Such a position identifies the value by its page,
-        so a large value must be alone on its page. If a page has a large value among several keys,
-        the page is read again with a lower key limit.
+        A checkpoint follows each page of keys. If the output is a regular file, a checkpoint also
+        follows each chunk of a large value.
         """
         limit = PAGE_KEYS
         while True:
@@ -272,6 +270,8 @@ class _Writer:
                 self._prefix, limit=limit, cursor=position.cursor, partial=True
             )
             large = [at for at, entry in enumerate(page.entries) if _is_large(entry)]
+            # A checkpoint stores the page's cursor, but no key. To resume in the middle of a large
+            # value, that value must be alone on its page. So read the page again with fewer keys.
             if large and len(page.keys) > 1:
                 limit = max(large[0], 1)
                 continue

@@ -177,16 +177,15 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 
 
 def _is_no_entry(value: Any) -> bool:
-    """Return whether ``value`` is a JSON object that does not look like a key-value entry.
+    """Return whether ``value`` is a JSON object in none of the known key-value row formats.
 
-    To look like an entry, an object needs a field "key" or "value". In addition, it must either be
-    a row of an etcd or Consul dump, or have no field names other than those that `kvstore dump`
-    writes.
+    The known formats are those of `kvstore dump`, and of etcd and Consul dumps.
     """
     if not isinstance(value, dict):
         return False
     if not value.keys() & {"key", "value"}:
         return True
+    # `entry_of` converts rows of etcd and Consul dumps, and returns other objects unchanged.
     return bool(value.keys() - ENTRY_FIELDS - PIECE_FIELDS) and entry_of(value) is value
 
 

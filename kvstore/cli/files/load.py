@@ -397,8 +397,8 @@ class Job:
     def _store_parts(self, order: SlotOrder, end: int, bar: Bar) -> None:
         """Write the rows that ``order`` has sorted by slot to the cluster, one batch at a time.
 
-        Progress is saved between batches, so that an interrupted load can resume. ``end`` is saved
-        with it: the number of rows, counted from the start of the file, that the sort covers.
+        Progress is saved between batches, so that an interrupted load can resume. ``end`` is the
+        row number in the input file at which sorting stopped, which may be before the last row.
         """
         size = self._source.count_bytes
         earlier = self._sorted

@@ -206,20 +206,12 @@ class Export:
     def _needs_enclosure(self, record: Record, line_end: str) -> bool:
         """Return whether a row shows that a MySQL export quotes its cells (``ENCLOSED BY``).
 
-        Without ``ENCLOSED BY``, MySQL puts a backslash before a delimiter or line end inside a
-        value, but not before a quote. So such an export cannot have any of these, and each gives
-        True:
-
-        - A quote with a backslash.
-        - A line end without a backslash inside the row.
-        - A number of cells that does not fit the columns, unless the row is cut off.
-
-        A doubled quote inside a quoted cell also gives True, because that is how CSV escapes a
-        quote. This sign is ignored if the delimiter is a tab, which suggests MySQL's default,
-        unquoted format.
+        False means that this row is not enough to decide.
         """
+        # Without ENCLOSED BY, MySQL does not escape quotes, and it does escape line ends in values.
         if '"' in _ESCAPE.findall(record.text) or line_end[0] in _ESCAPE.sub("", record.text):
             return True
+        # It also escapes delimiters in values, so a wrong cell count suggests a quoted delimiter.
         if record.is_complete and not self._fits(record.text):
             return True
         # Other programs double a quote in CSV. With tabs, MySQL's default is the likelier source.
@@ -237,13 +229,14 @@ class Export:
         return self._fits(text) or self._is_enclosed_row(text)
 
     def _has_text(self, text: str) -> bool:
-        """Return whether a row of a MySQL export has a text cell without quotes.
+        """Return whether the row ``text`` has a string value that is not enclosed in quotes.
 
-        Numbers and NULL are not text cells: MySQL can leave them unquoted even if it quotes all
-        text. The header row, and a row with the wrong number of cells, give False.
+        Such a value suggests that the MySQL export was made without ``ENCLOSED BY``. The header
+        row, and a row with the wrong number of cells, give False.
         """
         cells = self._split(text)
         is_row = fits(cells, self._names) and cells != self._names
+        # Numbers and NULL do not count: MySQL can leave them unquoted even if it quotes strings.
         return is_row and not all(
             cell.startswith('"') or _NEVER_ENCLOSED.fullmatch(cell.strip()) for cell in cells
         )

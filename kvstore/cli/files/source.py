@@ -227,10 +227,12 @@ def _then_raise(lines: list[Line], error: Exception) -> Iterator[Line]:
 
 
 def check_text(line: str | None) -> str:
-    """Return a line if it is valid text.
+    """Return a line of the input file if it is valid text.
+
+    ``line`` is None if the line was too long to be read.
 
     Raises:
-        BadRequest: It is too long, or has bytes that are not valid in the file's encoding.
+        BadRequest: The line was too long, or has bytes that are not valid in the file's encoding.
     """
     if line is None:
         raise BadRequest(f"the line is longer than {ROW_BYTES_MAX:,} characters")

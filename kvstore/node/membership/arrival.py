@@ -176,15 +176,12 @@ class Arrival:
     def on_founding(self, topology: Topology | None) -> Founding:
         """Build the reply to a founder, one of the nodes that create a cluster together.
 
-        A starting founder asks the other founders who they are, and whether the cluster exists yet.
-        The reply always has this node's identity. If the cluster exists, the founder is late, and
-        needs the cluster's first topology. So the reply includes that topology if it is on this
-        node's disk.
-
-        Args:
-            topology: This node's current topology; None if it has none yet. If this node lacks the
-                first topology, it sends this one, so the founder learns that the cluster exists.
+        The reply has this node's identity and, if the cluster already exists, a topology.
+        ``topology`` is this node's current topology, or None if it has none yet.
         """
+        # A founder that starts late needs the cluster's original topology. With a newer one, it
+        # would claim slots whose data it lacks. A node that joined later has no original topology.
+        # It sends the current one, which tells the founder that the cluster exists.
         return make_founding(stored_founding(self._engine) or topology, self._me)
 
     @property
@@ -193,16 +190,14 @@ class Arrival:
         return self._me.address, self._me.http_address
 
     def moved_cluster(self, topology: Topology) -> tuple[str, ...]:
-        """Return the addresses at which to search for peers after this node's address has changed.
+        """Return the addresses at which to search for peers that may have changed their address.
 
-        The whole cluster may have moved to new addresses, and then ``topology`` lists only outdated
-        ones. The operator can give current ones in the startup options. So the result has the
-        addresses from both sources, except this node's own.
-
-        The search is also needed if this node was started with restored data. In all other cases
-        the result is empty.
+        The result is empty unless this node's own address has changed, or it was started with
+        restored data. It combines the addresses in the startup options with those in ``topology``,
+        and leaves out this node's own.
         """
-        # The peers may have new addresses too, or may not have answered when this node started.
+        # The peers may have new addresses too, or may not have answered when this node started. If
+        # the whole cluster has moved, the topology is outdated, but the startup options can help.
         listed = (*self._entry.founders, *self._entry.join, *(n.address for n in topology.nodes))
         others = (address for address in listed if address != self._me.address)
         return tuple(others) if self._entry.restored or self.moved else ()

@@ -290,16 +290,13 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Update the stored `Start` records after the cluster's members have changed.
+        """Forget the nodes that have left the cluster, whose members are now ``members``.
 
-        A `Start` record identifies one run of a node's process. Peers remember it, to notice if
-        that node comes back with an outdated data directory.
+        Nodes that an operator has declared lost are still remembered, because they must never
+        rejoin.
 
-        The records of nodes that are not in ``members`` are dropped. The exception is a record that
-        marks its node as permanently lost, because that node must never rejoin.
-
-        A node that is alone in its cluster makes no record of its own run, because no peer could
-        remember it. So this method makes that record when the first peer joins.
+        If this node was alone until now, also record the start of its process. Its new peers need
+        that record to detect a later restart from an outdated data directory.
         """
         if self.present is None and len(members) > 1 and not self.reason:
             self._record_start()  # until now this node was alone
