@@ -665,14 +665,17 @@ class ClientCore:
         return result.code is not Code.UNKNOWN or run.unknowns < UNKNOWN_ANSWERS_MAX
 
     def _runs_to_retry(self, run: Run, address: str, again: dict[int, Failed]) -> list[Run]:
-        """Build the requests that retry the failed operations of `run`, each with its backoff.
+        """Build the requests that retry failed operations, each with its backoff delay.
 
-        `again` maps the index in `run` of each operation to retry to its failure at the node
-        `address`. Adjacent operations that failed with the same error code share a request.
+        Args:
+            run: The original request, which can hold several operations.
+            address: The node that answered it.
+            again: The error of each operation to retry, keyed by its index in ``run.ops``.
         """
         parts: list[Run] = []
         now = self.now()
-        # The offset minus the index is constant among adjacent operations.
+        # Adjacent operations with the same error code share a request. The offset minus the index
+        # is constant among adjacent operations.
         group_of = {
             offset: (offset - index, again[offset].code) for index, offset in enumerate(again)
         }
@@ -786,10 +789,11 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether an earlier attempt of a write may have been applied although its retry `failed`.
+    """Whether a node may have refused a retried write before checking for a duplicate.
 
-    The result is False only for `Code.WRONG_TYPE`. That error comes from executing the write. The
-    primary executes a retry only after it has checked that no earlier attempt was applied (rule 5
-    of `protocol.md`).
+    `failed` is the node's error. If the result is True, an earlier attempt may have been applied,
+    so the write's outcome stays unknown.
     """
+    # WRONG_TYPE proves that no earlier attempt was applied. It comes from executing the write, and
+    # the primary executes a retry only after it has found no duplicate (rule 5 of `protocol.md`).
     return failed.code is not Code.WRONG_TYPE

@@ -43,20 +43,13 @@ class ScanPlace(NamedTuple):
 
 
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
-    """Return the scan position `place` with the slot count added, unless that breaks old releases.
+    """Return the scan position `place` with the cluster's `slot_count` added, if that is safe.
 
-    The position is then encoded as a cursor. The count lets a cluster with a different number of
-    slots reject that cursor.
+    The count lets a cluster with a different number of slots reject a cursor for this position.
+    But releases up to 0.5 misread a cursor that has a count. If they might skip a key or reject the
+    cursor as a result, `place` is returned unchanged.
 
-    The cursor stores the count as a suffix of the last scanned key. Releases up to 0.5 mistake the
-    suffix for a part of the key, and continue the scan after this longer key. They would skip
-    `next_key` unless the longer key sorts before it. They would also reject a key over the size
-    limit. In these two cases, `place` is returned unchanged.
-
-    Args:
-        place: A scan position without a slot count.
-        slot_count: The number of slots of the cluster.
-        next_key: The key that the scan will return next from this slot, or a lower bound for it.
+    `next_key` is the key that the scan will return next from this slot, or a lower bound for it.
     """
     named = place._replace(slot_count=slot_count)
     after = _key_with_suffix(named)

@@ -188,13 +188,13 @@ Arrival = tuple[str, Watched | Routes | LinkLost]
 
 
 class Links(Protocol):
-    """The connections of a blocking watch, one to each node."""
+    """The connections over which the synchronous client receives a watch's events, one per node."""
 
     def listen(self, step: Listen) -> list[Arrival]:
-        """Close the connections and send the frames listed in ``step``, then wait for frames.
+        """Close the connections in ``step.drops``, send ``step.sends``, and wait for frames.
 
-        Returns what was received; an empty list if the deadline in ``step`` passes, or after
-        `close`.
+        Return the frames and notices of lost connections that have arrived. The result is empty if
+        ``step.deadline`` passes first, or after `close`.
         """
 
     def close(self) -> None:
@@ -205,10 +205,10 @@ class AsyncLinks(Protocol):
     """The connections of a watch on an event loop, one to each node; safe to cancel."""
 
     async def listen(self, step: Listen) -> list[Arrival]:
-        """Close the connections and send the frames listed in ``step``, then wait for frames.
+        """Close the connections in ``step.drops``, send ``step.sends``, and wait for frames.
 
-        Returns what was received; an empty list if the deadline in ``step`` passes, or after
-        `close`.
+        Return the frames and notices of lost connections that have arrived. The result is empty if
+        ``step.deadline`` passes first, or after `close`.
         """
 
     def close(self) -> None:

@@ -164,19 +164,18 @@ def list_tree(core: ClientCore, deadline: float, prefix: str, tree: Tree) -> Flo
 
 
 def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
-    """Add the keys of one page of a scan to the file listing `tree`.
-
-    `after` is the scan's position: keys up to it are skipped. Each added key advances the
-    position. `tree` can advance it further, past keys that the listing does not need.
+    """Add the keys in `page` to the file listing `tree`, ignoring keys up to and including `after`.
 
     Returns:
-        The new position, and the number of keys in the page that were not skipped.
+        The key after which the scan should continue, and the number of keys that were not ignored.
     """
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):
         if key > after:
             after = key
             taken = taken + 1
+            # Skip ahead if the listing does not need the next keys, for example the rest of a
+            # folder at the depth limit.
             if isinstance(name, str) and (skip := tree.add(name, record)):
                 after = max(key, skip[:KEY_BYTES_MAX])
     return after, taken

@@ -33,8 +33,8 @@ def count(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
 def delete_prefix(core: ClientCore, deadline: float, prefix: Key) -> Flow[int]:
     """Delete the keys that begin with a prefix, and return how many were deleted.
 
-    The keys are scanned and deleted page by page. `deadline` does not limit the whole call: the
-    time that is left at its start is the timeout for reading a page, and again for deleting it.
+    The keys are scanned and deleted page by page, so the call can run past `deadline`. For example,
+    if `deadline` is 5 s away, each page gets 5 s to be read and another 5 s to be deleted.
 
     Raises:
         PartialFailure: some keys of a page could not be deleted. Later pages were not tried.

@@ -256,9 +256,8 @@ def _conflict(what: str, current: bytes, key: Key | None = None) -> VersionConfl
 def _failure(failed: Failed, message: str, left: str) -> KVError:
     """Return the exception that corresponds to ``failed.code``, with the text ``message``.
 
-    For a temporary failure (overload, timeout, unavailability), the text also advises a retry.
-    ``left`` is inserted before that advice, to say what state the failure has left. It is
-    "; nothing was written", or empty if the operation was a read or ``message`` already says so.
+    Only for a temporary failure (overload, timeout, unavailability), the text is extended: first by
+    the suffix ``left``, which is "; nothing was written" or empty, and then by advice to retry.
     """
     match failed.code:
         case Code.BAD_REQUEST:

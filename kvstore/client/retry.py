@@ -71,22 +71,21 @@ def attempt_timeout_s(attempt: int, operations: int, size_bytes: int) -> float:
 def node_ms(left_s: float, attempt_s: float) -> int:
     """Return the server-side timeout to send with a request, in milliseconds.
 
-    A node sends one reply for all operations of a request. If one operation cannot reach a quorum,
-    the node replies only when this timeout expires. That reply must arrive before the caller's
-    deadline, or the results of the other operations are lost.
-
-    So the timeout is at most `left_s` minus a margin for the reply to travel back. It is also at
-    most `attempt_s` and `REQUEST_TIMEOUT_MS_MAX`. `attempt_s` needs no margin, because the client
-    waits for a round trip longer than that. The examples show each of the three limits.
+    It is the smallest of `attempt_s`, `REQUEST_TIMEOUT_MS_MAX`, and `left_s` minus a margin for the
+    reply to travel back.
 
     Args:
         left_s: Seconds until the caller's deadline.
-        attempt_s: Seconds that the node gets for this attempt, from `attempt_timeout_s`.
+        attempt_s: Maximum number of seconds that the node may spend on this attempt.
 
     >>> node_ms(20.0, 0.5), node_ms(1.0, 8.0), node_ms(3_600.0, 3_600.0)
     (500, 900, 600000)
     """
+    # A node sends one reply for all operations of a request. If one operation cannot reach a
+    # quorum, the node replies only when this timeout expires. That reply must arrive before the
+    # caller's deadline, or the results of the other operations are lost.
     kept_s = min(left_s * REPLY_MARGIN_FRACTION, REPLY_MARGIN_S_MAX)
+    # `attempt_s` needs no margin: the transport adds time for a round trip (`reply_timeout_s`).
     seconds = min(left_s - kept_s, attempt_s)
     return min(max(1, int(1_000 * seconds)), REQUEST_TIMEOUT_MS_MAX)
 

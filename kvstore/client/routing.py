@@ -321,14 +321,18 @@ class RoutingTable:
     def note_unserved(
         self, address: str, slots: list[int], leads: dict[int, int], now: float
     ) -> None:
-        """Avoid for a while the nodes at which a request failed for lack of a primary or quorum.
+        """Mark the nodes responsible for a failed request, so that routing briefly avoids them.
 
-        Call this if every operation in the request failed in that way. The request went to the
-        node at `address`, with operations for `slots`.
+        Call this if every operation in the request failed because no primary with a quorum could be
+        reached.
 
-        For each slot, the last node that handled the operation is avoided. If the operation was
-        forwarded, that is the slot's primary; `leads` maps each such slot to the primary's node
-        id. Otherwise it is the node at `address`.
+        Args:
+            address: The node that received the request. It is held responsible for the operations
+                that it did not forward.
+            slots: The slot of each operation.
+            leads: For each slot whose operations were forwarded, the id of the node that they were
+                forwarded to. That node is held responsible for them.
+            now: The current time on the client's clock, in seconds.
         """
         last_nodes = {
             self._address_of_node.get(leads[slot], address) if slot in leads else address
@@ -377,12 +381,8 @@ class RoutingTable:
     def resolve(self, primary: str, now: float, *, not_again: str = NOBODY) -> str:
         """Return the address of the node to which a slot's request should be sent.
 
-        This is normally the slot's primary. If the primary is unknown or has failed, it is the
-        node that is most likely to be up. Any node can forward the request.
-
-        A first attempt avoids a failed primary until the primary's backoff has expired. A retry
-        has less time left to lose, so it avoids the primary until that node has served a request
-        or sent a routing table.
+        This is normally the slot's primary. If the primary is unknown or has failed recently, it is
+        the node that is most likely to be up. Any node can forward the request.
 
         Args:
             primary: The address of the slot's primary, or `NOBODY` if it is unknown.
@@ -391,6 +391,9 @@ class RoutingTable:
                 is returned only if the client knows no other.
         """
         avoided = self.avoided.get(primary, _NO_FAILURE)
+        # A first attempt uses a failed primary again once the primary's backoff has expired. A
+        # retry is closer to its deadline, so it is more cautious: it prefers that primary only
+        # after the node has served a request or sent a routing table.
         is_usable = avoided.failures == 0 if not_again else avoided.until <= now
         if primary and primary != not_again and is_usable:
             return primary

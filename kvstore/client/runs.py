@@ -36,20 +36,16 @@ class Run:
     """The operations of one request to one node, with their retry state.
 
     Attributes:
-        client: The client's id. An operation id consists of this id and the operation's number.
-        numbers: The number of each operation. They are consecutive, unless the caller supplied the
-            operation id; see the function `own_numbers`.
+        client: The client's id.
+        numbers: A sequence number for each operation. With `client`, it forms the operation's id.
         indices: The index of each operation in the caller's list of outcomes.
         slots: The slot of each operation.
         seen: For each operation, the newest committed log position of its slot that the client knew
-            before the first attempt. The primary needs it to detect duplicates. Empty if all
-            operations are reads.
+            before the first attempt. To detect a duplicate, the primary searches its log for the
+            operation's id from this position on. Empty if all operations are reads.
         primary: The address of the slots' primary, according to the routing table.
-        retry: The flag in the request that tells the primary to check for duplicates. It is set if
-            a node may have seen the operation ids before.
-        ambiguous: Whether the client knows of an earlier attempt whose outcome is unknown, such as
-            one without a reply. If so, a rejected retry does not prove that a write was not
-            applied. Unlike `retry`, this is not sent to the node.
+        retry: Whether to tell the node that these operation ids may have been sent before.
+        ambiguous: Whether an earlier attempt has ended with an unknown outcome, as after a timeout.
         attempts: The number of attempts so far.
         unknowns: How many attempts a node answered with "outcome unknown".
         due: When to send the next attempt, on the client's clock.
@@ -60,6 +56,7 @@ class Run:
     """
 
     client: int
+    # Consecutive, unless the caller supplied the operation id (see `own_numbers`).
     numbers: Sequence[int]
     indices: list[int]
     ops: list[Operation]
@@ -100,20 +97,22 @@ class Run:
         )
 
     def with_new_ids(self, client: int, numbers: range, positions: dict[int, bytes]) -> Run:
-        """Return a request (`Run`) that resends some of this request's operations with new ids.
+        """Return a request that resends some of this request's operations under new ids.
 
-        The new request is marked as a first attempt, not as a retry.
+        Use this only for operations that were certainly not executed. Nodes treat them as new
+        operations, not as retries.
 
         Args:
-            client: The client id, which is the first part of each new operation id.
-            numbers: The new operation numbers.
-            positions: Maps the index (in this request) of each operation to resend to the newest
-                committed log position that the client knows for the operation's slot. The primary
-                needs that position to detect duplicates (rule 5 of `protocol.md`).
+            client: The client id for the new operation ids.
+            numbers: The sequence numbers for the new operation ids.
+            positions: The keys select the operations to resend, by index in this request. Each
+                value is the latest known committed log position of that operation's slot.
         """
         indices = [self.indices[offset] for offset in positions]
         ops = [self.ops[offset] for offset in positions]
         slots = [self.slots[offset] for offset in positions]
+        # The positions become `seen`, from which the primary searches its log for duplicates of the
+        # new ids (rule 5 of `protocol.md`).
         fresh = Run(client, numbers, indices, ops, slots, list(positions.values()), self.primary)
         fresh.attempts = self.attempts + 1
         return fresh

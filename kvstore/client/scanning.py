@@ -236,12 +236,10 @@ class Walk:
     def next_page_records(
         self, deadline: float, limit: int, *, slots_max: int = SLOT_COUNT_MAX
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
-        """Return up to `limit` more keys and their records, for a page that comes with a cursor.
+        """Return up to `limit` more keys of the scan, and their records without decoding them.
 
-        Unlike `next_records`, this method can read one key ahead, which it leaves for the next
-        page. The cursor needs that key. A cursor normally consists of the page's last key plus a
-        suffix, and releases up to 0.5 mistake both together for the key to continue after. So the
-        suffix is added only if the next key is known to sort later (see `with_slot_count`).
+        Use this instead of `next_records` if you will hand out the scan's cursor afterwards. It
+        lets more cursors include the cluster's slot count, which is checked when a scan resumes.
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))
@@ -386,10 +384,10 @@ class Walk:
         return outcomes[: len(ops)]
 
     def _searches(self, stop: int) -> list[Scan]:
-        """Build the requests that ask each primary which of its slots have no keys with the prefix.
+        """Build requests that find the slots without matching keys, so that the scan can skip them.
 
-        They cover the slots from the scan's position up to slot number ``stop`` (exclusive). The
-        result is empty if the next round of scan requests reads all those slots anyway.
+        They ask about the slots from the scan's position up to slot number ``stop`` (exclusive).
+        The result is empty if so few slots are left that it is not worth asking.
         """
         led: defaultdict[str, list[int]] = defaultdict(list)
         first = self._place.slot
@@ -557,22 +555,21 @@ def is_used(core: ClientCore, deadline: float, prefix: Key) -> Flow[bool]:
 def _next_window(walked: int, used: int, full: float) -> int:
     """Return how many slots a scan should fetch in its next round of requests.
 
-    Each round aims to return a target amount of data. The last round gives an estimate of the
-    number of slots for that: ``walked / full``.
-
-    A few slots are a poor sample, so the estimate is capped. The cap is the largest of
-    ``WINDOW_GROWTH_MIN * walked``, ``WINDOW_GROWTH_MAX * used`` and `WINDOW_SLOTS_MIN`, but at most
-    `WINDOW_SLOTS_MAX`. If the last round found no data, the result is the cap.
+    The aim is a round that returns a target amount of data: `WINDOW_KEYS` keys or `WINDOW_BYTES`
+    bytes, whichever is reached first.
 
     Args:
         walked: Number of slots that the last round read.
         used: Number of those slots that had keys.
-        full: How much data those slots returned, as a multiple of the target for one round. 1.0
-            means `WINDOW_KEYS` keys or `WINDOW_BYTES` bytes, whichever is reached first.
+        full: The amount of data that those slots returned, divided by the target.
+
+    In the first two examples, 32 slots returned little or no data, so the next round is larger. In
+    the third, they returned four times the target, so the next round has a quarter of the slots.
 
     >>> _next_window(32, 0, 0.0), _next_window(32, 30, 0.01), _next_window(32, 32, 4.0)
     (128, 480, 8)
     """
+    # Limit the growth, because a few slots are a poor sample of the rest.
     most = max(WINDOW_SLOTS_MIN, WINDOW_GROWTH_MIN * walked, WINDOW_GROWTH_MAX * used)
     if full:
         slots_to_reach_target = max(1, int(walked / full))

@@ -93,6 +93,8 @@ class _Converter:
             try:
                 self._validate(unpack_value(packed))
             except MISFITS as error:
+                # `update` accepts a value of another type, so that users can migrate their data.
+                # That other type may be a subclass, which also passes `is_instance`.
                 if not self._is_migration(value, packed):
                     raise WrongType(
                         f"update of {shown(key)}: the new value could not be read back as "
@@ -119,31 +121,27 @@ class _Converter:
         return stored
 
     def _as_field(self, value: Any) -> Any:
-        """Convert a value that cannot be stored directly, such as a set, to plain data.
+        """Convert a value that has no plain stored form, such as a set, to plain data.
 
-        Such values are already supported as fields of a dataclass or Pydantic model, where the
-        field's annotation says how to restore them. This method uses the same encoding, with the
-        converter's type in the role of the annotation.
-
-        If the data would not be read back as the same value, ``value`` is returned unchanged. The
-        caller's attempt to store it then fails, with an error that explains why.
+        If reading that data with the user's ``type=`` argument would not restore the same value,
+        ``value`` is returned unchanged. Storing it then fails, with an error that explains why.
         """
         with suppress(BadRequest, *MISFITS):
+            # Use the encoding that such values have as fields of a dataclass or Pydantic model.
+            # There the field's annotation says how to restore them; here `type=` does.
             packed = pack_field(value, of_model=names_pydantic(self._kind))
             if is_same(value, self._validate(unpack_value(packed))):
                 return unpack_value(packed)
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether `value` migrates a key from this converter's type to a subclass of that type.
+        """Whether `value` looks like a deliberate switch from the ``type=`` class to a subclass.
 
-        `update` rejects an instance of the converter's type that cannot be read back as that type.
-        But it accepts a value of another type, so that users can migrate their data. An instance
-        of a subclass fits both descriptions. It counts as a migration if all of these hold:
+        It does if all of these hold:
 
-        - The subclass is a record class (see `is_record`), such as a dataclass.
-        - The converter's type does not itself name the subclass, as ``Base | Subclass`` would.
-        - `packed`, the serialized `value`, can be read back as the subclass.
+        - The class of `value` is a dataclass, an attrs class, a msgspec struct or a Pydantic model.
+        - The user's ``type=`` argument does not mention that class, as ``Base | Subclass`` would.
+        - `packed`, the serialized `value`, can be read back as that class.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False
@@ -161,15 +159,13 @@ def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool 
     """Convert a value to the plain data to store, for a client call with a ``type=`` argument.
 
     ``convert`` is the converter for that type; if it is None, the value is returned unchanged.
-    Sets, decimals and similar values are accepted only with a type, which is needed to read them
+    Sets, decimals and similar values can be stored only with a type, which is needed to read them
     back.
 
-    `update` sets ``must_fit``, to reject an instance of the type that could not be read back. An
-    example is a dataclass with a number in a ``str`` field. A value of another type is not checked,
-    so that `update` can migrate a key to a new type.
-
     Raises:
-        WrongType: the ``must_fit`` check failed.
+        WrongType: ``must_fit`` is set, and ``value`` has the requested type but invalid contents,
+            such as a dataclass with a number in a ``str`` field. Values of other types are accepted
+            on purpose, so that users can change the type of their data.
     """
     if isinstance(convert, _Converter):
         return convert.storable(value, key, must_fit=must_fit)

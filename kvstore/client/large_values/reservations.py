@@ -58,19 +58,18 @@ TIMEOUT_S: Final = 2.0
 def reserve(
     core: ClientCore, upload: bytes, size: int, deadline: float, room: int | None = None
 ) -> Flow[int]:
-    """Reserve disk space for the rest of an upload; return the bytes reserved by other uploads.
+    """Try to reserve disk space for an upload; return the bytes reserved by other uploads.
 
-    The result does not say whether the reservation was made. To find out whether the upload fits,
-    the caller checks that the result plus `size` is at most `room`. If the existing reservations
-    cannot be read, the result is 0 and nothing is reserved.
+    This is best effort: a failure to store the reservation is not reported. If the existing
+    reservations cannot be read, the result is 0 and nothing is reserved.
 
     Args:
         core: The client's sans-I/O core, which executes the requests.
         upload: The id of the upload.
         size: The number of bytes still to be uploaded; 0 releases the reservation.
         deadline: When to stop trying.
-        room: The cluster's free space in bytes. If the upload does not fit, nothing is reserved.
-            None skips this check.
+        room: The cluster's free space in bytes. If `size` plus the other uploads' reservations
+            exceeds it, nothing is reserved. None skips this check.
     """
     name = blake2b(upload, digest_size=8).digest()
     deadline = min(deadline, core.now() + TIMEOUT_S)

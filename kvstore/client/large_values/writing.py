@@ -87,7 +87,7 @@ class Writing:
         """Add bytes to the value. They are buffered, and uploaded once enough parts are full.
 
         Raises:
-            BadRequest: `data` has no bytes that `memoryview` can read.
+            BadRequest: `data` is not a bytes-like object.
         """
         try:
             view = memoryview(data)
@@ -112,14 +112,13 @@ class Writing:
         self._parts[-1] += rest
 
     def failure(self) -> BaseException | None:
-        """Return the exception that interrupted the writing of this value, or None.
+        """Return the exception that the caller is currently handling (`sys.exception`), or None.
 
-        Call this when the value's file is closed. If that happens while an exception is being
-        handled, as in a ``finally`` block, the data may be incomplete and must not be stored. The
-        exception is then returned, with an added note that the key keeps its old value.
+        Call this before storing the value. An exception means that the writing may have been
+        interrupted, so the value must not be stored. This method adds a note to the exception,
+        saying that the key keeps its old value.
 
-        A writer can also be created inside an ``except`` block. The exception of that block is
-        older than the writer, so it is ignored.
+        An exception that was already being handled when this writer was created is ignored.
         """
         handled = sys.exception()
         if handled is None or handled is self._handled_before:

@@ -199,13 +199,14 @@ class Attempt:
         self.guards[self._register_key(key)] = guard
 
     def note_implicit_join(self, inner: Attempt) -> None:
-        """Record that a nested transaction, called without ``tx=``, has joined this attempt.
+        """Note that the nested transaction `inner` is about to be merged into this attempt.
 
-        Such a transaction first runs on its own, and joins only if it turns out to depend on the
-        enclosing one. `inner` is that first run, which was not committed.
+        If one of the two has used no keys yet and the other at most one hash tag, the merged
+        transaction is limited to one hash tag from now on.
         """
         # Merging must not turn two transactions with one hash tag each into a transaction with two
         # hash tags. If either has used no key yet, that can only be checked as keys are added.
+        # `_add_key` does that, and on a second tag makes the transactions run again separately.
         if len(self._tags) + len(inner._tags) <= 1:
             self._keeps_one_tag = True
 
@@ -217,10 +218,11 @@ class Attempt:
         self.writes |= {write.key: self._with_kept_ttl(write) for write in writes}
 
     def note_implicit_writes(self, keys: set[bytes]) -> None:
-        """Record the keys that a nested transaction has written into this attempt's write buffer.
+        """Remember `keys` as written by a nested transaction that was merged in automatically.
 
-        This is only for nested transactions that were called without a ``tx=`` argument. Their
-        callers assume that the writes are committed, although the writes are only buffered.
+        The user's code expects those writes to be committed already, but they are only buffered.
+        Remembering the keys makes it possible to detect when the difference matters, for example
+        when the code reads one of them directly through the client.
         """
         self.implicit_keys |= keys
         self._is_read_current |= {key: False for key in keys if key in self._is_read_current}
@@ -244,15 +246,13 @@ class Attempt:
         return key in self.reads and not (deletes and self.reads[key] is None)
 
     def stop_joining(self) -> VersionConflict:
-        """Abort the outermost attempt, and make its retries run without implicit joins.
+        """Abort the outermost transaction, and turn off automatic merging for its retries.
 
-        In an *implicit join*, a nested transaction that was called without ``tx=`` commits as part
-        of the enclosing one. Call this when such a join turns out to be wrong, for example because
-        both transactions together exceed a limit. In the retries, such nested transactions commit
-        separately.
+        The client sometimes merges a nested transaction into the enclosing one without being asked
+        to. Call this if that causes a problem, for example if the two together have too many keys.
+        In the retries, such nested transactions commit separately.
 
-        Return the error that the caller must raise. It is a `VersionConflict`, as for any other
-        abort that is followed by a retry.
+        Return the `VersionConflict` that the caller must raise.
         """
         self.root.has_stopped_joining = True
         return self.drop("an inner transaction must commit by itself")
@@ -325,17 +325,14 @@ class Attempt:
             raise self._conflict()
 
     def can_include(self, other: Attempt) -> bool:
-        """Whether the keys of `other`, a nested transaction, allow it to commit with this attempt.
+        """Whether the keys of `other`, a nested transaction, allow merging it into this attempt.
 
-        This is asked if the nested transaction was called without ``tx=``. The answer depends on
-        the keys' hash tags (the part of a key in braces, which determines the key's slot):
-
-        - If each attempt has at most one tag, both together must also have at most one. The reason
-          is that a transaction with several tags has lower limits, and older nodes refuse it.
-        - If either attempt already has several tags, both together must have at most
-          `TRANSACTION_KEYS_MAX` keys.
+        Two transactions that each use at most one hash tag (the part of a key in braces) must not
+        use different tags. If either already uses several tags, the two together may have up to
+        `TRANSACTION_KEYS_MAX` keys.
         """
         if max(len(self._tags), len(other._tags)) <= 1:
+            # A transaction with several tags has lower limits, and older nodes refuse it.
             return len(self._tags | other._tags) <= 1
         return len(self._keys | other._keys) <= TRANSACTION_KEYS_MAX
 
@@ -366,12 +363,7 @@ class Attempt:
 
     @property
     def _is_joined_across_tags(self) -> bool:
-        """Whether a nested transaction has joined implicitly, and the keys have several hash tags.
-
-        A nested transaction *joins implicitly* if it becomes part of this attempt although it was
-        called without ``tx=``. The keys are those of this attempt and of all that have joined it.
-        A hash tag is the part of a key in braces, which determines the key's slot.
-        """
+        """Whether this attempt uses several hash tags and has auto-merged a nested transaction."""
         # If a node rejects such an attempt, the outer and the nested transaction may still succeed
         # separately: a transaction with several hash tags has lower limits, and nodes of earlier
         # releases refuse it.

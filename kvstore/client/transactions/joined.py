@@ -5,10 +5,14 @@ keeps its writes until its function returns, and then hands them to the parent. 
 threads may have joined the same parent. Among them the same optimistic rule holds as in the store:
 a function runs again if the parent's pending write to a key has changed since it read that key.
 
-A function joins *explicitly* with ``tx=``, and *implicitly* where `parent_for` says so. The caller
-of an implicitly joined function may rely on a separate commit. It shows that if it writes a key of
-that function without reading it again, uses such a key through the client, or names keys that do
-not fit into one transaction. Then the run is dropped, and joining stops (`Attempt.stop_joining`).
+A function joins *explicitly* with ``tx=``. Without that argument, it first runs as a separate
+transaction. Before the commit, `parent_for` looks at the keys of this trial run, and may merge it
+into the enclosing transaction automatically: the function joins *implicitly*.
+
+The caller of an implicitly joined function may rely on a separate commit. It shows that if it
+writes a key of that function without reading it again, uses such a key through the client, or names
+keys that do not fit into one transaction. Then the run is dropped, and joining stops
+(`Attempt.stop_joining`).
 """
 
 from __future__ import annotations
@@ -46,13 +50,13 @@ class JoinedAttempt(Attempt):
         return self._parent.root
 
     def adopt(self, alone: Attempt) -> Flow[bool]:
-        """Reuse the reads and writes of an earlier run of this nested transaction's function.
+        """Take over the reads and writes of an uncommitted trial run of this nested transaction.
 
-        `alone` is that earlier run. It began as a separate transaction, and was not committed.
+        The argument `alone` is that run. Reusing it saves calling the user's function again.
 
         Returns:
-            False if the function must run again: either `alone` had a conflict, or the enclosing
-            transaction sees other values than `alone` read.
+            False if the run cannot be reused: it had a conflict, or the enclosing transaction has
+            a different version of a key that the run read, or a buffered write to such a key.
         """
         self.root.note_implicit_join(alone)
         if alone.has_conflict:
@@ -130,12 +134,10 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the attempt that should record a read or write on the ``tx`` object of `attempt`.
+    """Return the attempt that should record a read or write that user code makes on `attempt`.
 
-    This is normally `attempt` itself. But the call can come from the function of a nested
-    transaction that commits as part of `attempt`. That function may use the outer ``tx`` object
-    instead of its own. The result is then the nested transaction's attempt. If several such
-    functions enclose the call, the innermost one counts.
+    If the code is running inside nested transactions that commit as part of `attempt`, the result
+    is the innermost of those. Otherwise it is `attempt` itself.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -147,29 +149,26 @@ def innermost_part(attempt: Attempt) -> Attempt:
 
 
 def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
-    """Decide whether a nested transaction, called without ``tx=``, joins the one around it.
+    """Return the enclosing transaction into which to merge a nested one, or None to not merge it.
 
-    To *join* is to commit as part of the enclosing transaction. `alone` is an uncommitted run of
-    the nested transaction, and `outers` are the attempts that enclose it, innermost first. There
-    are three reasons to join:
+    A nested transaction is merged if a separate commit would go wrong, for example by changing a
+    key that an enclosing transaction has read. Merging is not always possible: the two together may
+    have too many keys, for instance. The result is then None too.
 
-    - `alone` writes a key that an enclosing transaction has read. A separate commit would force
-      that transaction to retry.
-    - `alone` uses a key that an earlier joined transaction has written. That write is not committed
-      yet, so a separate transaction would not see it.
-    - `check_middle` has demanded it.
-
-    Returns:
-        The attempt to join, which is ``outers[0]``. None if there is no reason to join, or if
-        joining is not allowed.
+    Args:
+        alone: A trial run of the nested transaction, which has not been committed.
+        outers: The transactions that enclose it, innermost first.
     """
     if alone.has_stopped_joining or not _can_join(alone, outers):
         return None
     for outer in outers:
         root = outer.root
         if (
+            # The function has passed an enclosing transaction as `tx` (see `check_middle`).
             alone.must_join
+            # A separate commit would force the enclosing transaction to retry.
             or any(key in root.reads for key in alone.writes)
+            # A separate transaction would not see the uncommitted write of a joined function.
             or any(key in root.joined_keys for key in (*alone.reads, *alone.writes))
         ):
             # The innermost, so that the writes are dropped if any function in between runs again.
@@ -178,20 +177,21 @@ def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
 
 
 def check_middle(parent: Attempt) -> None:
-    """Prevent the writes of a call ``transact(function, tx=parent)`` from being applied twice.
+    """Prevent a call ``transact(function, tx=parent)`` from adding its writes to `parent` twice.
 
-    The risk needs three levels of nesting::
+    That could happen if the call is made from a third transaction, here ``middle``::
 
         parent                                 the outer transaction
-            transact(middle)                   no tx=, so it is retried independently
+            transact(middle)                   a separate transaction with its own retries
                 transact(function, tx=parent)  adds its writes to parent
 
-    Each retry of ``middle`` would add the same writes to `parent` again. This function detects such
-    a middle transaction, and ties its retries to the outer ones in one of two ways:
+    Each retry of ``middle`` would add the writes again. Without such a transaction in between, this
+    function does nothing.
 
-    - If ``middle`` is allowed to commit as part of the transaction around it (see `_can_join`), it
-      is aborted with `VersionConflict`. It then runs again as such a part.
-    - Otherwise ``middle`` continues, but a conflict in it will restart `parent` too.
+    Raises:
+        VersionConflict: to abort ``middle``, so that it runs again as part of the transaction
+            around it. If it cannot become a part, nothing is raised; a later conflict in ``middle``
+            then restarts `parent` too.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]
@@ -199,8 +199,10 @@ def check_middle(parent: Attempt) -> None:
         return
     middle = roots[0]
     if _can_join(middle, [each for each in inside if each.root is not middle]):
+        # As a joined function, `middle` buffers the writes itself, so a retry discards them.
         middle.must_join = True
         raise middle.drop("it must be part of the transaction that it passes as tx")
+    # The writes go directly to `parent`, so only a restart of `parent` can discard them.
     for root in roots[: roots.index(parent.root)]:
         root.changed_outer = parent.root
 

@@ -43,16 +43,17 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort the current transaction if ``ops`` would miss writes that should look committed.
+    """Abort the current transaction if the operations ``ops`` bypass an uncommitted write.
 
-    A transaction's function can call a nested transaction without ``tx=``, and expect it to commit
-    at once. But the nested transaction may have joined the outer one, so that its writes are only
-    buffered. If the function then calls the client directly, the operations of that call
-    (``ops``) do not see those writes.
+    ``ops`` come from a direct call to the client. The problem arises in this order:
+
+    1. A transaction's function runs a nested transaction, and expects it to commit at once.
+    2. The client merges it into the outer transaction instead, so its writes are only buffered.
+    3. The function uses one of the written keys directly through the client, and misses the write.
 
     Raises:
-        VersionConflict: ``ops`` use a key with such a buffered write. The outer transaction is
-            retried, and its nested transactions then commit separately.
+        VersionConflict: ``ops`` are such a use. The outer transaction is then retried without
+            automatic merging.
     """
     if is_own_request.get():
         return

@@ -26,33 +26,28 @@ class SharedKeys:
     def __init__(self) -> None:
         self._shared_until: dict[bytes, float] = {}
         self._commits: dict[bytes, int] = {}
-        """The commits to each key since the last turn there."""
+        """The commits to each key since the last periodic turn there."""
 
     def needing_turn(self, keys: list[bytes], now: float) -> bytes | None:
-        """Return a key of `keys` for which a transaction needs a turn before it commits, or None.
+        """Return one of `keys` that a transaction should reserve before it commits, or None.
 
-        A *turn* is a short reservation of a key, for which clients queue at the key's node. A key
-        needs a turn in two cases:
-
-        - This client has recently had a conflict with another client on the key.
-        - This client has made another `COMMITS_WITHOUT_TURN_MAX` commits to the key. A client that
-          always commits first sees no conflicts, while the others starve. By queuing now and then,
-          it lets the waiting clients go first.
+        Clients queue for these short reservations (*turns*) at the key's node. A key needs one
+        after a recent conflict with another client. It also needs one periodically: once for every
+        `COMMITS_WITHOUT_TURN_MAX` commits that this client makes to it.
         """
         for key in keys:
             if self._shared_until.get(key, now) > now:
                 return key
         for key in keys:
+            # A client that always commits first sees no conflicts, while the others starve. By
+            # queuing now and then, it lets the waiting clients go first.
             if self._commits.get(key, 0) >= COMMITS_WITHOUT_TURN_MAX:
                 self._commits[key] = 0
                 return key
         return None
 
     def note_commit(self, keys: list[bytes]) -> None:
-        """Count a commit for each of `keys`, which a transaction has both read and written.
-
-        `needing_turn` uses the counts to keep this client from starving other clients.
-        """
+        """Count a commit for each of `keys`, which a transaction has both read and written."""
         if len(self._commits) >= _KEYS_MAX:
             self._commits = {}
         for key in keys:

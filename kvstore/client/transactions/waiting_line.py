@@ -117,20 +117,20 @@ class WaitingLine:
                 self._readers.pop(key, None)
 
     def ahead_of(self, place: Place, now: float, *, stall_s: float) -> Place | None:
-        """Return the queue entry that the transaction at `place` must wait for, or None.
+        """Return the queued transaction that `place` must wait for, or None if it need not wait.
 
-        The transaction's *rivals* are the earlier entries that have read a key that it wants to
-        write. The result is the last rival in the queue. Expired rivals are passed over, so that a
-        transaction that hangs cannot block the others.
+        The candidates are the earlier transactions that have read a key which `place` writes. The
+        result is the last candidate whose ``expires_at`` time has not passed.
 
-        If any rival's request to a node has been unanswered for `stall_s` seconds, the result is
-        None. An outage is then likely, and by waiting the transaction could time out without having
-        sent a request of its own.
+        If a candidate has waited `stall_s` seconds for a node's reply, an outage is likely, and the
+        result is None.
         """
         rivals = set[Place]().union(*[self._readers.get(key, ()) for key in place.writes])
         earlier = [each for each in rivals if each.number < place.number]
+        # In an outage, a waiting transaction could time out without having sent a request.
         stalled_since = now - stall_s
         if any(each.attempt and each.attempt.requesting_since <= stalled_since for each in earlier):
             return None
+        # Places expire so that a transaction that hangs cannot block the others.
         ahead = [each for each in earlier if each.expires_at > now]
         return max(ahead, key=attrgetter("number"), default=None)

@@ -27,7 +27,7 @@ class Link(Protocol):
     """A watch's connection to one node, after the handshake."""
 
     def send_frame(self, frame: Watch | RouteQuery) -> None:
-        """Send a frame. If that fails, the receiver gets a `LinkLost`."""
+        """Send a frame to the node. A failure is reported to the local watch as a `LinkLost`."""
 
     def pause(self) -> None:
         """Stop reading frames until `resume`. An in-process connection ignores this call."""

@@ -37,7 +37,7 @@ class Reset(NamedTuple):
 
 
 class State(NamedTuple):
-    """A watch's queue item with the current record of one key. Such items follow a `Reset`."""
+    """A key and its current record, sent as part of a snapshot after a watch has missed changes."""
 
     key: bytes
     record: bytes
