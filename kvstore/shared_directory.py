@@ -85,7 +85,9 @@ class LocalAddress(str, ABC):
         """Connect to a node on this machine, and return the socket in non-blocking mode.
 
         Raises:
-            OSError: connecting failed. If it is a `NoOwner`, its message is meant for the user.
+            NoOwner: the process that serves the store is unavailable, for example because it is
+                still starting. The error message is meant to be shown to the user.
+            OSError: connecting failed for another reason.
         """
 
 

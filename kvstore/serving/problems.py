@@ -54,9 +54,10 @@ class Problem(Exception):
 
     @property
     def named_body(self) -> dict[str, Any]:
-        """The JSON body of the error, with ``"type": "error"`` and the details at the top level.
+        """The JSON error body for the ``/v1/messages`` API and for ``/v1/responses`` streams.
 
-        The ``/v1/messages`` API and the streams of ``/v1/responses`` use this form.
+        It is OpenAI's error body with four more top-level fields: ``"type": "error"``, which names
+        the kind of object, and copies of the error's ``message``, ``param`` and ``code``.
         """
         about = {"message": str(self), "param": self.param, "code": self.code}
         return {"type": "error", **about, **self.body}

@@ -28,12 +28,12 @@ def http_client(connect_s: float, **connections: Any) -> aiohttp.ClientSession:
 def name_of(url: str) -> str:
     """Return a name for the replica or gateway that runs on this machine and listens at ``url``.
 
-    The name is the ``host:port`` part of the URL, so it is unique and survives restarts. A loopback
-    host, such as 127.0.0.1, is the same on every machine, so it is replaced by the result of
-    `socket.gethostname`. Other hosts are not replaced, because that result can be the same on two
-    machines.
+    The name is the URL's ``host:port``, so it survives restarts. A loopback host, such as
+    127.0.0.1, is replaced by this machine's hostname.
     """
     host, port = split_address(url.partition("://")[2])
+    # Prefer the host in the URL, because two machines can have the same hostname. The exception
+    # is a loopback address, which is the same on every machine.
     return f"{socket.gethostname() if is_loopback(host) else host}:{port}"
 
 

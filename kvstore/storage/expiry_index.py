@@ -117,12 +117,12 @@ class ExpiryIndex:
             self._has_dropped = True
 
     def end_batch(self) -> None:
-        """Forget the index changes of the current write batch, because the batch gets no more.
+        """Tell the index that the current write batch is complete.
 
-        The index remembers these changes while the batch is being filled, since the storage engine
-        does not have them yet. From now on it reads them from the engine. So the caller must write
-        the batch before it uses the index again.
+        The caller must write that batch to the storage engine before using the index again.
         """
+        # These changes were cached because the engine did not have them yet. Once the batch is
+        # written, they can be read from the engine.
         self._unwritten.clear()
         self._has_dropped = False
 

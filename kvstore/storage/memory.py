@@ -106,7 +106,10 @@ class MemoryFiles:
         self._written_before = 0
 
     def write(self, contents: list[bytes], seldom_read: Container[int] = ()) -> list[bytes]:
-        """Store each item as a file that survives simulated crashes; return the file numbers."""
+        """Store each item as a file that survives simulated crashes; return the file numbers.
+
+        ``seldom_read`` is ignored. It is a page cache hint for files on a real disk.
+        """
         first = self._written
         self._written += len(contents)
         numbers = [n.to_bytes(NUMBER_BYTES, "big") for n in range(first, self._written)]
@@ -272,11 +275,11 @@ class MemoryEngine:
         """Do nothing: there are no files."""
 
     def backlog(self) -> float:
-        """Return 0: there is no disk."""
+        """Return how far the disk lags behind the writes: always 0, as this engine has no disk."""
         return 0.0
 
     def merge_bytes(self) -> int:
-        """Return 0: there are no files."""
+        """Return the disk space that the next compaction needs: 0, as this engine has no disk."""
         return 0
 
     def stats(self) -> EngineStats:
@@ -300,10 +303,10 @@ class MemoryEngine:
         return self._tables[table]
 
     def _reader(self, table: Table) -> Callable[[bytes], bytes]:
-        """Return a function that converts a stored row of ``table`` to its complete record.
+        """Return a function that converts a value as stored in ``table`` to the full value.
 
-        In `Table.CONTENT`, it appends the content of the file that the row refers to. Rows of other
-        tables are returned unchanged.
+        Only `Table.CONTENT` needs a conversion. It holds parts of large values, whose bytes can be
+        stored outside the table, in simulated files (`MemoryFiles`).
         """
         return self.files.whole if table is Table.CONTENT else bytes
 

@@ -170,22 +170,22 @@ def _check_fields(checks: list[tuple[Field, Check]], record: Any, stored: Any) -
 def _check_records(
     declared: list[type], rivals: list[Any], value: Any, stored: Any, *, in_model: bool
 ) -> None:
-    """Check that the dataclass or model instances inside ``value`` would be read back unchanged.
+    """Check that the dataclass or model instances in a field's value would be read back unchanged.
 
-    For each instance, check its class, then its fields, and then that its serialized form fits no
-    other type in ``rivals``. User code, such as validators, is not run.
+    User code, such as validators, is not run.
 
     Args:
-        declared: The dataclasses and models that the field's annotation names. Each instance must
-            have one of these classes.
-        rivals: If the annotation has a union, the types among which a reader must choose. These are
-            ``declared`` and other members of the union, such as ``dict``. Otherwise empty.
-        value: The value of the field.
+        declared: The dataclasses and models that the field's type annotation names.
+        rivals: The types that an instance could be mistaken for when it is deserialized, such as
+            ``Cat`` and ``dict`` for a ``Dog`` in ``Dog | Cat | dict``. The instance's own class is
+            ignored. Empty if the annotation has no union.
+        value: The field's value: an instance, or a container of instances.
         stored: The serialized form of ``value``.
         in_model: Whether the field is inside a Pydantic model.
 
     Raises:
-        ValueError: one of the checks has failed.
+        ValueError: an instance's class is not in ``declared``, one of its attributes would come
+            back changed, or its serialized form also fits a type in ``rivals``.
     """
     cls: Any = type(value)
     if is_record(cls):
@@ -204,12 +204,14 @@ def _check_records(
 
 
 def _check_choice(check_records: Check, read: Reader, value: Any, stored: Any) -> None:
-    """Check that the ``value`` of a union field would be read back unchanged from ``stored``.
+    """Raise an error if the ``value`` of a union field would not be read back unchanged.
 
-    The direct test is to deserialize ``stored`` with ``read``, and raise if the result differs. But
-    deserializing a dataclass or model can run validators with side effects, which must not happen
-    during a write. So if ``value`` contains such instances, ``check_records`` inspects them
-    instead, without running validators.
+    Args:
+        check_records: Performs the check if ``value`` is or contains a dataclass or model instance.
+            It does not run their validators, which could have side effects.
+        read: The field's deserializer. For all other values, its result is compared with ``value``.
+        value: The value that is being written.
+        stored: The serialized form of ``value``.
     """
     if _has_record(value):
         check_records(value, stored)

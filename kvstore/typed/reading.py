@@ -117,11 +117,14 @@ _cached_reader = lru_cache(CLASSES_CACHED)(_new_reader)
 
 
 def _needs_check(kind: Any, *, in_model: bool) -> bool:
-    """Return whether the result of deserializing to the type ``kind`` must be verified.
+    """Return whether deserializing to the type ``kind`` might not give the value that was written.
 
-    The result of msgspec or Pydantic can differ from the stored value in two cases: the type runs
-    user code, such as validators, or it contains a type that Pydantic might misread. ``in_model``
-    says that ``kind`` is nested in a Pydantic type.
+    That can happen if the type runs user code, such as validators. It can also happen if Pydantic
+    reads a union such as ``date | datetime``, or a class that has a field with ``init=False``.
+
+    Args:
+        kind: The type annotation.
+        in_model: Whether Pydantic, instead of msgspec, deserializes ``kind``.
     """
     try:
         parts = list(walk(kind))
@@ -159,10 +162,12 @@ class _Opaque:
 
 
 class _Checked:
-    """Deserializes with msgspec or Pydantic, then corrects results that differ from the data.
+    """A wrapper for a msgspec or Pydantic deserializer, to get back the value that was written.
 
-    For example, ``__post_init__`` may have replaced a stored field, or Pydantic may have chosen the
-    wrong member of a union.
+    The library alone can return a different value. For example, ``__post_init__`` may overwrite a
+    stored id with a new one; the wrapper puts the stored id back. Or Pydantic may read a
+    ``date | datetime`` field as a date although a datetime was stored; the wrapper returns the
+    datetime.
     """
 
     def __init__(self, kind: Any, library: Reader, *, in_model: bool) -> None:
@@ -199,25 +204,25 @@ class _Checked:
         return value if is_annotated and self._is_converted(value, exact, packed) else exact
 
     def _is_converted(self, value: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether to keep the value that the validators of an ``Annotated`` type produced.
+        """Return whether reading an ``Annotated`` type should give ``value`` instead of ``exact``.
 
-        Validators usually ran before the value was stored, and reading runs them again. That is
-        harmful if each run changes the value, for example by doubling it. The caller then uses
-        ``exact`` instead. The validators' result is kept in two main cases:
-
-        - They parsed the stored data, for example from text to a number.
-        - They are idempotent: running them on their own result changes nothing.
+        Reading runs the type's validators on data that they have usually processed once already,
+        before it was stored. Return False if that would corrupt the data, as with a validator that
+        doubles a number.
 
         Args:
-            value: The result of deserializing with the validators.
-            exact: The result of deserializing without them.
+            value: The stored data, deserialized with the validators.
+            exact: The stored data, deserialized without them.
             packed: The stored data, as MessagePack.
         """
         inner = get_args(self._kind)[0]
         if self._has_table or not self._library_agrees(inner, exact, packed):
             return False
         form = encoded(value)
+        # The validators parsed the data if they returned another type, or if the data was not
+        # stored as the declared type: for example, text in a field for a number.
         is_parsed = not is_instance(value, inner) or not is_stored_as(exact, unpack(packed))
+        # The last test accepts idempotent validators: running them again changes nothing.
         return form is None or is_parsed or is_same(value, self._try_read(unpack(form)))
 
     def _convert_row(self, row: Any, stored: dict[str, Any]) -> Any:
@@ -270,17 +275,13 @@ class _Checked:
         return record
 
     def _library_agrees(self, kind: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether msgspec or Pydantic alone would deserialize ``packed`` to ``exact``.
-
-        ``exact`` comes from this module's `reader`, which calls one of these libraries and corrects
-        the result where needed. So False means that a correction was made, for example because a
-        validator overwrote a nested field. The caller must then use ``exact``, not the library's
-        result.
+        """Return whether plain msgspec or Pydantic deserialization gives the expected result.
 
         Args:
-            kind: The type annotation to deserialize to.
-            exact: The value that `reader` has returned for the stored data.
-            packed: The stored data, as MessagePack.
+            kind: The type to deserialize to.
+            exact: The expected result, from this module's `reader` function. That function also
+                uses the library, but undoes unwanted changes, such as a regenerated id.
+            packed: The data to deserialize, as MessagePack.
         """
         read = reader(kind, in_model=self._in_model)
         return not isinstance(read, _Checked) or is_same(exact, read._library(unpack(packed)))
@@ -472,7 +473,11 @@ def _read_literal(choices: tuple[Any, ...], stored: Any) -> Any:
 
 
 def _read_members(members: Any, stored: Any, *, in_model: bool) -> tuple[list[Any], list[str]]:
-    """Try to convert stored data to each member of a union. Return the results and the errors."""
+    """Try to convert stored data to each member of a union. Return the results and the errors.
+
+    ``in_model`` selects Pydantic's conversion rules instead of msgspec's, for a union that is part
+    of a Pydantic type.
+    """
     fits = []
     errors = []
     packed = pack(stored)

@@ -73,19 +73,18 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=60):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
-    """The handshake reply that accepts a `Hello`.
+    """The handshake reply with which a node accepts a `Hello` from a caller (a client or a node).
 
     Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
 
     Attributes:
-        epoch: Normally 0. If the sender's topology does not list the connecting node, this is the
-            version number of that topology. The sender might have missed that the node joined. So
-            if the connecting node has a newer topology, it sends it (`TopologyDocument`).
-        remembered: Identifies the latest run of the connecting node's process that the sender knows
-            of. With it, the connecting node can detect that it runs on an old copy of its data
-            directory (`topology.starts`).
+        epoch: 0 if the replying node's topology lists the caller as a member. Otherwise the version
+            number of that topology. The replying node may have missed that the caller joined, so a
+            calling node that has a newer topology responds with a `TopologyDocument`.
+        remembered: The caller's latest process start that the replying node knows of. The caller
+            uses it to detect that its own data directory is an old copy (`topology.starts`).
         given_up: The nodes that an operator has declared lost (rule 19 of `protocol.md`).
-        knows_transactions: Whether the sender supports cross-slot transactions (rule 31 of
+        knows_transactions: Whether the replying node supports cross-slot transactions (rule 31 of
             `protocol.md`).
     """
 
@@ -120,21 +119,17 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
     Attributes:
         timeout_ms: The time that remains until the caller's deadline.
         hops: How often the request has been forwarded.
-        seen: For each operation, the newest committed log position of its slot that the client knew
-            before the first attempt. To detect a duplicate, the primary searches the log after this
-            position for the operation's id. Each item has 20 bytes
-            (`cluster.records.pack_version`), or is empty if the client knew no position. An empty
-            list means that all items are empty.
+        seen: For each operation, the log position after which the slot's primary searches for a
+            duplicate. It is the newest committed position that the client knew before the first
+            attempt.
         offsets: If not empty, the id of operation ``i`` is ``(client, number + offsets[i])``. This
             is needed when only a part of a batch is sent or resent.
         system: If true, the operations go to the system slot, whatever their keys hash to. That
             slot holds the topology (rule 17 of `protocol.md`). Only nodes are allowed to set this
             field, except that administrators can set it to access the list of access tokens.
-        confirmed: Before a primary answers a get, a quorum must confirm that it is still the
-            primary (rule 6 of `protocol.md`). A node that forwards gets puts its own confirmation
-            here, which can save a round trip. For each get, this is the four-byte number of the
-            election round in which the node promised to follow that primary. Empty if the node
-            cannot confirm. Nodes of earlier releases neither send nor read this field.
+        confirmed: Set by a replica that forwards reads to its primary, to say "you are still my
+            primary". The primary needs this confirmation from a quorum before it answers (rule 6 of
+            `protocol.md`), so sending it with the reads can save a round trip.
     """
 
     id: Annotated[int, msgspec.Meta(ge=0)]
@@ -144,9 +139,14 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=70):
     timeout_ms: int
     hops: int
     ops: Annotated[list[Operation], _ONE_PER_OPERATION]
+    # Each item has 20 bytes (`cluster.records.pack_version`), or is empty if the client knew no
+    # position. An empty list means that all items are empty.
     seen: Annotated[list[bytes], _ONE_PER_OPERATION]
     offsets: Annotated[list[int], _ONE_PER_OPERATION] = []
     system: bool = False
+    # Four bytes for each read: the number of the election round in which the forwarding replica
+    # promised to follow this primary. Empty if the replica cannot confirm. Nodes of earlier
+    # releases neither send nor read this field.
     confirmed: bytes = b""
 
 
@@ -295,24 +295,22 @@ class SnapshotQuery(msgspec.Struct, frozen=True, array_like=True, tag=76):
 
 
 class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A node's reply to `KeepSnapshot`: the slots that are in its part of the snapshot.
-
-    A slot's primary might have been replaced without knowing it. So the node that coordinates the
-    snapshot checks that enough of the slot's replicas still follow that primary.
+    """A node's reply to `KeepSnapshot`: the slots that are in its part of a backup snapshot.
 
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: One byte for each slot. It is 0 if this node is not the slot's primary. Otherwise it
-            is the number of replicas that the check needs, including this node. Releases up to 0.5
-            send 1 instead of that number.
-        held_ms: The longest time for which this node paused writes for a snapshot, since its
-            previous `Kept` reply. This includes the pause for the present snapshot.
+        leads: The quorum size of each slot whose primary is this node, and 0 for the other slots;
+            one byte each. The snapshot's coordinator checks that this many replicas, including this
+            node, still follow this primary. Releases up to 0.5 send 1 instead of the quorum size.
+        held_ms: How long this node paused writes to take the snapshot, for reporting to the user.
     """
 
     slots: bytes
     positions: bytes
     leads: bytes
+    # If the node has paused writes more than once since its previous `Kept`, for example for a
+    # failed attempt, this is the longest pause.
     held_ms: int = 0
     unfinished: bytes = b""
     """Slots that may lack the writes of a decided transaction (rule 30): two bytes, big-endian."""
@@ -327,7 +325,8 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
         positions: The log position of each slot in the snapshot, 20 bytes each.
         holders: For each slot, the nodes that have its data at that position, as indexes into
             ``nodes``.
-        held_ms: The longest pause of writes that any node has reported (`Kept.held_ms`).
+        held_ms: Each node pauses writes briefly while the snapshot is taken. This is the longest
+            pause that a node has reported.
     """
 
     snapshot: int
@@ -487,20 +486,20 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
     """Ask a node for the newest topology that it knows."""
 
 
+# This message is sent unasked because a node with an old topology may have nobody to ask: all the
+# nodes that it knows may be gone.
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
-    """A message with the newest topology that the sender knows (`topology.document`).
+    """A message with the newest cluster topology that the sender knows (rule 17 of `protocol.md`).
 
-    A node sends it in three cases:
+    It is the answer to a `TopologyQuery`. A node also sends it unasked when a handshake shows that
+    two nodes disagree about who is a member. For example, that is how a removed node learns of its
+    removal when it reconnects.
 
-    - To answer a `TopologyQuery`. Only this answer includes changes of node addresses that are not
-      committed yet.
-    - To a node of this cluster that the sender's topology does not list. If this topology is newer
-      than the receiver's own, the receiver learns that it was removed.
-    - To a node whose `Welcome` shows that its topology is older than the sender's. That node might
-      have no other way to get the topology, because all the nodes that it knows might be gone.
-
-    The topology assigns each slot to some nodes. ``arrived`` means that all slots whose primary is
-    the sender have finished moving to their assigned nodes. See rule 17 of `protocol.md`.
+    Attributes:
+        topology: The encoded topology (`topology.document`). Only in the answer to a query does it
+            include changes of node addresses that are not committed yet.
+        arrived: Whether all slots whose primary is the sender have finished moving to the nodes
+            that the topology assigns to them. Set only in the answer to a query.
     """
 
     topology: bytes

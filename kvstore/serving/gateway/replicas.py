@@ -178,13 +178,13 @@ class Replicas:
         return owners[0] if len(owners) == 1 and not self.exists(name) else name
 
     def named(self, model: str, replica: str, *, name: str = "") -> KnownReplica | None:
-        """Return the replica called ``replica``; None if it is unknown or cannot take the request.
+        """Look up one replica of a model; return None if it is unknown or cannot take requests.
 
         Args:
-            model: The model that the replica serves.
-            replica: The replica's own name.
-            name: What the client gave as the request's ``model`` field, such as a LoRA adapter. If
-                not empty, the replica must accept this value.
+            model: The name of the model.
+            replica: The name of the replica.
+            name: An optional filter: the name of a model or LoRA adapter that a client has asked
+                for. If the replica does not serve it, the result is None.
         """
         known = self._by_model.get(model, {}).get(replica)
         return known if known is not None and self._takes_requests(known.record, name) else None

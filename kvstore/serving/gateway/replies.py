@@ -61,17 +61,16 @@ _STREAM_HEADERS: Final = {
 class TimeLimits(NamedTuple):
     """The model gateway's timeouts, in seconds.
 
-    A replica is *silent* while none of this gateway's requests gets output from it. A replica that
-    is answering other requests is not silent, even if one stream gets nothing.
+    A replica is *silent* while it sends no output for any of this gateway's requests.
 
     Attributes:
         connect: For connecting to a replica.
         first_text: How long a replica can be silent before the first token of a stream.
         silence: How long a replica can be silent after the first token. Also how long a client can
             stop reading a stream, or stop sending the body of an HTTP request.
-        whole: How long a request can wait for text, even if the replica is not silent. The text is
-            the next token of a stream, or the whole of a non-streamed answer. This timeout also
-            applies to reading a gRPC request, and to sending a non-streamed answer.
+        whole: For receiving a whole non-streamed answer from a replica, and again for sending it to
+            the client. Also for reading a gRPC request. A stream has no total timeout, but each of
+            its tokens must arrive within this time, even if the replica is not silent.
         health_check: The silence after which a replica is probed, and the timeout of that probe.
     """
 

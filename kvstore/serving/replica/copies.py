@@ -94,17 +94,13 @@ class Copies:
             self._last_served = None
 
     async def recall(self, index: Index) -> int:
-        """Find the model revision that this machine served last, before the replica was restarted.
+        """Return the number of the model revision last served before a restart; 0 if unavailable.
 
-        The replica falls back to that revision if the wanted one fails to start. A revision that
-        was deleted from the registry cannot be downloaded again. In that case, this call also locks
-        its cached files against eviction.
+        If that revision has since been deleted from the registry, also lock its cached files
+        against eviction. The replica may need them as a fallback, and cannot download them again.
 
         Args:
             index: The model's registry entry.
-
-        Returns:
-            The revision's number; 0 if there is no usable revision.
         """
         with suppress(KVError, OSError, ValueError):
             folder = self._read_last_served()

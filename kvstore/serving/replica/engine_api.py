@@ -142,10 +142,10 @@ class EngineApi:
             return isinstance(error, aiohttp.ClientConnectorError)
 
     async def continues(self, model: str) -> bool:
-        """Test whether the engine can resume a partial chat answer with exactly the same text.
+        """Test whether the inference engine can resume an interrupted chat answer.
 
-        Some engines reject the request fields for prefilling an answer. Others ignore these fields
-        and begin a new answer.
+        Generate a short answer, then send its beginning back and ask the engine to continue it.
+        Return True if the continuation equals the rest of the original answer.
         """
         whole = await self._pieces(model, messages=[_HELLO], max_tokens=6)
         begun = whole[:2]
@@ -159,6 +159,8 @@ class EngineApi:
             continue_final_message=True,
             add_generation_prompt=False,
         )
+        # Some engines reject the request fields for continuing an answer. Others ignore these
+        # fields and begin a new answer, so a successful response is not enough.
         return "".join(continued) == "".join(rest)
 
     async def _pieces(self, model: str, **fields: Any) -> list[str]:

@@ -326,15 +326,10 @@ class Replica:
         return True
 
     async def _earlier_revisions(self) -> list[int]:
-        """Return the model revisions to try, in order, after the wanted one has failed to load.
+        """Return previously promoted model revisions to try as fallbacks, best candidate first.
 
-        These are revisions that were promoted in the past. The wanted one and the one that this
-        replica served last are left out, because both have been tried already. Revisions that have
-        failed to start and have never run on any replica count as broken, and come last.
-
-        If the wanted revision is broken too, that explains its failure, and the whole list is
-        returned. Otherwise this machine might be at fault, so the list is cut to
-        `_EARLIER_TRIED_MAX` items.
+        The list omits the revision that this replica should serve and the one that it served last,
+        because the caller has tried both. It is empty if the registry cannot be read.
         """
         machine = self._machine
         try:
@@ -343,7 +338,10 @@ class Replica:
         except KVError:
             return []
         earlier = [each for each in earlier if each not in (machine.last_served, machine.wanted)]
+        # A refused revision has failed to start and has never run on any replica. Try those last.
         earlier.sort(key=lambda number: number in refused)
+        # If the wanted revision is not refused, its failure here may be the fault of this machine.
+        # Other revisions would then fail too, so try only a few.
         return earlier if machine.wanted in refused else earlier[:_EARLIER_TRIED_MAX]
 
     async def _pause(self) -> None:

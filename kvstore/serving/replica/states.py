@@ -158,12 +158,11 @@ class StartFailure:
         error: What went wrong the last time.
         count: How often the start has failed in a row.
         retry_at: When the backoff after the last failure ends, in seconds on the monotonic clock.
-            Until then, a replica that serves another revision does not retry the failed one. A
-            replica without a running inference engine ignores this time.
+            It applies only while the replica is serving another revision.
         is_noted: Whether the failure was recorded in the store. Promoting the revision again
             deletes that record. The replica then discards this object and retries.
-        has_cost_an_engine: Whether a working engine was stopped to free memory for one of the
-            attempts. That shows that the host itself works (`StateMachine.halts_rollout`).
+        has_cost_an_engine: Whether the replica stopped a working inference engine to free memory
+            for one of the failed attempts.
     """
 
     error: str
@@ -264,11 +263,10 @@ class StateMachine:
     def halts_rollout(self) -> bool:
         """Whether the other replicas must keep their old revision, because the new one failed here.
 
-        A broken host must not block the other replicas. So the failure counts only if this host is
-        known to work: it runs an inference engine now, or it stopped a working one for this
-        rollout.
+        A broken host must not block a rollout. So the failure counts only if this host has proved
+        that it can run a model: it is serving another revision, or was until it tried the new one.
 
-        False if this kind of replica is not allowed to serve an old revision (`may_fall_back`).
+        Always False if this replica follows an alias, or if somebody else starts its engine.
         """
         if self.start_failure is None or not self.may_fall_back:
             return False
@@ -337,14 +335,17 @@ class StateMachine:
         self._fire(Event.ALREADY_SERVED)
 
     def on_checked(self, trial: Trial, peers: Mapping[str, ReplicaRecord], now: float) -> None:
-        """Decide whether to go on switching to the revision that this replica should serve.
+        """Continue or halt the switch to a new model revision, depending on its past failures.
 
-        The switch is blocked by earlier failures to start that revision, here or on other replicas.
+        Call this in the state CHECKING or LOCKING, after reading ``trial`` and ``peers`` from the
+        store. If a failure here or on another replica blocks the switch, the state becomes HALTED.
+        Otherwise it advances to the next step: DOWNLOADING or STARTING.
 
         Args:
-            trial: The start failures of that revision, as recorded in the store.
-            peers: The other replicas that serve the same alias of the model, by name.
-            now: The time in seconds, on any monotonic clock.
+            trial: What the store has recorded about failures to start the new revision.
+            peers: The status of the other replicas in this rollout, by name. It shows whether they
+                are serving, and whether one of them has halted the rollout.
+            now: The monotonic time in seconds, to tell whether the retry backoff has ended.
         """
         if self.start_failure and self.start_failure.is_noted and not trial.has_failure_note:
             self.forget_failures()
@@ -447,9 +448,10 @@ class StateMachine:
                 pass
 
     def _wanted_by(self, index: Index) -> tuple[int, str]:
-        """Return the revision to serve according to the model's index, and an empty string.
+        """Choose the revision to serve from ``index``, the model's registry entry.
 
-        If there is no such revision, return 0 and the reason.
+        Returns:
+            ``(revision number, "")``, or ``(0, reason)`` if there is no revision to serve.
         """
         marked = index.marked(self.alias or None)
         if self.alias == CANARY and marked is not None and marked.number == index.current:
