@@ -151,11 +151,10 @@ class _Run(Generic[T]):
 
 
 def _run_separately(driver: Driver, function: TransactionFunction[T], deadline: float) -> T:
-    """Run a function as a separate transaction, retrying on conflict.
+    """Run `function` as a transaction and return its result, retrying on conflict.
 
-    If the call is nested, a run of the function may turn out to depend on the reads or writes of an
-    enclosing transaction (see `parent_for`). The function then commits as part of that transaction
-    instead.
+    Inside another transaction, the writes may be committed later, as part of that transaction. This
+    can happen, for example, if `function` writes a key that the outer transaction has read.
     """
     outer = enclosing(driver.core)
     attempts = Attempts(driver.core, deadline, Signal(), is_nested=bool(outer))
@@ -164,6 +163,8 @@ def _run_separately(driver: Driver, function: TransactionFunction[T], deadline: 
             attempt = _send(driver, attempts.begin())
             run: _Run[T] = _Run()
             run.call(driver, function, attempt)
+            # Only now are the function's keys known. They decide whether it commits by itself or as
+            # part of the enclosing transaction.
             if outer and (parent := parent_for(attempt, outer)):
                 _send(driver, attempts.end_turn())
                 try:
@@ -199,15 +200,13 @@ def _join(
     parent: Attempt,
     earlier: tuple[Attempt, _Run[T]] | None = None,
 ) -> _Run[T]:
-    """Run `function` as a nested transaction that commits as part of `parent`.
+    """Run `function` as a nested transaction whose writes are committed together with `parent`.
 
-    Other tasks or threads can write to `parent` while `function` runs. If one of them writes a key
-    that `function` has already read, only `function` is retried. If a separate transaction commits
-    such a write, the outermost transaction is retried.
+    If another task or thread writes to `parent` and so changes a key that `function` has read,
+    `function` is retried.
 
-    `earlier` is given if `function` has already run as a separate transaction, without committing.
-    It holds the attempt and the outcome of that run. If that run's reads are still valid inside
-    `parent`, its writes and outcome are reused, and `function` is not called again.
+    `earlier` is the attempt and outcome of an uncommitted trial run of `function`, if there was
+    one. If the values that it read are still current, it is reused instead of calling `function`.
     """
     is_implicit = earlier is not None
     while True:
@@ -226,6 +225,8 @@ def _join(
                 return run
         elif not attempt.has_conflict:
             return run
+        # Retry only `function`. If the conflict was with a committed write, `check_open` raises
+        # instead, and the outermost transaction is retried.
         attempt.check_time()
 
 

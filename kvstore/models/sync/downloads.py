@@ -75,8 +75,8 @@ class Downloads:
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore the pickled state, adding the `cleaner` attribute if it is missing.
 
-        Pickles from releases before 0.5 lack this attribute. They get an `Cleaner` with no
-        size limit for the download cache.
+        Pickles from releases before 0.5 lack this attribute. Their download cache gets no size
+        limit.
         """
         self.__dict__.update(state)
         if "cleaner" not in state:

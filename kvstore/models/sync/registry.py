@@ -208,8 +208,9 @@ class Registry:
         If inference replicas have failed to run the revision before, they try it again.
 
         A model can have a traffic split, which sends a share of its requests to the revision with
-        the alias "canary". If the current revision has that alias and this call replaces it, the
-        split is deleted, provided that the caller's access token allows the deletion.
+        the alias "canary". Suppose that the canary has become the current revision, and you now
+        make a different revision current. The split would keep sending requests to the old
+        revision, so this call deletes the split, if your access token allows that.
 
         Args:
             name: The name of the model.

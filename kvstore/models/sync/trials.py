@@ -30,18 +30,16 @@ FAILED_S: Final = 86_400.0
 
 
 class Trial(NamedTuple):
-    """What the store records about a revision's failures to start on inference replicas.
+    """What the store records about a model revision's failures to start on inference replicas.
 
-    A replica reads this before it switches to the revision. Promoting the revision again clears
-    both fields.
+    A replica reads this before it switches to the revision.
 
     Attributes:
-        refusal: The error of a failed start, which stops the rollout on all replicas. It expires
-            after `FAILED_S` seconds. Empty if there is none, or if the revision has started
-            successfully on any replica.
-        has_failure_note: Whether a failed start is recorded, even if the revision has started on
-            another replica. This does not expire. When it turns False, a replica on which the
-            revision failed tries it again.
+        refusal: The error message of a failed start that blocks the rollout on all replicas, or
+            empty if the rollout is not blocked. The block ends after `FAILED_S` seconds, or when
+            the revision starts on some replica or is promoted again.
+        has_failure_note: Whether any replica has failed to start the revision since it was last
+            promoted. A replica that has failed watches for this to become False, and then retries.
     """
 
     refusal: str
@@ -69,7 +67,10 @@ class Trials:
         return Trial(refusal, has_failure_note=found.get(note_key) is not None)
 
     def accept(self, number: int) -> None:
-        """Record that a revision has started on a replica, which overrides its earlier failures."""
+        """Record that model revision ``number`` has started successfully on a replica.
+
+        From then on, failed starts of this revision no longer block its rollout.
+        """
         self._client.put(trial_key(self._name, number), True)
 
     def refuse(self, number: int, reason: str) -> None:

@@ -45,19 +45,20 @@ class Announcement:
         return self._lease.is_held
 
     def change(self, value: Any) -> None:
-        """Change the value that other processes read at the key.
+        """Change the value that this process publishes at its service discovery key.
 
-        If the key is registered, the value is written immediately. If the cluster cannot be
-        reached, no error is raised: the value is written later, when the key is renewed or
-        registered again.
+        Normally the value is written immediately. If the cluster cannot be reached, or the key has
+        expired, no error is raised: the value is written later, by the background writes that keep
+        the key alive.
 
-        Pass a new object instead of modifying the current value. Each renewal writes the current
-        object again, and the key expires if that object can no longer be stored.
+        Pass a new object instead of modifying the current value in place. That object is serialized
+        again for each background write. If a modification makes that fail, the key expires.
 
         Raises:
-            BadRequest: the key is registered, and the value cannot be stored. The key keeps its
-                previous value. If the key is not registered at the moment, such a value raises no
-                error, and the key stays absent until the next `change`.
+            BadRequest: the value cannot be stored, for example because it is not serializable. The
+                key keeps its previous value. This is checked only while the property `is_held` is
+                true. Otherwise an invalid value raises no error, and the key stays absent until the
+                next `change`.
         """
         self._lease.change(value)
 

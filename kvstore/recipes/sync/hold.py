@@ -112,12 +112,13 @@ class Hold:
         return version_from_text(version)
 
     def note_mismatch(self, expected: bytes) -> None:
-        """Handle a transaction's conflict on the held key: raise `LeaseLost` if the key was lost.
+        """Raise `LeaseLost` if a transaction's version conflict shows that this lease was lost.
 
-        The transaction failed because the key no longer had the version `expected`. This owner's
-        own renewals also change the version. So if a renewal may have caused the conflict, and the
-        key is still held, nothing is raised. Implements
-        `kvstore.client.transactions.attempts.Guard`.
+        Called when a transaction could not commit because the lease's key did not have the version
+        ``expected``. Renewing the lease also changes that version. If a renewal may be the cause
+        and the lease is still held, this method returns, and the transaction can be retried.
+
+        Implements `kvstore.client.transactions.attempts.Guard`.
         """
         # In this order, because a renewal records its result before it clears `_is_renewing`.
         may_be_renewed = self._is_renewing or self._unsettled is not None

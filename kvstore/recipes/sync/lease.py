@@ -50,7 +50,7 @@ class Lease:
         """Tasks or threads that lost the lease, which another user of this object then acquired."""
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle the lease as one that is not held: the key stays with this process."""
+        """Return the state to pickle. An unpickled copy does not hold the lease."""
         return self.__dict__ | {"_hold": None, "_losers": None, "sender": this_process()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -157,16 +157,17 @@ class Lease:
             hold.release()
 
     def change(self, value: Any) -> None:
-        """Change the key's value, immediately if the lease is held.
+        """Change the value stored at the lease's key.
 
-        If the cluster does not answer, other processes see the new value after the next renewal.
+        If the lease is held, the value is written immediately. If the cluster does not answer, the
+        next renewal writes it. If the lease is not held, the value is kept for the next `acquire`.
 
-        Pass a new object instead of modifying the current value. Each renewal writes the current
-        object again, and the lease is lost if that object can no longer be stored.
+        Pass a new object instead of modifying the current value in place. Each renewal serializes
+        that object again. If a modification makes that fail, the lease is lost.
 
         Raises:
-            BadRequest: the lease is held, and the value cannot be stored. The lease stays held,
-                with its previous value.
+            BadRequest: the lease is held, and the value cannot be stored, for example because it is
+                not serializable. The lease stays held, with its previous value.
         """
         if self.is_held and not is_large(value):
             # Check the value first, because a renewal that is refused gives up the lease.

@@ -181,6 +181,8 @@ class Line(Generic[T]):
                     near = before
                     if len(before) >= LISTED_MAX:  # the list may end far ahead of this caller
                         near = self._nearest_waiters(place) or before
+                    # Sleep until the waiter `WATCHERS` positions ahead leaves. Normally this caller
+                    # is then close enough to the front to watch the resource.
                     has_left = self._sleep(near[-WATCHERS], left_until(end))
                     stuck = [] if has_left else before[:1]
                 else:
@@ -283,19 +285,15 @@ class Line(Generic[T]):
         return [other for other in self._places(after, limit) if other < place]
 
     def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of waiters that are close ahead of this caller, in queue order.
+        """Return the keys of some waiters shortly ahead of this caller, in queue order.
 
-        `place` is this caller's key in the queue. Only the first `WATCHERS` waiters watch the
-        resource, such as a lock. A caller further back sleeps until the waiter `WATCHERS` places
-        ahead of it leaves, because normally the caller is then among the first. This method looks
-        for that waiter without listing the whole of a long queue.
-
-        It lists ever wider ranges of keys before `place`, and returns the first list that has at
-        least `WATCHERS` keys. If there is no such list, the result is empty.
+        ``place`` is this caller's key in the queue. The search avoids listing the whole of a long
+        queue. It returns at least `WATCHERS` keys, or an empty list if it did not find that many.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX
-        while span < number:  # other writes to the slot leave gaps between the numbers
+        # Other writes to the slot leave gaps between the numbers, so try ever wider ranges.
+        while span < number:
             near = self._waiters_ahead(place, self._place(number - span))
             if len(near) >= WATCHERS:
                 return near
