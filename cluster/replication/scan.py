@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from kvstore.cluster.limits import EXPIRY_TICK_KEYS_MAX, SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.operations import Page
 from kvstore.cluster.records import FLAGS_AT, HEAD_BYTES_MAX, are_intact, is_expired
-from kvstore.cluster.replication.store import check_intact
+from kvstore.cluster.replication.store import check_intact, scanned_bytes
 from kvstore.cluster.replication.writes import delete_expired
 
 if TYPE_CHECKING:
@@ -67,9 +67,7 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     while more and room > 0 and len(keys) < enough and len(expired) < expired_max:
         count = min(limit + 1 - len(keys), READ_ROWS_MAX)
         rows = ctx.store.scan(slot.prefix, begin, count, room, op.prefix, stop, op.reverse)
-        # Count as the store does, with each key's slot prefix. With a smaller sum, a read that
-        # ended at the size limit would look like the end of the range.
-        room -= sum([len(key) + len(record) for key, record in rows]) + len(rows) * len(slot.prefix)
+        room -= scanned_bytes(slot.prefix, rows)
         ctx.scan_work_bytes += ROW_WORK_BYTES * len(rows)
         more = len(rows) == count or room <= 0
         if op.values and not are_intact([record for _, record in rows]):

@@ -40,7 +40,7 @@ from kvstore.cluster.replication.messages import (
 from kvstore.cluster.replication.replica import send_gap, step_down
 from kvstore.cluster.replication.slot import Primary
 from kvstore.cluster.replication.slot_config import shared
-from kvstore.cluster.replication.store import check_intact
+from kvstore.cluster.replication.store import check_intact, scanned_bytes
 from kvstore.cluster.replication.writes import trim_log
 
 if TYPE_CHECKING:
@@ -268,11 +268,9 @@ def page(slot: Slot, after: bytes, ctx: Context) -> tuple[list[Change], bool]:
     """
     begin = after + b"\0" if after else b""
     rows = ctx.store.scan(slot.prefix, begin, CHUNK_ROWS_MAX, CHUNK_BYTES, hidden=True)
-    size = 0
     for key, record in rows:
         check_intact(key, record)
-        size += len(slot.prefix) + len(key) + len(record)
-    return [*rows], len(rows) == CHUNK_ROWS_MAX or size >= CHUNK_BYTES
+    return [*rows], len(rows) == CHUNK_ROWS_MAX or scanned_bytes(slot.prefix, rows) >= CHUNK_BYTES
 
 
 def install(

@@ -28,7 +28,7 @@ import msgspec
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.records import RECORD_HEAD_BYTES, are_intact
 from kvstore.cluster.replication.key_log import is_recent, log_begin
-from kvstore.cluster.replication.store import Damage, check_intact
+from kvstore.cluster.replication.store import Damage, check_intact, scanned_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -82,7 +82,7 @@ def measure(
         Damage: the range cannot be read.
     """
     found = store.scan(prefix, begin, RANGE_BYTES, RANGE_BYTES, hidden=hidden)
-    size = sum([len(prefix) + len(key) + len(record) for key, record in found])
+    size = scanned_bytes(prefix, found)
     end = found[-1][0] + b"\0" if size >= RANGE_BYTES else b""
     return len(found), end, size
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from statistics import fmean
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.store import Damage, scanned_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -202,7 +202,7 @@ class KeyCount:
                 self._so_far = Count(slot.prefix, slot.sequence, keys=0)
             with suppress(Damage):  # the background scrub repairs damaged records
                 page = self._store.scan(slot.prefix, begin, PAGE_ROWS, PAGE_BYTES)
-                size = sum([len(slot.prefix) + len(key) + len(record) for key, record in page])
+                size = scanned_bytes(slot.prefix, page)
                 used_us += ROW_US * len(page) + size // BYTES_PER_US
                 self._so_far = self._so_far._replace(keys=self._so_far.keys + len(page))
                 if len(page) == PAGE_ROWS or size >= PAGE_BYTES:

@@ -18,7 +18,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cluster.large_values import is_hidden
-from kvstore.cluster.replication.store import Damage
+from kvstore.cluster.replication.store import Damage, scanned_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -77,7 +77,7 @@ async def _read_sample(prefixes: list[bytes], store: TickStore) -> Sample:
         with suppress(Damage):  # the background scrub repairs damaged records
             while True:
                 page = store.scan(prefix, begin, PAGE_ROWS, PAGE_BYTES, hidden=True)
-                size = sum([len(prefix) + len(key) + len(record) for key, record in page])
+                size = scanned_bytes(prefix, page)
                 rows = [len(key) + len(record) for key, record in page if not is_hidden(key)]
                 sample.slot_bytes[-1] += size
                 sample.rows += len(rows)
