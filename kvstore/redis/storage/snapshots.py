@@ -47,9 +47,12 @@ class Repair(Enum):
     NEW_AND_ABSENT = auto()
     """Reread both kinds of keys atomically, or give up if they do not fit into one atomic read."""
     NEW = auto()
-    """The same, but with over `SLICE_RECORDS` such keys, check the absent ones separately. This can
-    miss a key that was created and deleted again between two reads. It is the last resort for an
-    access token that may not lock the partition."""
+    """Reread new and absent keys atomically, unless there are more than `SLICE_RECORDS` of them.
+
+    In that case, check the absent keys in a separate read. That can miss a key that is created and
+    deleted again between the reads. So this is the last resort, for a client whose access token
+    does not permit locking the partition.
+    """
 
 
 def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, direct: bool) -> bool:

@@ -70,7 +70,8 @@ class TimeLimits(NamedTuple):
             stop reading a stream, or stop sending the body of an HTTP request.
         whole: For receiving a whole non-streamed answer from a replica, and again for sending it to
             the client. Also for reading a gRPC request. A stream has no total timeout, but each of
-            its tokens must arrive within this time, even if the replica is not silent.
+            its tokens must arrive within this time, even if the replica is not silent. If the
+            limit that applies to the token (``first_text`` or ``silence``) is longer, that is used.
         health_check: The silence after which a replica is probed, and the timeout of that probe.
     """
 
