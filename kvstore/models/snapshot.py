@@ -116,7 +116,7 @@ class Snapshot:
                 if self._is_unchanged(name, now):
                     continue
                 if name not in self.weights and not self._has_become_weights(name):
-                    # `check` has ensured that this file was uploaded with its original content.
+                    # The original content was uploaded: from memory, or verified by `check`.
                     others.append(name)
                 elif os.path.samestat(self._stats[name], now):
                     raise changed(name)

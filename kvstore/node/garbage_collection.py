@@ -306,11 +306,14 @@ class GarbageCollection:
             log.error("unreadable record of a large value", key=repr(key), error=str(error))
 
     async def _delete_orphans(self, keys: list[bytes]) -> bool:
-        """Delete the parts (chunks) of large values in ``keys`` whose upload record is gone.
+        """Delete orphaned parts (chunks) of large values: those whose upload record is gone.
 
-        An upload record tracks the parts of one large value. Returns True if the upload records of
-        all these parts are confirmed to exist. False means that the caller must check the parts
-        again later.
+        Args:
+            keys: The keys of the parts to check.
+
+        Returns:
+            True if the check confirmed that there were no orphans. False if the caller must repeat
+            the check later.
         """
         parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
         now = self._now()

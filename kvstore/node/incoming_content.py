@@ -136,9 +136,10 @@ class IncomingContent:
             self._receive(sender, passing)
 
     def end_offers(self) -> None:
-        """Queue for deletion the files of received parts (chunks) that the database has not used.
+        """Queue for deletion the files of received parts (chunks) that will not be stored.
 
-        A file is kept while the replication core may still add its part to the database.
+        Each part is first written to a file, which is offered to the database. This method
+        withdraws the offers that are no longer needed. The node calls it on every timer tick.
         """
         for key, slot in list(self._offered.items()):
             # When this node catches up on a slot, a peer may send the changes in several pages. The

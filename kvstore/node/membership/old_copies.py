@@ -290,16 +290,15 @@ class OldCopies:
         self.on_give_up()
 
     def adopt(self, members: Collection[NodeId]) -> None:
-        """Forget the nodes that have left the cluster, whose members are now ``members``.
+        """Update the detection of outdated data directories after a change of cluster membership.
 
-        Nodes that an operator has declared lost are still remembered, because they must never
-        rejoin.
-
-        If this node was alone until now, also record the start of its process. Its new peers need
-        that record to detect a later restart from an outdated data directory.
+        ``members`` has the ids of all current members. Nodes that have left are no longer tracked.
         """
         if self.present is None and len(members) > 1 and not self.reason:
-            self._record_start()  # until now this node was alone
+            # Until now this node was alone, and needed no `Start` record. Its new peers remember
+            # the record, and so notice if this node restarts with data that predates it.
+            self._record_start()
+        # Keep the nodes that an operator has declared lost, because they must never rejoin.
         kept = {
             node: start
             for node, start in self._remembered.items()
