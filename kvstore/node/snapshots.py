@@ -488,19 +488,17 @@ class Snapshots:
         )
 
     def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
-        """Return why to refuse a snapshot that may be stale, or "" to accept it.
-
-        It is refused if it could contain half a transaction and the backup client does not accept
-        that. Otherwise it is refused only during a grace period, in which the client can try other
-        nodes.
+        """Return why to refuse a backup snapshot that may lack recent writes, or "" to accept it.
 
         Args:
-            found: The nodes' reports on the snapshot. For some slots, too few replicas answered to
-                rule out a newer primary with newer writes.
+            found: The nodes' reports on the snapshot. They cover all slots, but for some slots too
+                few replicas answered to rule out a newer primary.
             take: The backup client's request.
         """
         slots = len(found.unconfirmed)
         cause = f"too few nodes answer to confirm the leaders of {slots:,} slots"
+        # A stale slot may lack its part of a cross-slot transaction. The backup client must accept
+        # partial backups, and be able to warn its user about that.
         if found.uses_transactions and not (take.partial and take.knows_transactions):  # R30
             return (
                 f"{cause}, so the backup could hold a part of a transaction. Only `kvstore backup` "

@@ -40,15 +40,15 @@ class Call(NamedTuple):
     that `invalidate` removes any of them, but a result is used only for its own spelling."""
 
     def fallback(self, version: str) -> Call:
-        """Return this call with a second cache key, for use when its first key is taken.
+        """Derive a separate cache key for this call's way of passing its arguments.
 
-        ``f(1)`` and ``f(x=1)`` have the same cache key. But if ``f`` has another decorator below
-        `cached`, that decorator sees how the arguments were passed, and might return different
-        results. So if the key holds the result of ``f(1)``, then ``f(x=1)`` uses a second key.
+        ``f(1)`` and ``f(x=1)`` share one cache key. But a decorator between `cached` and ``f`` can
+        tell the two calls apart, so their results may differ. The call that is cached first keeps
+        the shared key, and the other call uses a separate key.
 
         Args:
-            version: The version of the entry at the first key. It is hashed into the second key, so
-                that invalidation or expiry of the first entry also invalidates the second.
+            version: The version of the entry at the shared key. The separate key depends on it, so
+                invalidation or expiry of that entry invalidates both results.
         """
         prefix = self.key.rpartition(":")[0]
         return Call(f"{prefix}:{_hash(f'{self.key} {version} {self.spelling}')}", "")

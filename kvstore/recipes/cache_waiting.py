@@ -67,11 +67,10 @@ class Caller:
 
     @property
     def attempt(self) -> str:
-        """The id of the computation of the cached value that this caller takes part in.
+        """The id that this caller writes to the cache key before it computes the missing value.
 
-        The id is written to the cache key when the function starts. When the function returns, its
-        result is stored only if the key still has this id. So a run that began before an
-        invalidation cannot store a stale result.
+        The computed value is stored only if the key still has this id. Invalidating the key removes
+        the id, so a value that became stale during the computation is not cached.
         """
         return str(self._claim["attempt"])
 

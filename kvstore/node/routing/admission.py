@@ -183,7 +183,7 @@ class Admission:
             requests: The number of finished requests.
             served: How many of them are a valid measure of this node's load. The caller must leave
                 out requests that failed, or that may be slow for another reason, such as their
-                size.
+                size or a wait for a primary.
         """
         if self.requests > self._most_requests:
             self._most_requests = self.requests

@@ -125,8 +125,8 @@ class Health:
         the storage engine, each when it is due.
 
         Args:
-            offered_bytes: The disk space taken by large values that are still being written. It
-                counts as free, because the replication code accounts for these values itself.
+            offered_bytes: The disk space taken by large values that this node has received, but not
+                yet added to its store. It is passed on to `check_space`.
         """
         self._check_repairs()
         space = self._space
