@@ -428,7 +428,7 @@ def forbidden(detail: str) -> Failed:
 class Stale(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """The result of a write that the primary refused because it could not rule out a duplicate.
 
-    Each write carries the log position that its client last saw. The primary checks the log entries
+    The write carries the log position that its client last saw. The primary checks the log entries
     after that position for a duplicate. This result means that the position was too old for a
     complete check. See rule 5 of `protocol.md`.
 

@@ -218,10 +218,10 @@ class _Owners:
         return [owner for owner in self.rows[slot] if owner != seat]
 
     def _common(self, row: Sequence[Seat]) -> list[Seat]:
-        """Return the candidates for one more copy of a slot, least loaded first.
+        """Return the common partners of a slot's owners ``row``, least loaded first.
 
-        ``row`` lists the slot's current owners. A candidate must already share slots with each of
-        them, and must fit the limits per zone and per machine.
+        Two nodes are *partners* if they both own some slot. A node is left out if giving it a copy
+        would spread the slot's copies too unevenly over zones or machines.
         """
         if not row:
             return []
@@ -255,9 +255,9 @@ class _Owners:
         row = self.rows[slot]
         near = self._common(row)
         # `self.enough` is the target number of partners per node. With fewer, the load of a dead
-        # node would fall on few nodes. With more, more pairs of failures would make a slot
-        # unavailable. While an owner is below the target, try the ring, which may give it a new
-        # partner. Otherwise prefer the nodes in `near`, which are partners of all owners already.
+        # node would fall on few nodes. With more, two failed nodes would more often make a slot
+        # unavailable. While an owner is below the target, try the hash ring, which may give it a
+        # new partner. Otherwise prefer the nodes in `near`, already partners of all owners.
         if not near or any(len(self.partners[owner]) < self.enough for owner in row):
             for seat in ring.walk(slot):
                 if self.loads[seat] >= self.quotas[seat]:

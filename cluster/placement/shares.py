@@ -59,12 +59,12 @@ def _divide(group: Group, total: float, slot_count: int) -> Iterator[tuple[Seat,
 def _share_at(level: float, group: Group, slot_count: int) -> float:
     """Return how many slot copies a zone or machine gets, at ``level`` copies per unit of weight.
 
-    No node counts for more than one copy of each slot. The result is clamped to the minimum and
-    maximum that ``group`` may hold.
+    The result is clamped to the minimum and maximum that ``group`` may hold.
     """
     if group.parts:
         share = sum(_share_at(level, part, slot_count) for part in group.parts)
     else:
+        # A node holds each slot at most once, so its share is capped at `slot_count`.
         share = sum(min(slot_count, level * node.weight) for node in group.nodes)
     return min(max(share, slot_count * group.least), slot_count * group.most)
 

@@ -140,12 +140,10 @@ def _machines(machines: Sequence[Sequence[PlacedNode]], copies: int) -> list[Gro
 
 
 def _base(groups: Sequence[Sequence[PlacedNode]], copies: int) -> int:
-    """Return the most copies that each group can get while at least one of ``copies`` is left over.
+    """Return n such that an even spread of a slot's ``copies`` gives each group n or n + 1.
 
-    The groups are zones or machines. A node holds at most one copy, so a small group may get fewer
-    than the result.
-
-    For example, with three large groups the result is 1 for 4, 5 or 6 copies, and 2 for 7 copies.
+    The groups are zones or machines. A small group may get fewer, because a node holds at most one
+    copy. At least one group gets n + 1, so for 6 copies in three large groups, n is 1.
     """
     base = 0
     while sum(min(base + 1, len(group)) for group in groups) < copies:

@@ -135,8 +135,8 @@ def outline(runs: tuple[Run, ...], sequence: int, long_begin: int) -> Outline:
     Args:
         runs: For each ballot (election round) in the log, the ballot and its first sequence number.
         sequence: The sequence number of the newest entry.
-        long_begin: The sequence number of the oldest entry, if the log keeps extra history. 0 if
-            the log has the default length, in which case its start is computed from ``sequence``.
+        long_begin: The sequence number of the oldest entry, or 0 if the log simply keeps its
+            newest 256 to 320 entries.
     """
     return Outline(runs, log_begin(sequence, long_begin), sequence)
 
@@ -195,14 +195,15 @@ def _spans(log: Outline) -> dict[Ballot, tuple[int, int]]:
 def common_sequence(source: Outline, receiver: Outline) -> int | None:
     """Return the sequence number after which ``source`` must send its log to ``receiver``.
 
-    Normally this is the number of the newest entry that both logs hold. It is lower if the receiver
-    also lacks the source's oldest entries. None means that the logs cannot be matched, so the
-    receiver needs a full copy of the slot. See rule 11 of `protocol.md`.
+    The entries after that number are enough to make the receiver's log equal to the source's. None
+    means that the logs have no common point, so the receiver needs a full copy of the slot. See
+    rule 11 of `protocol.md`.
     """
     ours = _spans(source)
     others = _spans(receiver)
     # If neither log has been trimmed, they share at least the empty state at sequence 0.
     best = 0 if source.begin == receiver.begin == 1 else None
+    # Find the newest entry that both logs hold.
     for ballot in ours.keys() & others.keys():
         our_first, our_last = ours[ballot]
         their_first, their_last = others[ballot]

@@ -173,9 +173,9 @@ class Pull(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     See rules 9 and 11 of `protocol.md`.
 
     Attributes:
-        common: The sequence number of the last log entry that both replicas have, or None if the
-            candidate needs a full copy.
-        keys: The keys that the candidate changed after that entry. These changes must be undone, so
+        common: The sequence number after which the candidate needs the log, normally that of the
+            last entry that both replicas have. None if the candidate needs a full copy.
+        keys: The keys that the candidate changed after ``common``. These changes must be undone, so
             the answer includes the other replica's records of these keys.
     """
 
@@ -194,7 +194,8 @@ class TailQuery(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     Attributes:
         base: The log position that the replica reported to the primary. If its position has changed
             since, the query is out of date and the replica ignores it.
-        common: The sequence number of the last entry that both logs have.
+        common: The query is about the changes after this sequence number. Normally it is that of
+            the last entry that both logs have.
     """
 
     slot: SlotNumber
