@@ -204,15 +204,15 @@ def _check_records(
 
 
 def _check_choice(check_records: Check, read: Reader, value: Any, stored: Any) -> None:
-    """Raise an error if the ``value`` of a union field would not be read back unchanged.
+    """Raise an error if the value of a union field would not be read back unchanged.
 
     Args:
-        check_records: Performs the check if ``value`` is or contains a dataclass or model instance.
-            It does not run their validators, which could have side effects.
-        read: The field's deserializer. For all other values, its result is compared with ``value``.
+        check_records: The check to use if ``value`` is or contains a dataclass or model instance.
+        read: The field's deserializer.
         value: The value that is being written.
         stored: The serialized form of ``value``.
     """
+    # Do not deserialize a dataclass or model: that may run validators, which can have side effects.
     if _has_record(value):
         check_records(value, stored)
     else:

@@ -204,11 +204,10 @@ class _Checked:
         return value if is_annotated and self._is_converted(value, exact, packed) else exact
 
     def _is_converted(self, value: Any, exact: Any, packed: bytes) -> bool:
-        """Return whether reading an ``Annotated`` type should give ``value`` instead of ``exact``.
+        """Return whether a read should keep the changes made by an ``Annotated`` type's validators.
 
-        Reading runs the type's validators on data that they have usually processed once already,
-        before it was stored. Return False if that would corrupt the data, as with a validator that
-        doubles a number.
+        Parsing text is safe to keep, and so is an idempotent change, such as converting to lower
+        case. Doubling a number is not: the number would grow each time it is read and written back.
 
         Args:
             value: The stored data, deserialized with the validators.

@@ -78,11 +78,12 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=61):
     Nodes of earlier releases neither send nor read ``given_up`` and ``knows_transactions``.
 
     Attributes:
-        epoch: 0 if the replying node's topology lists the caller as a member. Otherwise the version
-            number of that topology. The replying node may have missed that the caller joined, so a
-            calling node that has a newer topology responds with a `TopologyDocument`.
-        remembered: The caller's latest process start that the replying node knows of. The caller
-            uses it to detect that its own data directory is an old copy (`topology.starts`).
+        epoch: The version number of the replying node's topology, sent only if that topology does
+            not list the caller; 0 otherwise. A calling node that has a newer topology responds
+            with a `TopologyDocument`.
+        remembered: The newest restart counter and progress counter that the calling node is known
+            to have reached. If the counters on its own disk are lower, that disk was rolled back,
+            for example to a snapshot (`topology.starts`).
         given_up: The nodes that an operator has declared lost (rule 19 of `protocol.md`).
         knows_transactions: Whether the replying node supports cross-slot transactions (rule 31 of
             `protocol.md`).
@@ -300,9 +301,10 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     Attributes:
         slots: The slot numbers, two bytes each.
         positions: The log position of each slot, 20 bytes each.
-        leads: The quorum size of each slot whose primary is this node, and 0 for the other slots;
-            one byte each. The snapshot's coordinator checks that this many replicas, including this
-            node, still follow this primary. Releases up to 0.5 send 1 instead of the quorum size.
+        leads: One byte for each slot: 0 if this node is not the slot's primary, otherwise the
+            number of replicas, including this node, that guarantees a quorum. The snapshot's
+            coordinator checks that this many still follow this primary, which may have been
+            replaced without knowing it. Releases up to 0.5 send 1 instead of that number.
         held_ms: How long this node paused writes to take the snapshot, for reporting to the user.
     """
 
@@ -491,9 +493,9 @@ class TopologyQuery(msgspec.Struct, frozen=True, array_like=True, tag=84):
 class TopologyDocument(msgspec.Struct, frozen=True, array_like=True, tag=85):
     """A message with the newest cluster topology that the sender knows (rule 17 of `protocol.md`).
 
-    It is the answer to a `TopologyQuery`. A node also sends it unasked when a handshake shows that
-    two nodes disagree about who is a member. For example, that is how a removed node learns of its
-    removal when it reconnects.
+    It is the answer to a `TopologyQuery`. A node also sends it unasked when it and the receiver
+    disagree about who is a member. For example, that is how a removed node learns of its removal
+    when it reconnects.
 
     Attributes:
         topology: The encoded topology (`topology.document`). Only in the answer to a query does it

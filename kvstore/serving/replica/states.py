@@ -265,9 +265,8 @@ class StateMachine:
 
         A broken host must not block a rollout. So the failure counts only if this host has proved
         that it can run a model: it is serving another revision, or was until it tried the new one.
-
-        Always False if this replica follows an alias, or if somebody else starts its engine.
         """
+        # A replica that is not allowed to serve an old revision never halts a rollout.
         if self.start_failure is None or not self.may_fall_back:
             return False
         return self.start_failure.has_cost_an_engine or bool(self.served)
