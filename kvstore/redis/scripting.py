@@ -98,8 +98,9 @@ class Script:
         state = self.state
         names = rest[: integer(keys)]
         arguments = rest[integer(keys) :]
-        # Even a script that reads nothing depends on one key, so that the nodes check whether its
-        # token is still valid and may read this database.
+        # Even a script that reads nothing gets one key in its read set. Otherwise the transaction
+        # might send no request, and no node would check that the client's access token is still
+        # valid and may read this database.
         depends = names[:1] or (b"",)
         state.needs.names.update(names, depends)
         tx.cache.held.update(self._held)
@@ -190,8 +191,7 @@ class Script:
 
         Args:
             tx: The transaction of the EVAL call.
-            depends: The keys to add to the read set if the script itself has read none. Reading
-                them makes a storage node check the client's access token.
+            depends: Fallback keys, which are added to the read set if the script has read no key.
 
         Raises:
             RedisError: the script has failed. Its writes are discarded.

@@ -38,40 +38,40 @@ class _Models(NamedTuple):
 
 
 def covers(prefixes: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether `key` stores a file list or lease of a model that `prefixes` name.
+    """Return whether an access token may access `key` through its permission for a single model.
 
-    `prefixes` are an access token's key prefixes. The prefix ``model-files:parts/NAME:`` names the
-    model NAME. A file list names the files of a model's revision, and a lease protects a revision
-    from deletion.
+    Permission for a model extends to the file lists and leases of its revisions, although their
+    keys lie outside of the model's key prefix. For any other kind of key, the result is False.
 
-    The result is False for any other kind of key, even one that starts with one of `prefixes`. It
-    is also False for a key from an earlier release, because such a key does not identify its model.
+    Args:
+        prefixes: The token's key prefixes. ``model-files:parts/NAME:`` grants the model NAME.
+        key: The store key to check.
     """
     owner = model_keys.owner_of_key(key)
+    # A key from an earlier release does not identify its model, so its `owner` is None.
     return owner is not None and owner in _models_of(prefixes).owners
 
 
 def may_write(read: tuple[bytes, ...], write: tuple[bytes, ...], key: bytes) -> bool:
-    """Return whether an access token can write `key`, a file list or lease of the model registry.
+    """Return whether an access token may write the model registry's metadata record `key`.
 
-    A file list names the files of a model's revision, and a lease protects a revision from
-    deletion. `read` and `write` are the token's key prefixes.
+    The purpose of this check is to keep a token for one model from changing other models.
 
-    The write prefix ``model-files:parts/NAME:`` allows the file lists and leases of the model NAME.
-    Otherwise `key` must start with a write prefix. Even then, a token that is limited to writing
-    specific models cannot write the keys of other models, except leases on models that it can read.
-
-    Keys from earlier releases do not identify their model, so they need only start with a write
-    prefix.
+    Args:
+        read: The key prefixes that the token may read.
+        write: The key prefixes that the token may write.
+        key: The key of a model revision's list of files, or of a lease that protects the revision
+            from deletion.
     """
     owner = model_keys.owner_of_key(key)
-    if owner is None:
+    if owner is None:  # a key from an earlier release does not identify its model
         return key.startswith(write)
     writable = _models_of(write)
     if owner in writable.owners:
         return True
     readable = _models_of(read)
     may_download = readable.has_broader_prefix or owner in readable.owners
+    # A download writes a lease, so a token can need leases on models that it may only read.
     is_download_lease = key.startswith(_LEASES) and may_download
     is_limited_to_other_models = bool(writable.owners) and not writable.has_broader_prefix
     # To delete revisions from earlier releases, a token for one model needs write prefixes for all

@@ -21,10 +21,13 @@ Call = tuple[Command, list[bytes]]
 
 
 class LastRun(NamedTuple):
-    """The timestamp that a Redis command used, saved so that a retry can use the same one.
+    """The clock reading and the data that a Redis command saw when it last ran.
 
-    The timestamp is reused only if the command's keys have not changed. To check that, `heads` has
-    the earlier state of each key; None for an absent key.
+    A retry on unchanged data reuses the clock reading, so that it computes the same expiry times.
+
+    Attributes:
+        now_ms: The Unix time that the command used as the current time.
+        heads: The value, expiry time and version of each of its keys; None for an absent key.
     """
 
     now_ms: int

@@ -90,16 +90,15 @@ class Attempts:
             missing: The records to load.
             tx: The transaction in which the commands last ran. The more B+ tree pages it read,
                 the more pages are prefetched.
-            repair: If not None, try to load the keys in `missing` as a consistent snapshot, even if
-                that takes extra requests. The value is passed on to `snapshots.repair`.
+            repair: The strategy for rereading keys that concurrent writes might have left
+                inconsistent with each other. With None, they are not reread.
 
         Returns:
             False on a conflict: a key has changed since an earlier call of this method loaded it.
             Otherwise True.
 
         Raises:
-            TooManyConflicts: `ATTEMPTS_MAX` calls have made no progress. Such a call finds a
-                conflict, or requests only records that earlier calls have already requested.
+            TooManyConflicts: the retry limit, `ATTEMPTS_MAX`, has been reached.
         """
         self._requests += 1
         if self._requests > EXACT_REQUESTS_MAX and missing.pages:
@@ -117,6 +116,7 @@ class Attempts:
             self._fetches.clear()
         self._fetches.append(fetch)
         self._versions |= fetch.versions
+        # A call counts towards the retry limit if it found a conflict or requested no new record.
         if has_conflict or self._asked.size == asked_before:
             self._lost += 1
         if self._lost >= ATTEMPTS_MAX:

@@ -121,7 +121,7 @@ class Partition:
         return len(self._blocked)
 
     async def close(self) -> None:
-        """Cancel the background tasks (commit, watch and cleanup), and wait until they end."""
+        """Cancel all background tasks of this partition (shard), and wait until they end."""
         tasks = [task for task in (self._worker, self._listener, self._cleaner) if task is not None]
         for task in tasks:
             task.cancel()

@@ -149,13 +149,12 @@ class Turns:
             await self._wait_until_unlocked()
 
     async def commit(self, writes: list[Write]) -> bytes | None:
-        """Commit `writes` atomically, unless another gateway has locked this Redis partition.
+        """Commit `writes` atomically, unless another Redis gateway holds the shard's write lock.
 
-        A successful commit also lets the next gateway write: it releases what this gateway has
-        acquired with `take_turn` or `take_lock`.
+        A successful commit also releases this gateway's own lock, if it holds one.
 
-        The lock check and the release are each skipped if the access token does not permit them.
-        That is safe, because the conditions in `writes` still detect conflicts.
+        A client whose access token may not read the lock's record ignores the lock. That is safe,
+        because the version checks in `writes` still detect conflicts.
 
         Returns:
             The version of the written keys. None if another gateway holds the lock, or if a
@@ -164,6 +163,8 @@ class Turns:
         if self._turn_until is None:
             return await self._commit_without_turn(writes)
         conditions = [] if self._holds_lock else [Check(self._lock_key, ABSENT)]
+        # The same batch releases our turn and our lock. If the access token forbids that, retry
+        # without the release, and then also without the lock check.
         with suppress(AuthError):
             return await self._store.commit([*writes, *conditions, *self._releases()])
         with suppress(AuthError):
@@ -184,9 +185,9 @@ class Turns:
                 await self._store.commit(releases)
 
     def forget(self) -> None:
-        """Stop renewing the partition's lock, and forget that this gateway holds a lock or lease.
+        """Stop renewing this gateway's write lock, and reset the local locking state.
 
-        Unlike `release`, this sends nothing to the cluster.
+        This sends no request. If the lock is still stored in the cluster, it expires by itself.
         """
         if self._renewal is not None:
             self._renewal.cancel()

@@ -240,6 +240,6 @@ class ScriptState:
 
     def record_use(self) -> None:
         """Record that a transaction has used the Lua script's result."""
-        # The script runs again if the transaction has a conflict. The cache misses of the runs so
-        # far should then no longer count towards `INCOMPLETE_RUNS_MAX`.
+        # The script might run again if the transaction has a conflict. The cache misses of the runs
+        # so far should then no longer count towards `INCOMPLETE_RUNS_MAX`.
         self._incomplete_runs = 0

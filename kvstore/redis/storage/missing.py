@@ -18,12 +18,14 @@ R = TypeVar("R")
 class Missing(Exception):
     """A cache miss: a Redis command needs records that the gateway must first load.
 
+    A large collection, such as a list or hash, is stored as a B+ tree with one record per page.
+
     Args:
-        names: The Redis keys to load, including the keys to which the missing pages belong.
-        pages: The B+ tree pages to load. Maps each page's id to the hash of its expected content.
+        names: The Redis keys to load, including the key of each collection in `pages`.
+        pages: The pages to load. Maps each page's id to the hash of its expected content.
         prefixes: The key prefixes for which the command needs a list of all keys.
-        absences: Keys that did not exist when a client ran WATCH on them. For each, the gateway
-            must load the record that shows whether the key has been created since.
+        absences: The keys whose marker records to load. WATCH stores such a marker for a key that
+            does not exist, to detect that the key is created.
     """
 
     def __init__(

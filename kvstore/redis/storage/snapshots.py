@@ -59,10 +59,11 @@ def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, dir
     """Return whether `records` are known to be a consistent snapshot, without reading them again.
 
     Args:
-        records: The results of one read request, with None for an absent key. Results at the end
-            of the request may be left out.
+        records: The first results of one read request, or all of them; None for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
-        direct: Whether the request went straight to the slot's primary node, without forwarding.
+            A record with this version or an older one was written before the request.
+        direct: Whether the request went straight to the slot's primary node. If so, a small
+            number of records is known to have been read atomically.
     """
     # A node reads the first slice of a request without a write in between. But a node that forwards
     # requests can merge them, and then it is unknown where a slice begins.
@@ -83,8 +84,9 @@ async def repair(
         records: The results of the original read, by key; None for an absent key.
         newest_before: The newest version that was known in the keys' slot before the original read.
             Keys with a higher version are likely to change again, so they are reread atomically.
-        kind: `Repair.NEW_AND_ABSENT` guarantees an exact snapshot. `Repair.NEW` can handle more
-            absent keys, but can miss a key that is created and deleted again during this call.
+        kind: What to do if too many keys are absent to reread them in one atomic read.
+            `Repair.NEW_AND_ABSENT` gives up. `Repair.NEW` rereads them separately, so it can miss
+            a key that is created and deleted again during this call.
 
     Returns:
         The snapshot, with every key of `records`. None if no snapshot could be read, for example

@@ -342,16 +342,15 @@ def _split_to_fit(node: Node, at: int, new: int) -> list[Node]:
 
 
 def _fewest_children(separator_bytes: int) -> int:
-    """Return the minimum number of children that an inner B+ tree node has after a split.
+    """Return the minimum number of children, from 2 to 16, for each part of a split B+ tree node.
 
-    `separator_bytes` is the length of the node's longest key. The result is 2 unless that key takes
-    more than half a page. It is then between 2 and 16, which keeps the tree shallow.
+    `separator_bytes` is the length of the longest key in the inner node that is being split.
     """
     if separator_bytes + _REF_BYTES <= PAGE_BYTES // 2:
         return 2
-    # Even two of these keys exceed the page size, so a higher minimum keeps the tree shallow. It is
-    # capped, because a node with `2 * minimum - 1` children cannot be split and must still fit into
-    # one stored record.
+    # Even two of these keys exceed the page size. Splitting by size would leave two children per
+    # node and make the tree very deep, so allow larger nodes. The minimum is capped, because a node
+    # with `2 * minimum - 1` children cannot be split and must still fit into one stored record.
     return min(16, 2 * SEPARATOR_BYTES_MAX // separator_bytes)
 
 
