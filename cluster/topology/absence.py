@@ -57,15 +57,14 @@ def check_replaceable(topology: Topology, node: Node) -> None:
 def machines_that_keep_slots(topology: Topology, dead: Collection[NodeId]) -> set[str]:
     """Return the machines that are down, but whose slots must not be given to other nodes.
 
-    This protects the disks of the remaining machines from filling up when too few machines are left
-    to hold each replica of a slot on a different one. ``dead`` has the ids of the nodes that are
-    down.
+    ``dead`` has the ids of the nodes that are down.
     """
     running = {node.machine for node in topology.nodes if node.is_active and node.id not in dead}
     if len(running) >= topology.replicas or not is_spread_by_machine(topology):
         return set()
-    # Each running machine already has a replica of every slot, so it would have to store second
-    # replicas. That is accepted if the lost machine has one node, but not if it has several.
+    # Each running machine already has a replica of every slot. Taking over a lost machine's slots
+    # would add second replicas, which could fill its disk. That risk is accepted if the lost
+    # machine has one node, but not if it has several.
     sizes = Counter(node.machine for node in topology.nodes if node.state != LEAVING)
     return {machine for machine, size in sizes.items() if size > 1} - running
 

@@ -211,10 +211,10 @@ def as_in_store(record: bytes) -> bytes:
 
 
 def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Return a large value's record with its upload id replaced by ``change(upload_id, suffix)``.
+    """Add or remove the suffix that makes a large value's file name unique in a backup.
 
-    The suffix is made from the record's version, and keeps the value's file name in a backup
-    unique. A record that needs no suffix is returned unchanged.
+    The file is named after an id in ``record``. ``change(id, suffix)`` returns that id with the
+    suffix added or removed. Most records need no suffix, and are returned unchanged.
     """
     manifest = manifest_of(record)
     # A value's file is named after its upload id and size. A forced recovery (`accept-loss`) can

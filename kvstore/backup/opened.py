@@ -358,11 +358,12 @@ def _memory_of_pieces(pieces: Sequence[Piece]) -> int:
 
 
 def _in_whole_parts(record: bytes) -> bytes:
-    """Remove from a large value's record the details of where its appended data is stored.
+    """Return a record in the form that a client needs to read its value from a backup.
 
-    A backup has the whole value in one file, so these details are valid only in the cluster. A
-    record without them is returned unchanged.
+    Only the record of a large value that was appended to is changed.
     """
+    # The cluster stores appended data under separate keys, but a backup has the whole value in one
+    # file. So describe the value as if it had been uploaded at once.
     manifest = manifest_of(record)
     if manifest is None or manifest.appended is None:
         return record

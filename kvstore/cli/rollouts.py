@@ -61,8 +61,8 @@ def promoting(url: str, timeout: float, name: str) -> Iterator[Registry]:
         registry = Registry(db)
         had_share = CANARY in registry.aliases(name) and _share_of_canary(db, name)
         yield registry
-        # A canary that was promoted keeps its alias. When another revision replaces it, the
-        # registry resets the canary's share, so that the old revision gets no more traffic.
+        # A canary that becomes the current revision keeps its alias. When another revision becomes
+        # current, the registry resets the canary's share, so that the old one gets no more traffic.
         if had_share and _share_of_canary(db, name) == 0:
             click.echo(f"the canary of {name} is the revision left: its share is now 0", err=True)
 

@@ -71,10 +71,10 @@ def find_delimiter(
     texts = [text for _, text in sample if text and text.strip()]
 
     def is_in_keys(other: str) -> bool:
-        """Return whether the candidate delimiter ``other`` is in each sample line's first cell."""
-        # Here the first cell ends at the best delimiter so far, or at a double quote. That cell is
-        # usually a key, and keys rarely contain delimiters. So if every such cell in the sample
-        # contains `other`, then `other` is probably the real delimiter.
+        """Return whether the character ``other`` appears in the key of every sampled row."""
+        # The key is assumed to be the text before the first `chosen` delimiter or double quote.
+        # Real keys rarely contain delimiters. So if all of these contain `other`, then `other` is
+        # probably the real delimiter.
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 
     suffix = source.name.lower().rpartition(".")[2]

@@ -177,9 +177,9 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 
 
 def _is_no_entry(value: Any) -> bool:
-    """Return whether ``value`` is a JSON object in none of the known key-value row formats.
+    """Return whether ``value`` is a JSON object that does not look like a key-value row.
 
-    The known formats are those of `kvstore dump`, and of etcd and Consul dumps.
+    A row has a field "key" or "value", and is in the format of `kvstore dump`, etcd or Consul.
     """
     if not isinstance(value, dict):
         return False

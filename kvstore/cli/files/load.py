@@ -398,7 +398,7 @@ class Job:
         """Write the rows that ``order`` has sorted by slot to the cluster, one batch at a time.
 
         Progress is saved between batches, so that an interrupted load can resume. ``end`` is the
-        row number in the input file at which sorting stopped, which may be before the last row.
+        number of rows, from the start of the input file, that were read before sorting stopped.
         """
         size = self._source.count_bytes
         earlier = self._sorted

@@ -214,7 +214,8 @@ class Export:
         # It also escapes delimiters in values, so a wrong cell count suggests a quoted delimiter.
         if record.is_complete and not self._fits(record.text):
             return True
-        # Other programs double a quote in CSV. With tabs, MySQL's default is the likelier source.
+        # A doubled quote is how CSV escapes a quote inside a quoted cell. Ignore this sign if the
+        # delimiter is a tab, which suggests MySQL's default, unquoted format.
         return self._delimiter != "\t" and any(
             '""' in cell[1:-1] and re.fullmatch(_QUOTED, cell) for cell in self._split(record.text)
         )
