@@ -789,11 +789,8 @@ def _is_latency_sample(reply: Reply) -> bool:
 
 
 def _refuses(failed: Failed) -> bool:
-    """Whether a node may have refused a retried write before checking for a duplicate.
-
-    `failed` is the node's error. If the result is True, an earlier attempt may have been applied,
-    so the write's outcome stays unknown.
-    """
-    # WRONG_TYPE proves that no earlier attempt was applied. It comes from executing the write, and
-    # the primary executes a retry only after it has found no duplicate (rule 5 of `protocol.md`).
+    """Whether a write's outcome is still unknown after its retry has got the error `failed`."""
+    # A node can refuse a retry without checking whether an earlier attempt was applied. But
+    # WRONG_TYPE proves that none was: this error comes from executing the write, and the primary
+    # executes a retry only after it has found no duplicate (rule 5 of `protocol.md`).
     return failed.code is not Code.WRONG_TYPE

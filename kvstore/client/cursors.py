@@ -43,13 +43,12 @@ class ScanPlace(NamedTuple):
 
 
 def with_slot_count(place: ScanPlace, slot_count: int, next_key: bytes) -> ScanPlace:
-    """Return the scan position `place` with the cluster's `slot_count` added, if that is safe.
+    """Return the scan position `place` with `slot_count` added, if that is backward compatible.
 
     The count lets a cluster with a different number of slots reject a cursor for this position.
-    But releases up to 0.5 misread a cursor that has a count. If they might skip a key or reject the
-    cursor as a result, `place` is returned unchanged.
 
-    `next_key` is the key that the scan will return next from this slot, or a lower bound for it.
+    `next_key` is the key that the scan will return next from this slot, or a lower bound for it. If
+    releases up to 0.5 might skip that key or reject the cursor, `place` is returned unchanged.
     """
     named = place._replace(slot_count=slot_count)
     after = _key_with_suffix(named)

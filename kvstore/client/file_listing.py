@@ -167,7 +167,8 @@ def _add_page(tree: Tree, page: Page, after: bytes) -> tuple[bytes, int]:
     """Add the keys in `page` to the file listing `tree`, ignoring keys up to and including `after`.
 
     Returns:
-        The key after which the scan should continue, and the number of keys that were not ignored.
+        The key after which the scan should continue, and the number of keys that were examined.
+        Keys that were ignored, or skipped because the listing does not need them, do not count.
     """
     taken = 0
     for key, name, record in zip(page.keys, text_keys(page.keys), page.records, strict=True):

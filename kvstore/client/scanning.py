@@ -238,8 +238,9 @@ class Walk:
     ) -> Flow[tuple[list[bytes], list[bytes]]]:
         """Return up to `limit` more keys of the scan, and their records without decoding them.
 
-        Use this instead of `next_records` if you will hand out the scan's cursor afterwards. It
-        lets more cursors include the cluster's slot count, which is checked when a scan resumes.
+        Use this instead of `next_records` if you will hand out the scan's cursor afterwards: it
+        reads one key ahead to prepare that cursor. A call scans at most `slots_max` slots, so the
+        result can be empty before the scan has ended.
         """
         if self._is_in_one_slot:
             return (yield from self.next_records(deadline, limit, slots_max=slots_max))

@@ -121,10 +121,10 @@ class _Converter:
         return stored
 
     def _as_field(self, value: Any) -> Any:
-        """Convert a value that has no plain stored form, such as a set, to plain data.
+        """Convert a value that the store does not support, such as a set, to one that it does.
 
-        If reading that data with the user's ``type=`` argument would not restore the same value,
-        ``value`` is returned unchanged. Storing it then fails, with an error that explains why.
+        If this converter could not restore the original value from the result, ``value`` is
+        returned unchanged. Storing it then fails, with an error that explains why.
         """
         with suppress(BadRequest, *MISFITS):
             # Use the encoding that such values have as fields of a dataclass or Pydantic model.
@@ -135,20 +135,18 @@ class _Converter:
         return value  # `put` refuses it, and says why
 
     def _is_migration(self, value: Any, packed: bytes) -> bool:
-        """Whether `value` looks like a deliberate switch from the ``type=`` class to a subclass.
+        """Whether the user seems to be migrating a key to a subclass of this converter's type.
 
-        It does if all of these hold:
-
-        - The class of `value` is a dataclass, an attrs class, a msgspec struct or a Pydantic model.
-        - The user's ``type=`` argument does not mention that class, as ``Base | Subclass`` would.
-        - `packed`, the serialized `value`, can be read back as that class.
+        `value` is the key's new value, and `packed` is its serialized form.
         """
         if type(value) is self._kind or not is_record(type(value)):
             return False
+        # The new value must at least be readable as its own class.
         try:
             checked_reader(type(value))(unpack_value(packed))
         except (*MISFITS, *UNSUPPORTED):
             return False
+        # A subclass is not a new type if ``type=`` already names it, as in ``Base | Subclass``.
         return all(type(value) is not class_of(part) for part in walk(self._kind))
 
 
@@ -162,10 +160,11 @@ def storable(value: Any, key: Key, convert: Converter | None, *, must_fit: bool 
     Sets, decimals and similar values can be stored only with a type, which is needed to read them
     back.
 
+    With ``must_fit``, the contents of ``value`` are validated if it is an instance of that type.
+    A value of another type skips the validation, so that users can migrate their data.
+
     Raises:
-        WrongType: ``must_fit`` is set, and ``value`` has the requested type but invalid contents,
-            such as a dataclass with a number in a ``str`` field. Values of other types are accepted
-            on purpose, so that users can change the type of their data.
+        WrongType: the contents are invalid, such as a number in a dataclass's ``str`` field.
     """
     if isinstance(convert, _Converter):
         return convert.storable(value, key, must_fit=must_fit)

@@ -114,7 +114,7 @@ class Writing:
     def failure(self) -> BaseException | None:
         """Return the exception that the caller is currently handling (`sys.exception`), or None.
 
-        Call this before storing the value. An exception means that the writing may have been
+        Call this when the value's file is closed. An exception means that the writing may have been
         interrupted, so the value must not be stored. This method adds a note to the exception,
         saying that the key keeps its old value.
 

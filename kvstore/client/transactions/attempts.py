@@ -199,14 +199,10 @@ class Attempt:
         self.guards[self._register_key(key)] = guard
 
     def note_implicit_join(self, inner: Attempt) -> None:
-        """Note that the nested transaction `inner` is about to be merged into this attempt.
-
-        If one of the two has used no keys yet and the other at most one hash tag, the merged
-        transaction is limited to one hash tag from now on.
-        """
-        # Merging must not turn two transactions with one hash tag each into a transaction with two
-        # hash tags. If either has used no key yet, that can only be checked as keys are added.
-        # `_add_key` does that, and on a second tag makes the transactions run again separately.
+        """Prepare for the nested transaction `inner` to join this one (commit as part of it)."""
+        # An implicit join must not turn two transactions with one hash tag each into one with two
+        # (see `can_include`). If either has used no key yet, that can only be checked as keys are
+        # added: on a second tag, `_add_key` makes the transactions run again separately.
         if len(self._tags) + len(inner._tags) <= 1:
             self._keeps_one_tag = True
 
@@ -218,9 +214,9 @@ class Attempt:
         self.writes |= {write.key: self._with_kept_ttl(write) for write in writes}
 
     def note_implicit_writes(self, keys: set[bytes]) -> None:
-        """Remember `keys` as written by a nested transaction that was merged in automatically.
+        """Remember `keys` as written by a nested transaction that joined this one automatically.
 
-        The user's code expects those writes to be committed already, but they are only buffered.
+        The user's code may expect those writes to be committed already, but they are only buffered.
         Remembering the keys makes it possible to detect when the difference matters, for example
         when the code reads one of them directly through the client.
         """
@@ -246,11 +242,11 @@ class Attempt:
         return key in self.reads and not (deletes and self.reads[key] is None)
 
     def stop_joining(self) -> VersionConflict:
-        """Abort the outermost transaction, and turn off automatic merging for its retries.
+        """Abort the outermost transaction, and turn off automatic joins for its retries.
 
-        The client sometimes merges a nested transaction into the enclosing one without being asked
-        to. Call this if that causes a problem, for example if the two together have too many keys.
-        In the retries, such nested transactions commit separately.
+        A nested transaction can *join* the enclosing one (commit as part of it) without the user
+        asking for that. Call this if such a join causes a problem, for example if the two together
+        have too many keys. In the retries, such nested transactions commit separately.
 
         Return the `VersionConflict` that the caller must raise.
         """
@@ -325,15 +321,12 @@ class Attempt:
             raise self._conflict()
 
     def can_include(self, other: Attempt) -> bool:
-        """Whether the keys of `other`, a nested transaction, allow merging it into this attempt.
-
-        Two transactions that each use at most one hash tag (the part of a key in braces) must not
-        use different tags. If either already uses several tags, the two together may have up to
-        `TRANSACTION_KEYS_MAX` keys.
-        """
+        """Whether the keys of this transaction and of the nested `other` fit into one commit."""
         if max(len(self._tags), len(other._tags)) <= 1:
-            # A transaction with several tags has lower limits, and older nodes refuse it.
+            # Do not create a transaction with several hash tags: it has lower limits, and older
+            # nodes refuse it.
             return len(self._tags | other._tags) <= 1
+        # One of the two has several tags already, so those drawbacks apply even without a join.
         return len(self._keys | other._keys) <= TRANSACTION_KEYS_MAX
 
     def _commit(self) -> Flow[bool]:
@@ -363,10 +356,9 @@ class Attempt:
 
     @property
     def _is_joined_across_tags(self) -> bool:
-        """Whether this attempt uses several hash tags and has auto-merged a nested transaction."""
-        # If a node rejects such an attempt, the outer and the nested transaction may still succeed
-        # separately: a transaction with several hash tags has lower limits, and nodes of earlier
-        # releases refuse it.
+        """Whether a rejected request might succeed if nested transactions committed separately."""
+        # A transaction with several hash tags has lower limits, and nodes of earlier releases
+        # refuse it. An implicit join may be what added the extra tags or keys.
         return self.has_implicit_join and len(self._tags) > 1
 
     def _write(self, key: Key, write: Put | Delete) -> None:

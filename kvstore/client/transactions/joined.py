@@ -6,8 +6,8 @@ threads may have joined the same parent. Among them the same optimistic rule hol
 a function runs again if the parent's pending write to a key has changed since it read that key.
 
 A function joins *explicitly* with ``tx=``. Without that argument, it first runs as a separate
-transaction. Before the commit, `parent_for` looks at the keys of this trial run, and may merge it
-into the enclosing transaction automatically: the function joins *implicitly*.
+transaction. Before the commit, `parent_for` looks at the keys of this trial run, and may decide
+that the function joins the enclosing transaction after all. It then joins *implicitly*.
 
 The caller of an implicitly joined function may rely on a separate commit. It shows that if it
 writes a key of that function without reading it again, uses such a key through the client, or names
@@ -55,8 +55,8 @@ class JoinedAttempt(Attempt):
         The argument `alone` is that run. Reusing it saves calling the user's function again.
 
         Returns:
-            False if the run cannot be reused: it had a conflict, or the enclosing transaction has
-            a different version of a key that the run read, or a buffered write to such a key.
+            False if the run cannot be reused, for example because it had a conflict, or because
+            the enclosing transaction sees another version of a key that the run read.
         """
         self.root.note_implicit_join(alone)
         if alone.has_conflict:
@@ -134,10 +134,11 @@ class JoinedAttempt(Attempt):
 
 
 def innermost_part(attempt: Attempt) -> Attempt:
-    """Return the attempt that should record a read or write that user code makes on `attempt`.
+    """Return the transaction that should record a read or write made through a ``tx`` object.
 
-    If the code is running inside nested transactions that commit as part of `attempt`, the result
-    is the innermost of those. Otherwise it is `attempt` itself.
+    `attempt` is the transaction that owns the object, and is normally the result. But nested
+    transactions that commit as part of `attempt` can use that object too. For a call from inside
+    them, the result is the innermost one.
     """
     # A nested function may write through the `tx` of an enclosing function. Such writes must count
     # as the nested function's own. Otherwise they would conflict with its reads, and remain when it
@@ -149,11 +150,11 @@ def innermost_part(attempt: Attempt) -> Attempt:
 
 
 def parent_for(alone: Attempt, outers: list[Attempt]) -> Attempt | None:
-    """Return the enclosing transaction into which to merge a nested one, or None to not merge it.
+    """Return the enclosing transaction that a nested one should join, or None if it need not.
 
-    A nested transaction is merged if a separate commit would go wrong, for example by changing a
-    key that an enclosing transaction has read. Merging is not always possible: the two together may
-    have too many keys, for instance. The result is then None too.
+    To *join* is to commit as part of the enclosing transaction. A nested transaction joins if a
+    separate commit would go wrong, for example by changing a key that an enclosing transaction has
+    read. The result is also None if a join is not possible, as when there would be too many keys.
 
     Args:
         alone: A trial run of the nested transaction, which has not been committed.
@@ -189,9 +190,7 @@ def check_middle(parent: Attempt) -> None:
     function does nothing.
 
     Raises:
-        VersionConflict: to abort ``middle``, so that it runs again as part of the transaction
-            around it. If it cannot become a part, nothing is raised; a later conflict in ``middle``
-            then restarts `parent` too.
+        VersionConflict: ``middle`` must run again, this time as part of the outer transaction.
     """
     inside = enclosing(parent._core)
     roots = [each.root for each in inside]
@@ -202,7 +201,8 @@ def check_middle(parent: Attempt) -> None:
         # As a joined function, `middle` buffers the writes itself, so a retry discards them.
         middle.must_join = True
         raise middle.drop("it must be part of the transaction that it passes as tx")
-    # The writes go directly to `parent`, so only a restart of `parent` can discard them.
+    # `middle` cannot join, so the writes go directly to `parent`. To discard them, a later conflict
+    # in `middle` must restart `parent` too.
     for root in roots[: roots.index(parent.root)]:
         root.changed_outer = parent.root
 

@@ -43,17 +43,14 @@ def enclosing(core: ClientCore) -> list[Attempt]:
 
 
 def check_outside_use(core: ClientCore, ops: Sequence[Operation]) -> None:
-    """Abort the current transaction if the operations ``ops`` bypass an uncommitted write.
+    """Abort the current transaction if a direct client call uses a key with an uncommitted write.
 
-    ``ops`` come from a direct call to the client. The problem arises in this order:
-
-    1. A transaction's function runs a nested transaction, and expects it to commit at once.
-    2. The client merges it into the outer transaction instead, so its writes are only buffered.
-    3. The function uses one of the written keys directly through the client, and misses the write.
+    ``ops`` are the operations of that call. The check covers only the writes of nested transactions
+    that *joined* the outer one automatically. Those writes are buffered until the outer transaction
+    commits, although the user's code may expect them to be stored already.
 
     Raises:
-        VersionConflict: ``ops`` are such a use. The outer transaction is then retried without
-            automatic merging.
+        VersionConflict: the transaction was aborted. It is retried without automatic joins.
     """
     if is_own_request.get():
         return

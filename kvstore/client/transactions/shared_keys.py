@@ -26,7 +26,7 @@ class SharedKeys:
     def __init__(self) -> None:
         self._shared_until: dict[bytes, float] = {}
         self._commits: dict[bytes, int] = {}
-        """The commits to each key since the last periodic turn there."""
+        """This client's commits to each key, counted to decide when a periodic turn is due."""
 
     def needing_turn(self, keys: list[bytes], now: float) -> bytes | None:
         """Return one of `keys` that a transaction should reserve before it commits, or None.

@@ -37,7 +37,7 @@ class Reset(NamedTuple):
 
 
 class State(NamedTuple):
-    """A key and its current record, sent as part of a snapshot after a watch has missed changes."""
+    """A key and its current record, which a watch fetches to catch up after a `Reset`."""
 
     key: bytes
     record: bytes
