@@ -29,7 +29,7 @@ FAILED_S: Final = 86_400.0
 
 
 class Trial(NamedTuple):
-    """The recorded result of trying to start one model revision on inference replicas.
+    """The recorded start failures of one model revision on inference replicas.
 
     A replica reads this before it switches to the revision.
 
