@@ -321,7 +321,7 @@ class Attempt:
             raise self._conflict()
 
     def can_include(self, other: Attempt) -> bool:
-        """Whether the keys of this transaction and of the nested `other` fit into one commit."""
+        """Whether the nested transaction `other` may commit with this one, given their keys."""
         if max(len(self._tags), len(other._tags)) <= 1:
             # Do not create a transaction with several hash tags: it has lower limits, and older
             # nodes refuse it.

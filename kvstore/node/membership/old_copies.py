@@ -292,11 +292,12 @@ class OldCopies:
     def adopt(self, members: Collection[NodeId]) -> None:
         """Update the detection of outdated data directories after a change of cluster membership.
 
-        ``members`` has the ids of all current members. Nodes that have left are no longer tracked.
+        ``members`` has the ids of all current members. Nodes that have left are no longer tracked,
+        unless an operator has declared them lost.
         """
         if self.present is None and len(members) > 1 and not self.reason:
             # Until now this node was alone, and needed no `Start` record. Its new peers remember
-            # the record, and so notice if this node restarts with data that predates it.
+            # the record, so that this node can find out if it restarts with data that predates it.
             self._record_start()
         # Keep the nodes that an operator has declared lost, because they must never rejoin.
         kept = {

@@ -62,8 +62,8 @@ def is_snapshot(records: Collection[Record | None], newest_before: bytes, *, dir
         records: The first results of one read request, or all of them; None for an absent key.
         newest_before: A version that the records' slot had reached before the request was sent.
             A record with this version or an older one was written before the request.
-        direct: Whether the request went straight to the slot's primary node. If so, a small
-            number of records is known to have been read atomically.
+        direct: Whether the request went straight to the slot's primary node. If so, the records
+            are known to have been read atomically, unless they are too many or too large.
     """
     # A node reads the first slice of a request without a write in between. But a node that forwards
     # requests can merge them, and then it is unknown where a slice begins.
@@ -84,9 +84,9 @@ async def repair(
         records: The results of the original read, by key; None for an absent key.
         newest_before: The newest version that was known in the keys' slot before the original read.
             Keys with a higher version are likely to change again, so they are reread atomically.
-        kind: What to do if too many keys are absent to reread them in one atomic read.
-            `Repair.NEW_AND_ABSENT` gives up. `Repair.NEW` rereads them separately, so it can miss
-            a key that is created and deleted again during this call.
+        kind: What to do if those keys and the absent keys are too many for one atomic read.
+            `Repair.NEW_AND_ABSENT` gives up. `Repair.NEW` rereads the absent keys separately, so it
+            can miss a key that is created and deleted again during this call.
 
     Returns:
         The snapshot, with every key of `records`. None if no snapshot could be read, for example
