@@ -153,8 +153,9 @@ class _Run(Generic[T]):
 def _run_separately(driver: Driver, function: TransactionFunction[T], deadline: float) -> T:
     """Run `function` as a transaction and return its result, retrying on conflict.
 
-    Inside another transaction, the writes may be committed later, as part of that transaction. This
-    can happen, for example, if `function` writes a key that the outer transaction has read.
+    Normally it commits by itself. The exception is a nested transaction that depends on the outer
+    one, for example by writing a key that the outer one has read. It may then *join* the outer
+    transaction, which commits the writes of both.
     """
     outer = enclosing(driver.core)
     attempts = Attempts(driver.core, deadline, Signal(), is_nested=bool(outer))
@@ -225,8 +226,8 @@ def _join(
                 return run
         elif not attempt.has_conflict:
             return run
-        # Retry only `function`. If the conflict was with a committed write, `check_open` raises
-        # instead, and the outermost transaction is retried.
+        # Retry only `function`. A conflict with a committed write is different: it aborts the
+        # outermost transaction, and so ends this loop.
         attempt.check_time()
 
 

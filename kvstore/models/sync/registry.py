@@ -207,10 +207,10 @@ class Registry:
 
         If inference replicas have failed to run the revision before, they try it again.
 
-        A model can have a traffic split, which sends a share of its requests to the revision with
-        the alias "canary". Suppose that the canary has become the current revision, and you now
-        make a different revision current. The split would keep sending requests to the old
-        revision, so this call deletes the split, if your access token allows that.
+        A traffic split sends a share of a model's requests to the revision with the alias "canary".
+        If revision 2 is both current and the canary, making revision 3 current also deletes the
+        split, so that revision 2 gets no more requests. Your access token must allow that deletion,
+        or the split stays.
 
         Args:
             name: The name of the model.

@@ -30,14 +30,14 @@ FAILED_S: Final = 86_400.0
 
 
 class Trial(NamedTuple):
-    """The recorded result of trying to start one model revision on inference replicas.
+    """The recorded start failures of one model revision on inference replicas.
 
     A replica reads this before it switches to the revision.
 
     Attributes:
-        refusal: The error message of a failed start that blocks the rollout on all replicas, or
-            empty if the rollout is not blocked. The block ends after `FAILED_S` seconds, or when
-            the revision starts on some replica or is promoted again.
+        refusal: The error message if the revision has failed to start and has never run on any
+            replica; otherwise empty. It blocks the rollout on all replicas. It is cleared after
+            `FAILED_S` seconds, or when the revision is promoted again.
         has_failure_note: Whether any replica has failed to start the revision since it was last
             promoted. A replica that has failed watches for this to become False, and then retries.
     """
@@ -69,7 +69,7 @@ class Trials:
     def accept(self, number: int) -> None:
         """Record that model revision ``number`` has started successfully on a replica.
 
-        From then on, failed starts of this revision no longer block its rollout.
+        From then on, `refusals` no longer reports this revision, even if it fails elsewhere.
         """
         self._client.put(trial_key(self._name, number), True)
 

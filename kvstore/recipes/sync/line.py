@@ -285,16 +285,19 @@ class Line(Generic[T]):
         return [other for other in self._places(after, limit) if other < place]
 
     def _nearest_waiters(self, place: str) -> list[Key]:
-        """Return the keys of some waiters shortly ahead of this caller, in queue order.
+        """List a short section of a long queue, ahead of this caller's own key, ``place``.
 
-        ``place`` is this caller's key in the queue. The search avoids listing the whole of a long
-        queue. It returns at least `WATCHERS` keys, or an empty list if it did not find that many.
+        The caller picks one of the listed waiters, and sleeps until that waiter leaves the queue.
+
+        Returns:
+            The waiters' keys in queue order; an empty list if the search found too few waiters.
         """
         number = int(place[-_DIGITS:])
         span = LISTED_MAX
         # Other writes to the slot leave gaps between the numbers, so try ever wider ranges.
         while span < number:
             near = self._waiters_ahead(place, self._place(number - span))
+            # The caller picks the key that is `WATCHERS` positions from the end of this list.
             if len(near) >= WATCHERS:
                 return near
             span *= 4
