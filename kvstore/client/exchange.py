@@ -132,7 +132,10 @@ class Waitable(Protocol):
 
 
 class Pause(msgspec.Struct, frozen=True):
-    """A request to the driver to sleep for ``seconds``, or until the event ``until`` is set."""
+    """An instruction to sleep for ``seconds``, or until the event ``until`` is set.
+
+    The client's sans-I/O generators yield it, because they cannot sleep themselves.
+    """
 
     seconds: float
     until: Waitable | None = None

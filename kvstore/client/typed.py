@@ -79,9 +79,11 @@ class _Converter:
     def storable(self, value: Any, key: Key, *, must_fit: bool) -> Any:
         """Convert a value to the plain data to store under ``key``.
 
+        With ``must_fit``, also validate the value's contents. That is skipped if the value's class
+        is not the one that the user passed as ``type=``, so that users can migrate their data.
+
         Raises:
-            WrongType: ``must_fit`` is set, and the value is an instance of this converter's type,
-                but its stored form would fail validation when it is read.
+            WrongType: the contents are invalid, such as a number in a dataclass's ``str`` field.
         """
         if isinstance(value, bytes | bytearray | memoryview):  # it may be a large value
             return value

@@ -394,7 +394,8 @@ class AsyncWatch(Generic[V]):
     def missing_slots(self) -> frozenset[int]:
         """The slots that are not watched yet, because they were unavailable when the watch began.
 
-        Once the watch has started, the set is empty unless ``skip_stopped=True`` was given.
+        Read this after `begin` has returned. The set is then empty unless the watch was created
+        with ``skip_stopped=True``.
         """
         return self._session.missing_slots
 

@@ -113,9 +113,10 @@ class DamagedSlot(msgspec.Struct, frozen=True):
 class StoppedSlots(msgspec.Struct, frozen=True):
     """A group of unavailable slots that are replicated on the same nodes.
 
-    ``slots`` is their number. ``sets`` has the names of those nodes: one set, or the old and the
-    new set while the slots move to other nodes. The slots are available again once a majority of
-    each set is back.
+    Attributes:
+        sets: The names of those nodes: one set, or the old and the new set while the slots move to
+            other nodes. The slots are available again once a majority of each set is back.
+        slots: How many slots the group has.
     """
 
     sets: list[list[str]]

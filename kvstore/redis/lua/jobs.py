@@ -33,7 +33,7 @@ class State(NamedTuple):
         return cls(heads={}, pages={}, listings={}, listeners={})
 
     def add(self, other: Self) -> None:
-        """Merge the keys, pages, key listings and subscriber counts of `other` into this object."""
+        """Add the Redis data in `other` to this input of a Lua script, like `dict.update`."""
         self.heads.update(other.heads)
         self.pages.update(other.pages)
         self.listings.update(other.listings)

@@ -342,7 +342,10 @@ class Transaction:
         self.heads[name] = head
 
     def deleted_streams(self) -> list[bytes]:
-        """Return the names of the cached streams that this transaction deletes."""
+        """Return the names of the Redis streams that this transaction deletes.
+
+        A key is left out if the gateway has not loaded it, because its type is then unknown.
+        """
         deleted = (name for name in self.filled if self.heads.get(name) is None)
         return [name for name in deleted if _is_stream(self.cache.heads.get(name))]
 

@@ -184,14 +184,16 @@ class Callers:
             )
 
     async def admit(self, key: str, model: str, name: str = "") -> str:
-        """Check that an API key may use a model, and return the caller's name for usage counters.
-
-        The caller's name is the public (non-secret) part of the API key.
+        """Check that an API key may use a model.
 
         Args:
             key: The API key that the caller has sent.
-            model: The model that the caller wants to use. If empty, only the API key is validated.
-            name: The model name in the request, for the error message.
+            model: The model's name in the registry. If empty, only the API key is validated.
+            name: The model's name as the caller wrote it, for the error message.
+
+        Returns:
+            The public (non-secret) part of the API key, which labels the caller's usage counters.
+            A gateway that needs no API keys returns the same label for all callers.
 
         Raises:
             Problem: the key is not valid, or may not use this model.
