@@ -11,7 +11,7 @@ from kvstore.cli.main import cli
 from scripts.compatibility.commands import record_command
 from scripts.compatibility.public import public_paths
 from scripts.reference import commands, settings
-from scripts.reference.markdown import prose, table
+from scripts.reference.markdown import link_manual, prose, table
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -121,3 +121,10 @@ def test_help_texts_and_docstrings_become_markdown():
         "```pycon\n>>> 1\n1\n```",
     ]
     assert table(["a"], [["x|y\nz"]]) == "| a |\n| --- |\n| x\\|y z |"
+
+
+def test_paths_of_the_manual_become_links_outside_of_code():
+    text = "See docs/use/watch.md, not `docs/use/watch.md`."
+    assert link_manual(text, "api/client.md") == (
+        "See [use/watch.md](../../use/watch.md), not `docs/use/watch.md`."
+    )

@@ -10,6 +10,7 @@ import click
 
 from scripts.common.earlier_release import CHECKOUT
 from scripts.reference import commands, errors, interface, metrics, settings
+from scripts.reference.markdown import link_manual
 from scripts.reference.subjects import SUBJECTS
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ def update(folder: Path, *, check: bool) -> None:
     for name, blocks in PAGES.items():
         file = folder / name
         text = "\n\n".join(filter(None, [NOTICE, *blocks()])) + "\n"
+        text = link_manual(text, name)
         if not file.exists() or file.read_text("utf-8") != text:
             outdated.append(name)
             if not check:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
 _CODE_SPAN: Final = re.compile(r"(`+[^`]+`+)")
+_MANUAL_PATH: Final = re.compile(r"\bdocs/([\w/-]+\.md)")
 
 
 def code(text: str, language: str = "text") -> str:
@@ -21,6 +22,14 @@ def escape(text: str) -> str:
     """Keep Markdown from interpreting plain text. Code spans and *emphasis* stay as they are."""
     pieces = _CODE_SPAN.split(text)
     pieces[::2] = [re.sub(r"([<\\]|\*(?!\w)(?<!\w\*))", r"\\\1", plain) for plain in pieces[::2]]
+    return "".join(pieces)
+
+
+def link_manual(text: str, page: str) -> str:
+    """Turn paths such as docs/use/watch.md into links. ``page`` is relative to docs/reference/."""
+    to_docs = "../" * (page.count("/") + 1)
+    pieces = _CODE_SPAN.split(text)
+    pieces[::2] = [_MANUAL_PATH.sub(rf"[\1]({to_docs}\1)", plain) for plain in pieces[::2]]
     return "".join(pieces)
 
 
