@@ -51,6 +51,7 @@ NAME_BYTES_MAX = 64
 """Maximum size of the name of a node, cluster or zone: as long as a DNS label, and short enough for
 a table column."""
 
+# These two limits keep their released names, although other constants spell the unit `_S`.
 AWAY_AFTER_SECONDS_DEFAULT = 600
 """A node that is unreachable for this long loses its slots to other nodes. Restarts, even of a
 machine, take less time, and a second failure in that time is unlikely."""

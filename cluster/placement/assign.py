@@ -1,6 +1,6 @@
 """Assign slots to nodes, so that few slots move and each node shares slots with few other nodes.
 
-Two nodes that share slots are *partners*. Each node has 10 to 14 partners, however large the
+Two nodes that share slots are *partners*. Most nodes have 10 to 14 partners, however large the
 cluster is. So only a few pairs of nodes make slots unavailable when both are down, only a few
 triples lose slots when their disks are lost (copysets: Cidon et al., 2013), and a node exchanges
 most of its messages with a few nodes. The previous owners show which nodes are partners, so this

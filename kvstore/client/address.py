@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
-TIMEOUT_SECONDS_DEFAULT: Final = 5.0
+TIMEOUT_SECONDS_DEFAULT: Final = 5.0  # keeps its released name: `lowlevel` exports it
 CONNECT_TIMEOUT_S_DEFAULT: Final = 2.0
 SECONDS_MAX: Final = 1_000_000.0
 """Cap on timeouts, in seconds (eleven days). Callers who pass more mean "for ever", and

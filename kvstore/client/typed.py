@@ -79,8 +79,9 @@ class _Converter:
     def storable(self, value: Any, key: Key, *, must_fit: bool) -> Any:
         """Convert a value to the plain data to store under ``key``.
 
-        With ``must_fit``, also validate the value's contents. That is skipped if the value's class
-        is not the one that the user passed as ``type=``, so that users can migrate their data.
+        With ``must_fit``, also validate an instance of the class that the user passed as ``type=``.
+        Users may change the type of their data, so a value of another class is accepted. So is a
+        value of a subclass that is valid as its own class.
 
         Raises:
             WrongType: the contents are invalid, such as a number in a dataclass's ``str`` field.
