@@ -129,9 +129,9 @@ class HttpClient:
                     self.put(key, value, if_absent=True)
                 else:
                     self.put(key, value, ttl="keep", if_version=version)
-            except VersionConflict:
-                if time.monotonic() > deadline:
-                    raise
+            except VersionConflict as conflict:
+                if time.monotonic() > deadline:  # the library raises the same error
+                    raise DeadlineExceeded("conflicts lasted until the timeout") from conflict
                 continue
             return value
 

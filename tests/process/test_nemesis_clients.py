@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +14,7 @@ import pytest
 import kvstore
 from tests.nemesis.backups import faults_of, run_backups
 from tests.nemesis.clients import ClientSettings, run_process
+from tests.nemesis.http_client import HttpClient
 from tests.nemesis.judge import Verdict, judge_chunk
 from tests.nemesis.ledger import chunks_in, read_rows
 from tests.nemesis.tellers import run_tellers
@@ -57,6 +61,26 @@ def test_clients_of_three_kinds_have_one_history(cluster, tmp_path, monkeypatch)
     assert verdict.calm.answered > 0.99 * verdict.calm.total
     done = {type(row.event.action).__name__ for row in read_rows(tmp_path)}
     assert done == {"Put", "Get", "Delete", "Incr", "Swap", "Touch", "Batch"}
+
+
+@pytest.mark.long
+def test_an_update_by_http_that_conflicts_until_its_timeout_raises_deadline_exceeded(
+    cluster, monkeypatch
+):
+    timeout = 60.0
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep)
+    monkeypatch.setattr("tests.nemesis.http_client.time", clock)
+    addresses = [f"{node.host}:{node.http_port}" for node in cluster.nodes]
+    with closing(HttpClient(addresses, timeout, Random(SEED))) as client:
+
+        def write_first_and_use_up_the_time(_):
+            client.put("key", "other writer")
+            clock.monotonic = lambda: time.monotonic() + timeout
+            return "update"
+
+        with pytest.raises(kvstore.DeadlineExceeded):
+            client.update("key", write_first_and_use_up_the_time)
+        assert client.get_entry("key").value == "other writer"
 
 
 @pytest.mark.long
