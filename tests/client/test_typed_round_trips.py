@@ -54,6 +54,8 @@ SCALARS = {
     timedelta: st.integers(-9, 9).map(lambda hours: timedelta(hours=hours)),
 }
 LIBRARIES = ["dataclass", "attrs", "struct", "model"]
+READ_BY_PYDANTIC = ("dataclass", "model")  # it has no schema for structs and attrs classes
+READ_BY_MSGSPEC = ("dataclass", "attrs", "struct")
 SERIALS = itertools.count()
 
 
@@ -81,8 +83,7 @@ def make_class(library, types, has_hook):
 def classes(draw, depth, libraries=tuple(LIBRARIES)):
     """Draw a class, a strategy for its instances, and whether its stored form may be ambiguous."""
     library, has_hook = draw(st.sampled_from(libraries)), draw(st.booleans())
-    # Pydantic has no schema for structs and attrs classes.
-    inner = ("dataclass", "model") if library == "model" else libraries
+    inner = READ_BY_PYDANTIC if library == "model" else libraries
     names = draw(st.sampled_from(["a", "b", "ab"]))
     fields = {name: draw(annotations(depth, inner)) for name in names}
     cls = make_class(library, {name: kind for name, (kind, _, _) in fields.items()}, has_hook)
@@ -116,6 +117,9 @@ def annotations(draw, depth, libraries):
         if shape == "set":
             return set[kind], st.sets(SCALARS[kind], max_size=2), False
         return (Any, SCALARS[kind], True) if shape == "any" else (kind, SCALARS[kind], False)
+    if shape == "union":  # one library reads all members
+        readable = draw(st.sampled_from([READ_BY_PYDANTIC, READ_BY_MSGSPEC]))
+        libraries = tuple(library for library in libraries if library in readable)
     kind, values, is_ambiguous = draw(annotations(depth - 1, libraries))
     if shape == "list":
         return list[kind], st.lists(values, max_size=2), is_ambiguous
@@ -149,6 +153,15 @@ def check_generated_class(data):
     else:
         assert is_exact or (is_ambiguous and cls in ambiguity._warned)
     assert is_ambiguous or cls not in ambiguity._warned
+
+
+@pytest.mark.parametrize("library", ["attrs", "struct"])
+def test_a_union_of_a_model_and_a_class_that_pydantic_cannot_read_is_refused(library):
+    model = make_class("model", {"a": int}, has_hook=False)
+    other = make_class(library, {"b": int}, has_hook=False)
+    outer = make_class("dataclass", {"a": model | other}, has_hook=False)
+    with pytest.raises(BadRequest, match=f"cannot be read as {outer.__name__}.*{other.__name__}"):
+        read(outer(model(a=1)))
 
 
 @dataclass
