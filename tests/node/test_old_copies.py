@@ -18,6 +18,7 @@ from kvstore.storage.memory import MemoryEngine
 from kvstore.wire.frames import encode_frame
 from kvstore.wire.protocol import PROTOCOL_VERSION, Welcome
 from tests.support.cluster_harness import running_cluster
+from tests.support.disks import copy_open_store
 from tests.support.waiting import until
 
 if TYPE_CHECKING:
@@ -122,7 +123,7 @@ async def test_a_snapshot_of_the_running_node_is_recognised_although_nothing_was
         first, second, third = cluster.sites
         known, syncs = third.node.membership.old_copies, third.node.membership.old_copies._commit
         snapshot = tmp_path / "snapshot"
-        shutil.copytree(third.directory, snapshot)
+        copy_open_store(third.directory, snapshot)
         syncs.syncs = 1  # the harness does not fsync, and only synced marks count
         before = known.present
         await until(lambda: known.present != before, "n3 has made a mark")

@@ -22,7 +22,7 @@ from kvstore.storage.keyspace import ABOVE_ALL, INCOMPLETE_KEY, log_key, record_
 from kvstore.storage.opening import read_store
 from kvstore.storage.rebuild import UNKNOWN_SEQUENCE, RebuildError, rebuild_store
 from kvstore.storage.rocksdb import RocksEngine
-from tests.support.disks import flip_in_tables, small_disk
+from tests.support.disks import copy_open_store, flip_in_tables, small_disk
 
 SLOTS = (0, 1, 2)
 ROWS = 30
@@ -217,13 +217,13 @@ def test_unreadable_promises_are_a_lost_disk(directory):
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_a_damaged_write_ahead_log_is_a_lost_disk(directory, is_cut):
+def test_a_damaged_write_ahead_log_is_a_lost_disk(directory, tmp_path, is_cut):
     with opened(directory) as engine:
         batch = engine.batch()
         batch.put(Table.RECORDS, key(0, 0), noise("logged"))
         engine.write(batch)
         engine.sync_and_mark()
-        killed = files(directory.database_path)
+        killed = files(copy_open_store(directory.database_path, tmp_path / "killed"))
     shutil.rmtree(directory.database_path)
     directory.database_path.mkdir()
     for name, content in killed.items():
@@ -278,7 +278,7 @@ def test_a_crash_at_any_step_leaves_the_old_store_or_the_whole_new_one(
 
     def crashing(step):
         def call(*arguments):
-            crashes.append(shutil.copytree(directory.path, tmp_path / f"crash{next(numbers)}"))
+            crashes.append(copy_open_store(directory.path, tmp_path / f"crash{next(numbers)}"))
             return step(*arguments)
 
         return call

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
@@ -70,6 +71,20 @@ class BrittleDisk:
     def remove(self) -> None:
         """Unmount it."""
         self._mounted.close()
+
+
+def copy_open_store(directory: Path, to: Path) -> Path:
+    """Copy a directory with an open but idle store, and return the copy.
+
+    RocksDB deletes obsolete files in a background thread, such as the previous MANIFEST after the
+    store was opened. So a listed file may be gone before it is copied. The store does not need it.
+    """
+
+    def copy_unless_deleted(source: str, target: str) -> None:
+        with suppress(FileNotFoundError):
+            shutil.copy2(source, target)
+
+    return shutil.copytree(directory, to, copy_function=copy_unless_deleted)
 
 
 def corrupt_a_record(store: Path) -> None:
