@@ -328,7 +328,8 @@ def test_put_many_reports_the_failed_keys_and_stores_the_others(
 ) -> None:
     keys = [f"k{i}" for i in range(30)]
     db.get("warm up")
-    refused = Failed(Code.UNAVAILABLE, "no quorum")
+    # No retry is due before the deadline. One that is in flight then would have an unknown outcome.
+    refused = Failed(Code.UNAVAILABLE, "no quorum", retry_after_ms=60_000)
 
     def refuse_one_node(noted: ReceivedRequest) -> list[Any] | None:
         named = any(slot_of(getattr(op, "key", b"")) % 3 == 0 for op in noted.request.ops)
