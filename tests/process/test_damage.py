@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 import signal
+import time
 from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from kvstore.errors import KVError, Overloaded, PartialFailure
+from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
 from kvstore.node.views.node_status import SPENT
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
@@ -281,11 +282,22 @@ def restart(cluster: LocalCluster, settings: list[str]) -> None:
 
 
 def is_refused(write: Callable[[], object]) -> bool:
-    try:
-        write()
-    except Overloaded as error:
-        return "full" in str(error)
-    return False
+    """Whether the write is refused because the disk is full.
+
+    The client retries a refused write until its deadline. If a retry is in flight then, the outcome
+    is unknown, and the write is repeated.
+    """
+    deadline = time.monotonic() + WAIT_S
+    while True:
+        try:
+            write()
+        except Overloaded as error:
+            return "full" in str(error)
+        except OutcomeUnknown:
+            if time.monotonic() > deadline:
+                raise
+        else:
+            return False
 
 
 @pytest.mark.long
