@@ -149,7 +149,7 @@ def test_the_pauses_of_a_failing_job_grow(db):
     lefts = [left(db, "growing")]
     fail(queue)
     lefts.append(left(db, "growing"))
-    assert 0 < lefts[0] <= 0.4 < lefts[1] <= 1.6
+    assert 0 < lefts[0] < 0.5 < lefts[1] < 1.7
 
 
 @pytest.mark.parametrize("tries", [90, 512])  # 4 ** 512 is too large for a float
@@ -159,11 +159,14 @@ def test_a_pause_has_an_end(db, tries):
     queue.put("bad")
     db.put(f"queue:{{{name}}}:taken-tries:{1:020}", tries)
     fail(queue)
-    assert 3_000 < left(db, name) <= 3_600
+    assert 3_000 < left(db, name) < 3_601
 
 
 def left(db, name):
-    """Return the seconds until the first job may be taken."""
+    """Return the seconds until the first job may be taken.
+
+    The result can exceed the pause by some milliseconds, because a node samples the wall clock.
+    """
     return db.get_entry(f"queue:{{{name}}}:taken:{1:020}").expires_at.timestamp() - time.time()
 
 
