@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import resource
 import signal
-import time
 from contextlib import suppress
 from random import Random
 from typing import TYPE_CHECKING
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import kvstore
-from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure
+from kvstore.errors import KVError, OutcomeUnknown, Overloaded, PartialFailure, Unavailable
 from kvstore.node.views.node_status import SPENT
 from kvstore.storage.engine import Table
 from kvstore.storage.rocksdb import RocksEngine
@@ -187,9 +186,10 @@ def test_a_node_with_a_full_disk_refuses_writes_and_serves_reads(tmp_path: Path)
             ballast.write_bytes(bytes(room.f_bavail * room.f_frsize - SMALL_DISK_BYTES // 8))
         else:
             restart(cluster, [*SMALL, "--disk-reserve-bytes", "1024GiB"])
-        with kvstore.connect(cluster.url, timeout=2) as db:
-            wait_for(lambda: is_refused(lambda: db.put("other", 1)), "writes are refused")
-            assert is_refused(lambda: db.incr("n"))
+        with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
+            wait_for_refusal(lambda: db.put("other", 1, timeout=2))
+            wait_for_refusal(lambda: db.incr("n", timeout=2))
+            assert db.get("n") is None, "every increment was refused"
             assert db.get("key:1") == KEYS["key:1"]
             assert db.delete("key:1")
         assert "is full" in command_here("status", url=cluster.url).stdout
@@ -282,22 +282,26 @@ def restart(cluster: LocalCluster, settings: list[str]) -> None:
 
 
 def is_refused(write: Callable[[], object]) -> bool:
-    """Whether the write is refused because the disk is full.
+    try:
+        write()
+    except Overloaded as error:
+        return "full" in str(error)
+    return False
 
-    The client retries a refused write until its deadline. If a retry is in flight then, the outcome
-    is unknown, and the write is repeated.
+
+def wait_for_refusal(write: Callable[[], object]) -> None:
+    """Repeat a write until it is refused because the disk is full.
+
+    The write needs a short timeout, because the client retries until its deadline. On a busy
+    machine the node may not answer within that timeout.
     """
-    deadline = time.monotonic() + WAIT_S
-    while True:
-        try:
-            write()
-        except Overloaded as error:
-            return "full" in str(error)
-        except OutcomeUnknown:
-            if time.monotonic() > deadline:
-                raise
-        else:
-            return False
+
+    def is_refused_in_time() -> bool:
+        with suppress(OutcomeUnknown, Unavailable):
+            return is_refused(write)
+        return False
+
+    wait_for(is_refused_in_time, "the write is refused")
 
 
 @pytest.mark.long
