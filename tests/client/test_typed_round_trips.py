@@ -117,7 +117,7 @@ def annotations(draw, depth, libraries):
         if shape == "set":
             return set[kind], st.sets(SCALARS[kind], max_size=2), False
         return (Any, SCALARS[kind], True) if shape == "any" else (kind, SCALARS[kind], False)
-    if shape == "union":  # one library reads all members
+    if shape == "union":  # Pydantic or msgspec must support all members
         readable = draw(st.sampled_from([READ_BY_PYDANTIC, READ_BY_MSGSPEC]))
         libraries = tuple(library for library in libraries if library in readable)
     kind, values, is_ambiguous = draw(annotations(depth - 1, libraries))
@@ -162,6 +162,18 @@ def test_a_union_of_a_model_and_a_class_that_pydantic_cannot_read_is_refused(lib
     outer = make_class("dataclass", {"a": model | other}, has_hook=False)
     with pytest.raises(BadRequest, match=f"cannot be read as {outer.__name__}.*{other.__name__}"):
         read(outer(model(a=1)))
+
+
+@pytest.mark.parametrize("library", ["attrs", "struct"])
+def test_a_model_inside_one_member_of_a_union_comes_back(library):
+    """`annotations` does not draw these unions."""
+    model = make_class("model", {"a": int}, has_hook=False)
+    holder = make_class("dataclass", {"a": model}, has_hook=False)
+    other = make_class(library, {"b": int}, has_hook=False)
+    for member, value in ((holder, holder(model(a=1))), (list[model], [model(a=1)])):
+        outer = make_class("dataclass", {"a": member | other}, has_hook=False)
+        for instance in (outer(value), outer(other(2))):
+            assert read(instance) == instance
 
 
 @dataclass
