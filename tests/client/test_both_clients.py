@@ -328,7 +328,8 @@ def test_put_many_reports_the_failed_keys_and_stores_the_others(
 ) -> None:
     keys = [f"k{i}" for i in range(30)]
     db.get("warm up")
-    # No retry is due before the deadline. One that is in flight then would have an unknown outcome.
+    # The long `retry_after_ms` prevents retries.
+    # A retry in flight at the deadline would have an unknown outcome.
     refused = Failed(Code.UNAVAILABLE, "no quorum", retry_after_ms=60_000)
 
     def refuse_one_node(noted: ReceivedRequest) -> list[Any] | None:
