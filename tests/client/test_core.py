@@ -244,14 +244,9 @@ def test_refusals_are_retried_until_the_deadline(bench: Bench) -> None:
 
 
 def test_earlier_refusals_do_not_settle_a_retry_in_flight_at_the_deadline(bench: Bench) -> None:
-    flow = flows.put(bench.core, bench.time + 2, "k", 1)
-    (first,) = next(flow).sends
-    pause = flow.send([Response(first.frame.id, [REFUSED], {})])
-    bench.time += pause.seconds + 1e-6
-    retry = flow.send([])
-    bench.time = retry.deadline
+    flow = flows.put(bench.core, bench.time + 0.5, "k", 1)
     with pytest.raises(OutcomeUnknown, match="no answer"):
-        flow.send([TimedOut("no answer")])
+        bench.run(flow, REFUSED, TimedOut("no answer"))
 
 
 def test_an_unknown_outcome_is_retried_with_the_same_id(bench: Bench) -> None:
