@@ -14,6 +14,7 @@ from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, unpack
 from scripts.compatibility.pruning import Pruner
 
 FILES: Final = (
+    "tests/client/test_across_tags.py",
     "tests/client/test_aio.py",
     "tests/client/test_appending.py",
     "tests/client/test_arguments.py",
@@ -21,11 +22,15 @@ FILES: Final = (
     "tests/client/test_granted_prefixes.py",
     "tests/client/test_large_values.py",
     "tests/client/test_mapping.py",
+    "tests/client/test_nested_transactions.py",
     "tests/client/test_open_values.py",
     "tests/client/test_ranges.py",
     "tests/client/test_sync.py",
     "tests/client/test_time_limits.py",
+    "tests/client/test_transaction_order.py",
+    "tests/client/test_transaction_outages.py",
     "tests/client/test_transactions.py",
+    "tests/client/test_typed_round_trips.py",
     "tests/client/test_typed_values.py",
     "tests/client/test_watch.py",
     "tests/models/test_cache.py",
@@ -35,11 +40,15 @@ FILES: Final = (
     "tests/models/test_publishing.py",
     "tests/models/test_registry.py",
     "tests/recipes/test_cached.py",
+    "tests/recipes/test_cached_exactly.py",
+    "tests/recipes/test_cached_runs.py",
     "tests/recipes/test_callbacks.py",
+    "tests/recipes/test_in_transactions.py",
     "tests/recipes/test_names.py",
     "tests/recipes/test_queue.py",
     "tests/recipes/test_recipes.py",
     "tests/test_embedded.py",
+    "tests/test_embedded_shared.py",
     "tests/test_errors.py",
     "tests/test_filesystem.py",
     "tests/test_filesystem_listings.py",
@@ -61,31 +70,7 @@ FILES: Final = (
 PASSED_MIN: Final = 646
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-_CHANGED_FILE: Final = "test_publishing.py::test_a_file_that_is_saved_again_meanwhile_is_refused"
-_BROKEN_FILE: Final = "test_publishing.py::test_broken_files_are_refused_unless_they_are_meant"
-
-CORRECTED: Final = {
-    "tests/client/test_typed_values.py::test_what_is_no_usable_type_is_refused[kind3]": (
-        "a union of dataclasses was refused as a type"
-    ),
-    "tests/recipes/test_cached.py::test_different_arguments_have_different_results": (
-        "a dict in another order got the result of the first order"
-    ),
-    **{
-        f"tests/models/{_CHANGED_FILE}[{case}]": "a small text file that changed was refused"
-        for case in ("-1-a-read", "0-a-read", "1-a-read", "-1-c-unread", "0-c-unread", "1-c-unread")
-    },
-    **{
-        f"tests/models/{_BROKEN_FILE}[files{case}-": "whole weights were refused for checks.jsonl"
-        for case in range(8, 12)
-    },
-    "tests/client/test_transactions.py::test_a_transaction_that_always_loses_ends_in_time": (
-        "a function that spoiled its own commit repeated its write until the timeout"
-    ),
-    "tests/client/test_transactions.py::test_after_a_mistake_nothing_is_written": (
-        "a transaction with keys of different tags was refused"
-    ),
-}
+CORRECTED: Final[dict[str, str]] = {}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
 Nothing else excuses a failure.
