@@ -1,7 +1,11 @@
-"""Converts the names of locks, queues, limits, models and hash ring nodes to text."""
+"""Converts the names of locks, queues, limits, models and hash ring nodes to text.
+
+Also tells URLs from paths, for the names of stores and backup folders.
+"""
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from enum import Enum
 from typing import TypeVar
@@ -48,3 +52,16 @@ def former_text(name: object) -> str | None:
     """
     former = f"{name}"
     return None if former == name_text(name) else former
+
+
+def is_url(location: object) -> bool:
+    """Return whether ``location`` is text that begins with ``scheme://`` (RFC 3986).
+
+    A single letter is a Windows drive. Check before converting to `Path`, which drops one slash.
+
+    >>> is_url("s3://bucket/x"), is_url("kv+file:///data")
+    (True, True)
+    >>> is_url("./s3://bucket"), is_url("s3:/bucket"), is_url("12:30"), is_url("C://data")
+    (False, False, False, False)
+    """
+    return isinstance(location, str) and bool(re.match(r"[A-Za-z][A-Za-z0-9+.-]+://", location))
