@@ -15,10 +15,10 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from kvstore.client.transport.forks import in_child
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import ClientClosed, SetupError
+from kvstore.forks import in_child
 from kvstore.shared_directory import (
     CLOSE,
     CONNECT,

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from kvstore.errors import SetupError
+from kvstore.forks import after_fork_in_child as after_fork_in_child
 
 if TYPE_CHECKING:
     import subprocess
@@ -250,12 +251,6 @@ def folder_lock(folder: Path, *, shared: bool) -> Iterator[bool]:
         yield lock_file(cast("IO[bytes]", descriptor), shared=shared, waits=shared)
     finally:
         os.close(descriptor)
-
-
-def after_fork_in_child(function: Callable[[], None]) -> None:
-    """Call a function in each forked child, before anything else. Windows does not fork."""
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=function)
 
 
 def open_files_limits(process: int = 0) -> tuple[int, int]:

@@ -154,7 +154,7 @@ class ClientCore:
         self.now: Callable[[], float] = now
         self.table: RoutingTable = RoutingTable(seeds)
         self.token_aware: bool = token_aware
-        self.chance: random.Random = chance or random.Random()
+        self.chance: random.Random = chance or random.SystemRandom()
         self.uploads_in_parallel: bool = False
         """If set, uploads keep their smallest window. See `lowlevel.plan_parallel_uploads`."""
         self._retries_overload = retries_overload

@@ -7,6 +7,8 @@ promises about a value is decided in the flows.
 Most gets and puts are a single request to a connected node, and the first reply is final. For these
 the driver has a fast path without a flow, which would double the client's work. Any other case
 falls back to a flow.
+
+Each call begins with `deadline`, `run` or `close`, so these check for a fork (`kvstore.forks`).
 """
 
 from __future__ import annotations
@@ -22,10 +24,10 @@ from kvstore.client.address import check_seconds
 from kvstore.client.exchange import Exchange
 from kvstore.client.scanning import checked_prefix, slots_below
 from kvstore.client.transactions.nesting import check_outside_use
-from kvstore.client.transport.forks import in_child
 from kvstore.client.watch.session import WatchSession
 from kvstore.client.watch.watch import BEGINNING_MAX, AsyncWatch, Watch, check_resume
 from kvstore.errors import ClientClosed
+from kvstore.forks import clean_up_if_forked, in_child
 
 if TYPE_CHECKING:
     from kvstore.client.core import ClientCore, Outcome
@@ -75,6 +77,7 @@ class Driver:
 
     def close(self) -> None:
         """End all watches and close all connections."""
+        clean_up_if_forked()
         if not self._closed:
             self._closed = True
             for watch in list(self._watches):
@@ -88,6 +91,7 @@ class Driver:
             ClientClosed: the client was closed.
             BadRequest: the timeout is invalid.
         """
+        clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another one with kvstore.connect")
         seconds = self.timeout
@@ -100,6 +104,7 @@ class Driver:
 
         The generator is closed even if the call is interrupted, for example by Ctrl-C.
         """
+        clean_up_if_forked()
         try:
             step = next(flow)
             while True:
@@ -185,6 +190,7 @@ class AsyncDriver:
 
     async def close(self) -> None:
         """End all watches and close all connections."""
+        clean_up_if_forked()
         if not self._closed:
             self._check_loop_and_process()
             self._closed = True
@@ -203,6 +209,7 @@ class AsyncDriver:
             ClientClosed: the client was closed.
             BadRequest: the timeout is invalid.
         """
+        clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another with kvstore.connect_async")
         seconds = self.timeout
@@ -215,6 +222,7 @@ class AsyncDriver:
 
         The generator is closed even if the calling task is cancelled.
         """
+        clean_up_if_forked()
         if asyncio.get_running_loop() is not self._loop:
             self._check_loop_and_process()
         if self._starting_watches:

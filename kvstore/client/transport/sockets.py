@@ -42,7 +42,6 @@ from kvstore.client.transport.connecting import (
     reraise_signal_timeout,
 )
 from kvstore.client.transport.fifo_semaphore import FifoSemaphore
-from kvstore.client.transport.forks import in_child
 from kvstore.client.transport.greeting import NO_PAUSED_READS, Greeting
 from kvstore.client.transport.polling import READABLE, WRITABLE, make_poller
 from kvstore.client.transport.silence import (
@@ -55,6 +54,7 @@ from kvstore.client.transport.silence import (
 from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
 from kvstore.errors import is_certificate_error
+from kvstore.forks import in_child
 from kvstore.shared_directory import CannotShare
 from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import PausedRead, Response, Routes

@@ -235,7 +235,7 @@ class AsyncQueue(Generic[V]):
         while free := await self._free_jobs():
             # Under contention, pick one of the first free jobs at random. The more often this
             # worker collides with others, the more jobs it picks from.
-            number, was_tried = random.choice(free[: self._crowd])
+            number, was_tried = random.SystemRandom().choice(free[: self._crowd])
             job = AsyncJob(self, number)
             if await job.take(was_tried=was_tried):
                 shrink_by = max(1, self._crowd // 8)

@@ -103,7 +103,7 @@ class AsyncSemaphore:
     async def _try_acquire(self) -> AsyncHold | None:
         taken = await self._client.get_many(self._keys)
         free = [key for key in self._keys if key not in taken]
-        for key in random.sample(free, len(free)):
+        for key in random.SystemRandom().sample(free, len(free)):
             hold = AsyncHold(self._client, key, this_process, self._ttl)
             if await hold.acquire(partial(self._write, key)):
                 return hold

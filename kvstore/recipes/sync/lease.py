@@ -45,19 +45,26 @@ class Lease:
         self.ttl = ttl
         self._client = client
         self._on_lost = on_lost
+        self._process = this_process()
         self._hold: Hold | None = None
         self._losers: WeakSet[Any] = WeakSet()
         """Tasks or threads that lost the lease, which another user of this object then acquired."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state to pickle. An unpickled copy does not hold the lease."""
-        return self.__dict__ | {"_hold": None, "_losers": None, "sender": this_process()}
+        return self.__dict__ | {"_hold": None, "_losers": None, "sender": self._process}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         sender = state.pop("sender")
-        self.__dict__ = state | {"_losers": WeakSet()}
-        if self.value == sender:  # the value of a lock says which process has it
-            self.value = this_process()
+        self.__dict__ = state | {"_losers": WeakSet(), "_process": sender}
+        self._update_process()
+
+    def _update_process(self) -> None:
+        """After unpickling or a fork, make the value of a lock name this process."""
+        process = this_process()
+        if isinstance(self.value, str) and self.value == self._process:
+            self.value = process
+        self._process = process
 
     @property
     def _line(self) -> Line[Hold]:
@@ -177,6 +184,7 @@ class Lease:
             self._hold.write_now()
 
     def _try_acquire(self, places: str = "") -> Hold | None:
+        self._update_process()
         hold = Hold(self._client, self.key, lambda: self.value, self.ttl, self._on_lost)
         return hold if hold.acquire(partial(self._write, hold, places)) else None
 

@@ -104,7 +104,7 @@ class Semaphore:
     def _try_acquire(self) -> Hold | None:
         taken = self._client.get_many(self._keys)
         free = [key for key in self._keys if key not in taken]
-        for key in random.sample(free, len(free)):
+        for key in random.SystemRandom().sample(free, len(free)):
             hold = Hold(self._client, key, this_process, self._ttl)
             if hold.acquire(partial(self._write, key)):
                 return hold
