@@ -1,18 +1,19 @@
 """What is in a backup: its metadata, the names of its files, and its large values.
 
 The file of a large value is named after its manifest: the upload, and the size if it was appended
-to. After `kvstore accept-loss` that is not enough, because an append may take the place of a lost
-one with the same size. So in a backup, such a manifest has its version in the id of its upload
-(`as_in_backup`). Readers of all releases then find the right file.
+to. That does not identify appended content: after a rollback or `kvstore accept-loss`, an append
+may take the place of a lost one with the same size. So in a backup, such a manifest has a digest of
+the appended content in the id of its upload (`as_in_backup`). Readers of all releases then find the
+right file.
 """
 
 from __future__ import annotations
 
+import re
 import zlib
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from itertools import chain
-from operator import add
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 import msgpack
@@ -21,8 +22,18 @@ from isal import igzip, isal_zlib
 from isal.isal_zlib import crc32
 from msgspec.structs import replace
 
-from kvstore.backup.folder import ENDING, INDEXES, PARTIAL, SLOTS, VALUES, backup_names, parts_of
-from kvstore.cluster.large_values import encode, manifest_of
+from kvstore.backup.folder import (
+    DATED_NAME,
+    ENDING,
+    INDEXES,
+    PARTIAL,
+    SLOTS,
+    VALUES,
+    backup_names,
+    is_generated,
+    parts_of,
+)
+from kvstore.cluster.large_values import decode_manifest, encode, manifest_of
 from kvstore.cluster.records import (
     MANIFEST_FORMAT,
     decode_record,
@@ -30,7 +41,7 @@ from kvstore.cluster.records import (
     era_of,
     is_manifest,
 )
-from kvstore.errors import CorruptValue, SetupError
+from kvstore.errors import BadRequest, CorruptValue, SetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -47,6 +58,8 @@ CRC_BYTES: Final = 4
 
 _AFTER: Final = "_"
 """Separator of the dates in a backup's name. It sorts after `ENDING`."""
+
+_FIRST_FIELD: Final = re.compile(rb'\s*\{\s*"(\w+)"')
 
 Row = tuple[bytes, bytes]
 """A key and its record, as nodes store it (`cluster.records`)."""
@@ -151,35 +164,78 @@ def encode_backup(backup: Backup) -> bytes:
     return msgspec.json.format(msgspec.json.encode(backup), indent=1)
 
 
-def read_backup(folder: BackupFolder, name: str = "") -> Backup:
+def find_backups(
+    folder: BackupFolder, warn: Callable[[str], None] = lambda _: None
+) -> dict[str, str]:
+    """List the folder's complete and partial backups, the oldest first.
+
+    A file with valid metadata is a backup, whatever its name. An unreadable file with a generated
+    name is a damaged backup, and is listed too. For any other, ``warn`` is called.
+
+    Returns:
+        The name of each metadata file, mapped to the name under which it was written. The two
+        differ if the user has renamed or copied the file.
+
+    Raises:
+        SetupError: the folder cannot be read.
+    """
+    found = {}
+    for name in backup_names(folder, PARTIAL):
+        try:
+            found[name] = name if DATED_NAME.fullmatch(name) else _original_name(folder, name)
+        except (OSError, ValueError, msgspec.MsgspecError, BadRequest, CorruptValue) as error:
+            if is_generated(name):
+                found[name] = name
+            else:
+                warn(f"ignoring {name} in {folder}, which cannot be read as a backup: {error}")
+    return dict(sorted(found.items(), key=lambda names: names[1]))
+
+
+def _original_name(folder: BackupFolder, name: str) -> str:
+    """Return the name under which a metadata file was written; raise an error for other files."""
+    with folder.open(name) as file:
+        head = file.read(1_024)  # another program's file may be larger than the memory
+        field = _FIRST_FIELD.match(head)
+        if field is None or field[1].decode() not in Backup.__struct_fields__:
+            raise ValueError("it has no backup metadata")
+        return _backup_of(head + file.read()).name
+
+
+def read_backup(
+    folder: BackupFolder, name: str = "", warn: Callable[[str], None] = lambda _: None
+) -> Backup:
     """Read the metadata of the backup ``name``, or by default of the newest complete backup.
+
+    ``warn`` is called for each file that the search for the newest backup ignores.
 
     Raises:
         SetupError: there is no such backup, or this release cannot read it.
     """
-    names = backup_names(folder, PARTIAL) if name else backup_names(folder)
-    if not names or (name and name not in names):
-        which = f"backup called {name}" if name else "complete backup"
-        raise SetupError(f"{folder} has no {which}")
-    name = name or names[-1]
+    if not name:
+        complete = [found for found in find_backups(folder, warn) if found.endswith(ENDING)]
+        if not complete:
+            raise SetupError(f"{folder} has no complete backup")
+        name = complete[-1]
+    elif name not in backup_names(folder, PARTIAL):
+        raise SetupError(f"{folder} has no backup called {name}")
     text = folder.read(name)
     try:
         found = msgspec.json.decode(text, type=dict[str, msgspec.Raw]).get("format")
-        if found is None or int(bytes(found)) > FORMAT:
+        if found is not None and int(bytes(found)) > FORMAT:
             raise SetupError(f"{name} was written by a newer release: use that one")
         return _backup_of(text)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise SetupError(f"{name} is damaged: {error}. Delete this file") from None
+        raise SetupError(f"{name} is damaged: {error}. Move it out of the folder") from None
 
 
-def slot_file_name(slot: int, position: bytes, backup_format: int) -> str:
-    """Return the name of the file that holds a slot's data as of the log position ``position``."""
-    # The era is a counter that `kvstore accept-loss` increases. Ending the name with it keeps new
-    # backups from reusing a file that an earlier release wrote without the era in its name: such a
-    # file may refer to data that was appended to a large value and then lost.
-    era = era_of(position)
+def slot_file_name(slot: int, position: bytes, backup_format: int, state_id: int = 0) -> str:
+    """Return the name of the file that holds a slot's data as of the log position ``position``.
+
+    ``state_id`` tells apart the data that different histories have at that position. The names of
+    releases up to 0.6 lack it, so their files are never reused or overwritten.
+    """
     subfolder = SLOTS if backup_format == 1 else INDEXES
-    return f"{subfolder}{slot:04x}-{position.hex()}" + (f"-{era}" if era else "")
+    return f"{subfolder}{slot:04x}-{position.hex()}-{state_id:016x}"
 
 
 def era_of_file(file: SlotFile) -> int:
@@ -187,7 +243,6 @@ def era_of_file(file: SlotFile) -> int:
 
     The era is a counter that increases when `kvstore accept-loss` forces the slot's recovery.
     """
-    # Use the log position in the name, because earlier releases did not append the era itself.
     return era_of(bytes.fromhex(file.name.split("-")[1]))
 
 
@@ -196,36 +251,23 @@ def value_file_name(content_id: bytes) -> str:
     return VALUES + content_id.decode()
 
 
-def as_in_backup(record: bytes) -> bytes:
-    """Convert a record from the cluster to the form that a backup stores.
-
-    The conversion keeps two different large values from getting the same file name in the backup.
-    Most records are returned unchanged. `as_in_store` converts a record back.
-    """
-    return _with_upload(record, add)
+def as_in_backup(record: bytes, digest: bytes) -> bytes:
+    """Add ``digest`` to the upload id in the record of a large value that was appended to."""
+    return _with_upload(record, lambda upload: upload + b"-" + digest.hex().encode())
 
 
 def as_in_store(record: bytes) -> bytes:
-    """Convert a record from a backup to its original form in the cluster (undo `as_in_backup`)."""
-    return _with_upload(record, bytes.removesuffix)
+    """Convert a large value's record to its original form in the cluster (undo `as_in_backup`)."""
+    return _with_upload(record, lambda upload: upload.rpartition(b"-")[0])
 
 
-def _with_upload(record: bytes, change: Callable[[bytes, bytes], bytes]) -> bytes:
-    """Add or remove the suffix that makes a large value's file name unique in a backup.
-
-    The file is named after an id in ``record``. ``change(id, suffix)`` returns that id with the
-    suffix added or removed. Most records need no suffix, and are returned unchanged.
-    """
-    manifest = manifest_of(record)
-    # A value's file is named after its upload id and size. A forced recovery (`accept-loss`) can
-    # lose an append, and a later append can reach the same size with different content. So the
-    # suffix is needed only for values that were appended to, and written after such a recovery.
-    if manifest is None or manifest.appended is None:
+def _with_upload(record: bytes, change: Callable[[bytes], bytes]) -> bytes:
+    """Apply ``change`` to the upload id in a large value's record, if the value was appended to."""
+    version, value, content_type, expires_at_ms = decode_record(record, MANIFEST_FORMAT)
+    manifest = decode_manifest(value)
+    if manifest.appended is None:
         return record
-    version, _, content_type, expires_at_ms = decode_record(record, MANIFEST_FORMAT)
-    if not era_of(version):
-        return record
-    changed = replace(manifest, upload=change(manifest.upload, b"-" + version.hex().encode()))
+    changed = replace(manifest, upload=change(manifest.upload))
     return encode_record(version, encode(changed), content_type, expires_at_ms, MANIFEST_FORMAT)
 
 

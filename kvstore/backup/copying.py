@@ -3,6 +3,11 @@
 Every node whose snapshot has the newest state of a slot can send that slot, so all nodes share the
 work. If a node dies, the others continue. If no node has the snapshot of a slot any more, the
 backup takes a new snapshot, and reuses the files of the slots that have not changed since.
+
+A file is reused if its name matches, so a name must identify the content, also after the cluster
+was rolled back or cloned. A slot's name has the state id from its primary (`node.snapshots`). Where
+the nodes give no such proof, the data is read and its digest goes into the name: for slots on nodes
+of releases up to 0.6, and for appended values in changed slots.
 """
 
 from __future__ import annotations
@@ -11,6 +16,7 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 from datetime import UTC, datetime
+from hashlib import sha256
 from typing import TYPE_CHECKING, Final, Literal
 
 from msgspec import UNSET, UnsetType
@@ -23,13 +29,15 @@ from kvstore.backup.contents import (
     as_in_backup,
     as_in_store,
     encode_backup,
+    encode_rows,
     era_of_file,
+    find_backups,
     read_backup,
     slot_file_name,
     sums_of_parts,
     value_file_name,
 )
-from kvstore.backup.folder import PARTIAL, PIECES, backup_names, data_files, parts_of
+from kvstore.backup.folder import ENDING, PIECES, data_files, is_generated, parts_of
 from kvstore.backup.nodes import Nodes, SnapshotLost
 from kvstore.backup.pieces import Cutter, PieceWriter
 from kvstore.backup.slots import files_of, pieces_in
@@ -52,6 +60,9 @@ SNAPSHOTS_MAX: Final = 5
 
 SLOTS_AT_ONCE: Final = 8
 """Each slot that is being copied has one piece in memory, so this bounds the memory of a backup."""
+
+DIGEST_BYTES: Final = 16
+"""Length of the truncated SHA-256 in the name of a slot or of an appended value."""
 
 
 async def back_up(
@@ -115,7 +126,7 @@ class _Copying:
         self._checksums: dict[str, int] = {}
         self._parts: dict[str, PartSums] = {}
         self._newest = ""
-        """The name of the newest backup in the folder, if there is one."""
+        """The name after which the name of this backup must sort."""
         self._known: dict[str, SlotFile] = {}
         """The slot entries in the metadata of earlier backups, by file name."""
         self._existing_files: set[str] = set()
@@ -150,7 +161,7 @@ class _Copying:
     def _read_folder(self) -> None:
         """Read the metadata of the folder's earlier backups, and list the existing data files."""
         cluster_id = self._snapshot.cluster_id
-        names = backup_names(self._folder, PARTIAL)
+        names = find_backups(self._folder)
         if self._folder.cluster_id == cluster_id:
             raise BadRequest(
                 "a backup in the same cluster would be lost with it: choose another place"
@@ -164,7 +175,7 @@ class _Copying:
                     "away and start the backup again: it makes a new one"
                 )
             self._check_eras(earlier)
-            self._newest = name
+            self._newest = max(self._newest, name, earlier.name)
             self._format = self._chosen_format or earlier.format
             self._known |= {slot.name: slot for slot in earlier.slots if slot is not None}
             self._checksums |= earlier.checksums
@@ -222,7 +233,10 @@ class _Copying:
                 raise next(iter(lost.values()))
 
     async def _copy_slot(self, slot: int, address: str) -> SlotFile:
-        name = slot_file_name(slot, self._position(slot), self._format)
+        state_id = self._snapshot.state_ids.get(slot)
+        if state_id is None:
+            state_id = await self._digest_of_slot(slot, address)
+        name = slot_file_name(slot, self._position(slot), self._format, state_id)
         if name in self._existing_files:
             with suppress(CorruptValue):  # damaged, perhaps by a power failure: copy it again
                 return await self._reuse(name)
@@ -238,6 +252,12 @@ class _Copying:
         finally:
             await asyncio.to_thread(writer.close)
         return file
+
+    async def _digest_of_slot(self, slot: int, address: str) -> int:
+        digest = sha256()
+        async for rows in self._read_pieces(slot, address):
+            digest.update(encode_rows(rows))
+        return int.from_bytes(digest.digest()[:DIGEST_BYTES], "big")
 
     async def _reuse(self, name: str) -> SlotFile:
         """Reuse the file ``name`` of an earlier backup, for a slot that has not changed since.
@@ -271,11 +291,23 @@ class _Copying:
         cutter = Cutter()
         async for page in self._nodes.read_slot(self._snapshot, slot, address):
             # Rows that do not change are reused, because this runs for each key.
-            rows = [(row[0], as_in_backup(row[1])) if is_manifest(row[1]) else row for row in page]
+            rows = [
+                await self._identify_value(*row) if is_manifest(row[1]) else row for row in page
+            ]
             for piece in cutter.add(rows):
                 yield piece
         if cutter.rest:
             yield cutter.rest
+
+    async def _identify_value(self, key: bytes, record: bytes) -> Row:
+        """Return the row of a large value, with a manifest that identifies its content."""
+        manifest = manifest_of(record)
+        if manifest is None or manifest.appended is None:
+            return key, record
+        offset = manifest.appended.from_part * manifest.part_bytes
+        appended = self._nodes.read_value(key, record, asyncio.get_running_loop(), offset)
+        async with self._value_lock:
+            return key, as_in_backup(record, await asyncio.to_thread(_digest_of, appended))
 
     async def _copy_values(self, rows: list[Row]) -> None:
         loop = asyncio.get_running_loop()
@@ -348,11 +380,18 @@ class _Copying:
         self._folder.settle()
 
 
+def _digest_of(content: Iterable[bytes]) -> bytes:
+    digest = sha256()
+    for part in content:
+        digest.update(part)
+    return digest.digest()[:DIGEST_BYTES]
+
+
 def prune(folder: BackupFolder, keep: int, warn: Callable[[str], None] = lambda _: None) -> int:
     """Delete old backups and the files that only they need.
 
-    The newest ``keep`` complete backups stay. All partial backups are deleted. Return the number of
-    complete backups that were deleted.
+    The newest ``keep`` complete backups stay. Partial backups are deleted. A backup that the user
+    has renamed stays, and does not count. Return the number of complete backups that were deleted.
 
     A slot's records can be split into several files (pieces), which an index file lists. If an
     index file of a kept backup cannot be read, it is unknown which pieces are needed, and the error
@@ -361,11 +400,14 @@ def prune(folder: BackupFolder, keep: int, warn: Callable[[str], None] = lambda 
     The caller must lock the folder. Otherwise the files of a backup in progress would be deleted,
     because no metadata refers to them yet.
     """
-    names = backup_names(folder)
-    old = names[: max(len(names) - keep, 0)]
-    unneeded = data_files(folder)
+    backups = find_backups(folder)
+    deletable = [name for name, original in backups.items() if name == original]
+    complete = [name for name in deletable if name.endswith(ENDING)]
+    partial = [name for name in deletable if not name.endswith(ENDING)]
+    old = complete[: max(len(complete) - keep, 0)]
+    unneeded = set(filter(is_generated, data_files(folder)))
     slots: dict[str, SlotFile] = {}
-    for name in names[len(old) :]:
+    for name in backups.keys() - {*old, *partial}:
         backup = read_backup(folder, name)
         slots |= {file.name: file for file in backup.slots if file is not None}
         unneeded.difference_update(backup.checksums)
@@ -376,7 +418,6 @@ def prune(folder: BackupFolder, keep: int, warn: Callable[[str], None] = lambda 
     except CorruptValue as error:
         warn(f"{error}. No pieces are deleted while a backup that needs this file is kept")
         unneeded = {name for name in unneeded if not name.startswith(PIECES)}
-    partial = set(backup_names(folder, PARTIAL)).difference(names)
     for name in [*old, *partial]:  # metadata first, so no backup refers to deleted files
         folder.remove(name)
     for name in sorted(unneeded):  # indexes come before their pieces

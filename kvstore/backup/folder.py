@@ -10,11 +10,15 @@
 
 Files never change, and their names say what is in them. So the backups of a folder share them,
 and a new one writes only what is new.
+
+The folder may also hold files of other programs. Only files with names that some release writes
+are ever deleted (`is_generated`).
 """
 
 from __future__ import annotations
 
 import os
+import re
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, Protocol
@@ -26,6 +30,7 @@ import kvstore
 from kvstore import recipes
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import BadRequest, SetupError
+from kvstore.names import is_url
 from kvstore.recipes import NotAcquired
 from kvstore.setting_values import user_path
 from kvstore.system import release_pages, sync_file, sync_folder
@@ -46,6 +51,21 @@ VALUES: Final = "values/"
 SUBFOLDERS: Final = (INDEXES, SLOTS, PIECES, VALUES)
 
 UNFINISHED: Final = ".part"
+
+DATED_NAME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d\.\d\d\.\d\d\.\d{6}Z\.(backup|partial)")
+"""The usual name of a backup's metadata."""
+
+_GENERATED_NAME: Final = re.compile(
+    rf"""
+    (   ([^./][^/]*_)? {DATED_NAME.pattern}                         # see `Backup.following`
+    |   (slots|indexes)/ [0-9a-f]{{4}}-[0-9a-f]{{40}} (-[0-9a-f]+)?  # see `slot_file_name`
+    |   pieces/ [0-9a-f]{{64}}
+    |   values/ \{{[0-9a-f]+\}} [A-Za-z0-9-]+ -[0-9a-f]{{32}} (-[0-9a-f]+)*  # see `upload_id`
+    )
+    (\.[0-9a-f]+\.part)*                                            # while it is being written
+    """,
+    re.VERBOSE,
+)
 
 
 class BackupFolder(Protocol):
@@ -95,19 +115,24 @@ class LocalFolder:
     """A `BackupFolder` in a local directory, which may be a mounted object storage bucket."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._name = str(path)
+        # Resolved once, so that a switched symlink or `chdir` does not lead to another folder.
+        self._path = Path(os.path.realpath(path))
         self.cluster_id = ""
 
     def __str__(self) -> str:
-        return str(self._path)
+        return self._name
 
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder, except partly written files."""
+        return {name for name in self._files(folder) if not name.endswith(UNFINISHED)}
+
+    def _files(self, folder: str) -> list[str]:
         try:
-            found = os.listdir(self._path / folder)
+            with os.scandir(self._path / folder) as entries:
+                return [folder + entry.name for entry in entries if not entry.is_dir()]
         except FileNotFoundError:
-            return set()
-        return {folder + name for name in found if not name.endswith(UNFINISHED)}
+            return []
 
     def read(self, name: str) -> bytes:
         """Return the content of a file."""
@@ -152,13 +177,19 @@ class LocalFolder:
         try:
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             with lock:
-                for part in self._path.glob(f"*/*{UNFINISHED}"):  # left by a killed backup
-                    part.unlink()
+                self._remove_unfinished()
                 yield
         except Timeout:
-            raise SetupError(f"another backup is being written to {self._path}") from None
+            raise SetupError(f"another backup is being written to {self}") from None
         except OSError as error:
-            raise SetupError(f"{self._path} cannot be written: {error.strerror}") from None
+            raise SetupError(f"{self} cannot be written: {error.strerror}") from None
+
+    def _remove_unfinished(self) -> None:
+        """Delete the temporary files that a killed backup has left."""
+        for folder in ("", *SUBFOLDERS):
+            for name in self._files(folder):
+                if name.endswith(UNFINISHED) and is_generated(name):
+                    self.remove(name)
 
     def close(self) -> None:
         """Do nothing, because a local folder has no connections."""
@@ -244,6 +275,27 @@ def _begin_to_store(file: IO[bytes]) -> None:
     release_pages(file.fileno())
 
 
+def check_scheme(place: str) -> None:
+    """Refuse a URL that cannot be a backup folder.
+
+    Raises:
+        BadRequest: ``place`` begins with a scheme other than ``kv://``.
+    """
+    if not is_url(place) or place.startswith("kv://"):
+        return
+    scheme = place.partition("://")[0]  # the rest may contain a password
+    message = (
+        f"{scheme}:// is not supported for backups: use the path of a folder, which may be a "
+        "mounted bucket, or kv://HOST/PREFIX"
+    )
+    if os.path.isdir(place):
+        message += (
+            ". Releases up to 0.6 treated this URL as a local path, and that folder exists. "
+            f"To reach its backups, use ./{Path(place)}"
+        )
+    raise BadRequest(message)
+
+
 def open_folder(place: str) -> BackupFolder:
     """Open a folder by its path, or by ``kv://HOST/PREFIX``.
 
@@ -252,6 +304,7 @@ def open_folder(place: str) -> BackupFolder:
     """
     if not place:
         raise BadRequest("the folder of the backup has an empty name")
+    check_scheme(place)
     if Path(place).is_file():
         raise BadRequest(f"{place} is a file, and a backup needs a folder")
     if not place.startswith("kv://"):
@@ -268,16 +321,20 @@ def parts_of(file: IO[bytes], size: int = 1_048_576) -> Iterator[bytes]:
         yield part
 
 
+def is_generated(name: str) -> bool:
+    """Return whether some release writes files with such a name into a backup folder."""
+    return _GENERATED_NAME.fullmatch(name) is not None
+
+
 def data_files(folder: BackupFolder) -> set[str]:
-    """Return the names of the data files of all backups, without the metadata files."""
+    """Return the names of all files in the subfolders that hold the data of backups."""
     return {name for subfolder in SUBFOLDERS for name in folder.names(subfolder)}
 
 
 def backup_names(folder: BackupFolder, *endings: str) -> list[str]:
-    """Return the names of the folder's complete backups, the oldest first.
+    """Return the sorted names of the files that end with `ENDING` or one of ``endings``.
 
-    Files whose names end with one of ``endings`` are listed too. For example, pass `PARTIAL` to get
-    both the complete and the partial backups.
+    Some may belong to other programs; `contents.find_backups` tells them apart.
 
     Raises:
         SetupError: the folder cannot be read.

@@ -171,16 +171,16 @@ class Nodes:
             after = page.rows[-1][0]
 
     def read_value(
-        self, key: bytes, record: bytes, loop: asyncio.AbstractEventLoop
+        self, key: bytes, record: bytes, loop: asyncio.AbstractEventLoop, offset: int = 0
     ) -> Iterator[bytes]:
-        """Yield the content of a large value. Call this from a thread other than ``loop``'s.
+        """Yield a large value from ``offset`` on. Call this from a thread other than ``loop``'s.
 
         Raises:
             SnapshotLost: the content has been garbage-collected. The backup's snapshot normally
                 prevents that, but a node forgets the snapshot when it restarts.
         """
         content = Content(self._core, key, record)
-        at = 0
+        at = offset
         while at < content.size:
             begun = self._core.now()
             reading = self._driver.run(content.read(at, content.size, begun + READ_TIMEOUT_S))

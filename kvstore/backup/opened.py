@@ -8,6 +8,7 @@ objects.
 
 from __future__ import annotations
 
+import logging
 import threading
 from bisect import bisect_left
 from collections import OrderedDict, deque
@@ -78,6 +79,8 @@ if TYPE_CHECKING:
     from kvstore.client.lowlevel import Reply, Send
     from kvstore.cluster.operations import Operation, Result
 
+log = logging.getLogger(__name__)
+
 K = TypeVar("K")
 T = TypeVar("T")
 
@@ -111,7 +114,7 @@ def open_backup(place: str, *, name: str = "", timeout: float | None = None) -> 
     """
     seconds = check_seconds(timeout, TIMEOUT_SECONDS_DEFAULT, "timeout")
     folder = open_folder(place)
-    transport = BackupTransport(folder, read_backup(folder, name))
+    transport = BackupTransport(folder, read_backup(folder, name, log.warning))
     return Client(ClientCore([IN_PROCESS], token_aware=False), transport, timeout=seconds)
 
 

@@ -12,9 +12,9 @@ import click
 from msgspec import UNSET
 
 from kvstore.backup.checking import find_damage
-from kvstore.backup.contents import FORMAT, read_backup
+from kvstore.backup.contents import FORMAT, find_backups, read_backup
 from kvstore.backup.copying import back_up, prune
-from kvstore.backup.folder import PARTIAL, backup_names, open_folder
+from kvstore.backup.folder import ENDING, open_folder
 from kvstore.backup.restoring import Choice, Restoring
 from kvstore.cli.data import key_argument
 from kvstore.cli.files.bulk import Bar, slot_count_of
@@ -82,9 +82,10 @@ def backup(
                 if taken.is_partial:
                     return ExitStatus.UNAVAILABLE
                 if keep is not None:
-                    prune(place, keep, lambda why: click.echo(f"kvstore: {why}", err=True))
-                for name in backup_names(place):
-                    _warn_of_date(read_backup(place, name))
+                    prune(place, keep, _warn)
+                for name in find_backups(place, _warn):
+                    if name.endswith(ENDING):
+                        _warn_of_date(read_backup(place, name))
     finally:
         place.close()
     return ExitStatus.OK
@@ -126,8 +127,12 @@ def _create_backup(
 
 
 def _list(place: BackupFolder) -> None:
-    for name in backup_names(place, PARTIAL) or [""]:  # "" raises the error that there is none
-        click.echo(_described(read_backup(place, name)))
+    for name in find_backups(place, _warn) or [""]:  # "" raises the error that there is none
+        click.echo(_described(read_backup(place, name), name))
+
+
+def _warn(message: str) -> None:
+    click.echo(f"kvstore: {message}", err=True)
 
 
 def _warn_of_date(found: Backup) -> None:
@@ -139,7 +144,7 @@ def _warn_of_date(found: Backup) -> None:
         )
 
 
-def _described(found: Backup) -> str:
+def _described(found: Backup, name: str = "") -> str:
     large = len(found.checksums)
     also = f" and the content of {large:,} large value{'' if large == 1 else 's'}" if large else ""
     held = f"; writes waited for {found.held_ms} ms" if found.held_ms else ""
@@ -149,12 +154,12 @@ def _described(found: Backup) -> str:
     partial = f"; {missing:,} of {slots:,} slots are missing" if missing else ""
     if found.transactions == "partial":
         partial += f"; it may have {PART_OF_A_TRANSACTION}"
-    return f"{found.name}  {found.cluster}: {keys}{also}{held}{partial}"
+    return f"{name or found.name}  {found.cluster}: {keys}{also}{held}{partial}"
 
 
 def _check(place: BackupFolder) -> ExitStatus:
     """Verify that all files of the newest backup are intact, and print the result."""
-    found = read_backup(place)
+    found = read_backup(place, warn=_warn)
     with Bar(stderr_console(), f"checking {found.name}", 1.0, "files") as bar:
         errors = find_damage(place, found, partial(bar.advance, 1))
     if not errors:
@@ -208,7 +213,7 @@ def restore(
     choice = Choice(only, before, replace=replace or exact)
     with ExitStack() as stack:
         place = stack.enter_context(closing(open_folder(folder)))
-        found = read_backup(place, name)
+        found = read_backup(place, name, _warn)
         _warn_of_date(found)
         client = stack.enter_context(connect(url, timeout))
         slot_count = slot_count_of(client)

@@ -32,6 +32,12 @@ Keeping a state costs nothing: a cursor sees the table as it was when the cursor
 Replicas keep their state too. Those at the same position as the primary have the same records, so a
 backup can read from any of them and survives the failure of a node. While a snapshot is kept, the
 content of replaced large values is not garbage-collected.
+
+A log position identifies a slot's data only within one history: a cluster that was rolled back or
+cloned reaches the same positions again with other writes. So a node draws a random *state id* when
+a snapshot first finds a slot at a position, and reports that id until the position changes. The ids
+are never stored, so a copy of the disk has none. A restored memory image has only ids of states
+from before the histories diverged. Equal positions with equal ids therefore mean equal data.
 """
 
 from __future__ import annotations
@@ -150,6 +156,8 @@ class _MergedReports(NamedTuple):
     unfinished: set[int]
     """The slots that may lack their writes of a transaction which another slot has decided."""
     uses_transactions: bool
+    state_ids: Mapping[int, int] = {}
+    """The state id that each slot's primary has reported, if any."""
 
     @property
     def missing(self) -> set[int]:
@@ -220,6 +228,8 @@ class Snapshots:
         self._rng = deps.rng
         self._loop = asyncio.get_running_loop()
         self._kept: dict[int, _KeptSnapshot] = {}
+        self._states: dict[int, tuple[bytes, int]] = {}
+        """Slot -> its log position and state id in this node's last snapshot."""
         self._content_until = 0.0
         self._hold: _Hold | None = None
         self._drains: dict[int, asyncio.TimerHandle] = {}
@@ -341,7 +351,9 @@ class Snapshots:
             return NoSnapshot(f"{KEPT_MAX} other backups are under way")
         self._store.flush()
         slots = bytearray()
-        positions = bytearray()
+        states: dict[int, tuple[bytes, int]] = {}
+        # The snapshot's id is random, but a restored memory image repeats its random numbers.
+        new_state_id = snapshot ^ self._unix_ms()
         leads = bytearray()
         prefixes: dict[int, bytes] = {}
         me = self._table.reads.ctx.me
@@ -354,16 +366,24 @@ class Snapshots:
             if is_primary or me in slot.config.members:  # a learner must not confirm a primary
                 prefixes[number] = slot.prefix
                 slots += number.to_bytes(2, "big")
-                positions += pack_version(slot.established, slot.sequence)
+                position = pack_version(slot.established, slot.sequence)
+                last_position, state_id = self._states.get(number, (b"", 0))
+                states[number] = position, state_id if position == last_position else new_state_id
                 leads.append(_copies_needed(slot.config, me) if is_primary else 0)
+        self._states = states
         self._kept[snapshot] = _KeptSnapshot(self._engine.cursor(Table.RECORDS), prefixes)
         self._renew(snapshot)
         self._resume_writes()
         held_ms = self._held_ms
         self._held_ms = 0
-        unfinished = pack_slots(sorted(hold.unfinished))
         return Kept(
-            bytes(slots), bytes(positions), bytes(leads), held_ms, unfinished, self._support.is_used
+            slots=bytes(slots),
+            positions=b"".join(position for position, _ in states.values()),
+            leads=bytes(leads),
+            held_ms=held_ms,
+            unfinished=pack_slots(sorted(hold.unfinished)),
+            uses_transactions=self._support.is_used,
+            state_ids=[state_id for _, state_id in states.values()],
         )
 
     def _renew(self, snapshot: int) -> None:
@@ -485,6 +505,7 @@ class Snapshots:
             may_split_transactions=(
                 found.uses_transactions and bool(found.missing or found.unconfirmed)
             ),
+            state_ids=dict(found.state_ids),
         )
 
     def _refusal(self, found: _MergedReports, take: TakeSnapshot) -> str:
@@ -572,7 +593,7 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
     if not kept:
         return "no node answered in time"
     copies: list[dict[int, bytes]] = [{} for _ in range(slot_count)]
-    primaries: dict[int, tuple[bytes, int]] = {}
+    primaries: dict[int, tuple[bytes, int, int | None]] = {}
     unfinished: set[int] = set()
     uses_transactions = False
     for place, answer in enumerate(kept.values()):
@@ -582,6 +603,7 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         uses_transactions |= answer.uses_transactions
         slots = unpack(f">{len(answer.leads)}H", answer.slots)
         ends = range(VERSION_BYTES, len(answer.positions) + 1, VERSION_BYTES)
+        reported_ids = dict(zip(slots, answer.state_ids, strict=False))
         # `leads` has one byte per slot: 0 if the node does not lead the slot, otherwise the number
         # of copies needed to confirm it as primary (`_copies_needed`). Releases up to 0.5 send 1
         # instead of that number, and read any nonzero byte as 1.
@@ -589,14 +611,17 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
             position = answer.positions[end - VERSION_BYTES : end]
             copies[slot][place] = position
             if needed and (slot not in primaries or position > primaries[slot][0]):
-                primaries[slot] = position, needed
+                primaries[slot] = position, needed, reported_ids.get(slot)
     positions = [bytes(VERSION_BYTES)] * slot_count
     holders: list[list[int]] = [[] for _ in range(slot_count)]
     unconfirmed: set[int] = set()
-    for slot, (position, needed) in primaries.items():
+    state_ids: dict[int, int] = {}
+    for slot, (position, needed, state_id) in primaries.items():
         if _is_deposed(position, copies[slot]):  # R6
             continue
         positions[slot] = position
+        if state_id is not None:
+            state_ids[slot] = state_id
         # The primary has every acknowledged write, unless a newer primary has replaced it. So
         # another replica is used only if it is at the primary's position.
         holders[slot] = [place for place, other in copies[slot].items() if other == position]
@@ -605,4 +630,6 @@ def _merge_reports(kept: Mapping[str, Kept | NoSnapshot], slot_count: int) -> _M
         ballot = position[:BALLOT_BYTES]
         if sum(other.startswith(ballot) for other in copies[slot].values()) < needed:
             unconfirmed.add(slot)
-    return _MergedReports(b"".join(positions), holders, unconfirmed, unfinished, uses_transactions)
+    return _MergedReports(
+        b"".join(positions), holders, unconfirmed, unfinished, uses_transactions, state_ids
+    )

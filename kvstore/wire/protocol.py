@@ -317,6 +317,8 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, tag=1):
     unfinished: bytes = b""
     """Slots that may lack the writes of a decided transaction (rule 30): two bytes, big-endian."""
     uses_transactions: bool = False
+    state_ids: list[int] = []
+    """The state id of each slot (`kvstore.node.snapshots`). Releases up to 0.6 send none."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -341,6 +343,8 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, tag=2):
     held_ms: int = 0
     may_split_transactions: bool = False
     """Whether this partial snapshot may hold only a part of a transaction (rule 30)."""
+    state_ids: dict[int, int] = {}
+    """The state id of each slot whose primary has reported one (`kvstore.node.snapshots`)."""
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):

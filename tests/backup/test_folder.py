@@ -41,7 +41,7 @@ def test_a_file_that_is_not_durable_never_gets_its_name(tmp_path, monkeypatch):
 
 
 def test_one_backup_at_a_time_writes_to_a_folder(tmp_path):
-    killed = tmp_path / "values" / "a.0123abcd.part"
+    killed = tmp_path / "pieces" / f"{64 * 'a'}.0123abcd.part"
     killed.parent.mkdir()
     killed.write_bytes(b"begun")
     with LocalFolder(tmp_path).locked():
@@ -53,6 +53,16 @@ def test_one_backup_at_a_time_writes_to_a_folder(tmp_path):
             pass
     with LocalFolder(tmp_path).locked():
         pass
+
+
+def test_a_folder_stays_the_same_when_its_symlink_is_switched(tmp_path):
+    link = tmp_path / "current"
+    link.symlink_to("first")
+    folder = LocalFolder(link)
+    link.unlink()
+    link.symlink_to("second")
+    folder.write("values/a", [b"content"])
+    assert (tmp_path / "first/values/a").exists()
 
 
 def test_a_file_or_nothing_is_no_folder(tmp_path):

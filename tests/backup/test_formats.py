@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.backup.folder import LocalFolder, data_files, is_generated
 from kvstore.errors import CorruptValue
 from tests.support.archives import AS_DATA
 
@@ -19,6 +20,7 @@ def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
     with tarfile.open(archive) as packed:
         packed.extractall(tmp_path, **AS_DATA)
     (folder,) = tmp_path.iterdir()
+    assert all(map(is_generated, data_files(LocalFolder(folder))))
     with kvstore.open(folder, read_only=True) as db:
         assert dict(db.scan("user:")) == {
             "user:1": {"name": "Ada", "age": 36},

@@ -9,7 +9,6 @@ from contextlib import ExitStack
 import pytest
 
 import kvstore
-from kvstore.backup import contents, copying
 from tests.support.cluster_processes import can_stop, command_here, kill, running_cluster
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -67,7 +66,7 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
 
 
 @pytest.mark.long
-def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypatch) -> None:
+def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path) -> None:
     saved, restored = str(tmp_path / "saved"), "restored:"
     with (
         running_cluster(tmp_path, extra=["--slot-count", "16"]) as cluster,
@@ -104,10 +103,6 @@ def test_backups_and_clients_do_not_go_back_to_what_was_lost(tmp_path, monkeypat
         wait_for(lambda: run("accept-loss", "n2", "n3", "--yes").returncode == 0, "it is accepted")
         db = clients.enter_context(kvstore.connect(cluster.url, timeout=60))
         append(b"next")
-        with monkeypatch.context() as patch:  # the names of earlier releases
-            patch.setattr(copying, "as_in_backup", lambda record: record)
-            patch.setattr(contents, "era_of", lambda _: 0)
-            assert back_up() == b"keptlost"
         assert back_up() == back_up() == b"keptnext"
         assert run("restore", saved, "--into", restored).returncode == 0
         assert db.get(restored + "log") == db.get("log")
