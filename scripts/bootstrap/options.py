@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from kvstore.names import is_url
 from kvstore.setting_values import parse_processes
 
 HELP: Final = """\
@@ -31,7 +32,7 @@ quote words as in a shell.
                         machine, and brings all of them to the release of this checkout. Nodes that
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
-  --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a URL
+  --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a kv:// URL
                         [/var/backups/ringkv]
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
                         It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
@@ -150,6 +151,12 @@ def parse(arguments: list[str]) -> Options | None:
         )
     if options.group and not options.hosts_file:
         raise UsageError("--group chooses machines of an inventory: add --hosts FILE")
+    has_services = options.service or (options.dir / "service").exists()
+    if has_services and is_url(options.backup) and not options.backup.startswith("kv://"):
+        raise UsageError(
+            f"--backup does not support {options.backup.partition(':')[0]}://: give an absolute "
+            "path, which may be a mounted bucket, or kv://HOST/PREFIX"
+        )
     return options
 
 

@@ -195,6 +195,14 @@ def test_the_path_of_a_program_may_be_quoted_or_not(text):
     assert ["/Ann's bin/python", "-m", "kvstore"] in command_readings(text)
 
 
+def test_the_nightly_backup_needs_a_supported_url(tmp_path):
+    assert parse(["--service", "--backup", "kv://other/b"]).backup == "kv://other/b"
+    (tmp_path / "service").touch()  # an earlier run has installed services
+    for services in (["--service"], ["--dir", str(tmp_path)]):
+        with pytest.raises(UsageError, match="does not support nfs://"):
+            parse([*services, "--backup", "nfs://bucket/x"])
+
+
 def test_options_that_a_run_does_not_use_are_not_refused():
     options = parse(["--backup", "backups", "--remote-kvstore", ""])
     assert (options.backup, options.remote_kvstore) == ("backups", "kvstore")
