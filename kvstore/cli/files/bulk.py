@@ -30,7 +30,7 @@ from rich.progress import (
 from rich.text import Text
 
 from kvstore.cli.files.rows import BadRow, Row
-from kvstore.client.lowlevel import run_flow
+from kvstore.client.lowlevel import cluster_id_of, run_flow
 from kvstore.client.many import Prepared
 from kvstore.errors import BadRequest, PartialFailure, VersionConflict
 from kvstore.system import MOVES_OPEN_FILES, lock_file
@@ -172,6 +172,12 @@ def slot_count_of(client: Client) -> int:
     return run_flow(client, flow)
 
 
+def identity_of(client: Client) -> str:
+    """Return the id of the client's cluster, connecting first if necessary."""
+    run_flow(client, lambda core, deadline: core.ready(deadline))
+    return cluster_id_of(client)
+
+
 class StoreResult(NamedTuple):
     """The outcome of storing a batch."""
 
@@ -301,11 +307,14 @@ class SavedPosition:
     Args:
         path: The file with the position.
         job: The job's parameters. A position saved with different parameters is ignored.
+        identity: What the job's URL or path leads to, such as a cluster id. A position saved with
+            another identity is ignored. Releases up to 0.6 saved none, which matches any.
     """
 
-    def __init__(self, path: Path, job: dict[str, Any]) -> None:
+    def __init__(self, path: Path, job: dict[str, Any], identity: str = "") -> None:
         self._path = path
         self._job = job
+        self._identity = identity
         self._written = time.monotonic()
 
     def recall(self) -> dict[str, Any] | None:
@@ -315,6 +324,8 @@ class SavedPosition:
         except (OSError, ValueError, RecursionError):
             return None
         if not isinstance(found, dict) or found.get("job") != self._job:
+            return None
+        if found.get("identity", self._identity) != self._identity:
             return None
         place = found.get("place")
         return place if isinstance(place, dict) else None
@@ -330,7 +341,9 @@ class SavedPosition:
         self._written = time.monotonic()
         new = self._path.with_name(self._path.name + ".new")
         with suppress(OSError):
-            new.write_text(json.dumps({"job": self._job, "place": place}))
+            new.write_text(
+                json.dumps({"job": self._job, "identity": self._identity, "place": place})
+            )
             os.replace(new, self._path)
 
     def forget(self) -> None:

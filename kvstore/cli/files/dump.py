@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 import click
 
 from kvstore.cli.data import key_argument, report_unreadable
-from kvstore.cli.files.bulk import PAGE_KEYS, Bar, SavedPosition, claimed, regular_file
+from kvstore.cli.files.bulk import PAGE_KEYS, Bar, SavedPosition, claimed, identity_of, regular_file
 from kvstore.cli.files.pieces import PIECE_BYTES, Values, value_rows
 from kvstore.cli.formats import FORMATS, entry_bytes, file_head, format_of
 from kvstore.cli.output import ExitStatus, cluster_options, connect, stderr_console
@@ -131,7 +131,7 @@ def dump(
     if not disks:
         with connect(url, timeout) as client:
             has_gaps = _hides_keys(client, prefix)
-            position = _dump(file, client, prefix, form, job)
+            position = _dump(file, client, prefix, form, job, identity_of(client))
             if uses_transactions(client):
                 click.echo(NO_SNAPSHOT, err=True)
             return _status(position, has_gaps=has_gaps)
@@ -164,7 +164,9 @@ def _status(position: Position, *, has_gaps: bool = False) -> int:
     return ExitStatus.USAGE if position.left_out or has_gaps else ExitStatus.OK
 
 
-def _dump(file: str, source: Source, prefix: str, form: str, job: dict[str, Any]) -> Position:
+def _dump(
+    file: str, source: Source, prefix: str, form: str, job: dict[str, Any], cluster_id: str = ""
+) -> Position:
     if file == "-":
         return _stream(sys.stdout.buffer, source, prefix, form)
     path = regular_file(Path(file))
@@ -173,7 +175,7 @@ def _dump(file: str, source: Source, prefix: str, form: str, job: dict[str, Any]
             with Path(file).open("wb") as target:
                 return _stream(target, source, prefix, form)
         part = _beside(path, ".part")
-        checkpoint = SavedPosition(_beside(path, ".progress"), job)
+        checkpoint = SavedPosition(_beside(path, ".progress"), job, cluster_id)
         with claimed(part):
             position = _dump_to(part, source, prefix, form, checkpoint, stderr_console())
             part.replace(path)

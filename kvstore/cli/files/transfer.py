@@ -1,6 +1,6 @@
 """Resumable uploads and downloads between files and keys, with a progress bar.
 
-A download is written to ``NAME.VERSION.part`` beside its target, and renamed when it is complete.
+A download is written to ``NAME.HASH.part`` beside its target, and renamed when it is complete.
 If the target is a device or a pipe, the download is written into it.
 An upload saves its position in the user's cache directory.
 """
@@ -30,6 +30,7 @@ from kvstore.system import cache_folder
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.client.outcomes import Entry
 
 PIECE_BYTES: Final = 8 * 1_048_576
 _PART: Final = re.compile(r"\.[0-9a-f]+\.[0-9a-f]+\.[0-9a-f]+\.part")
@@ -92,7 +93,9 @@ def upload(
             name = f"{path.absolute()}\0{key!r}"
             note = _cache() / f"{hashlib.sha256(name.encode(errors='replace')).hexdigest()}.json"
             job = {"file": str(path.absolute()), "key": repr(key), "size": size}
-            remembered = SavedPosition(note, job | {"changed": found.st_mtime_ns})
+            remembered = SavedPosition(
+                note, job | {"changed": found.st_mtime_ns}, str(found.st_ino)
+            )
             token = (remembered.recall() or {}).get("token", "")
             target = client.open(
                 key,
@@ -135,7 +138,7 @@ def download(client: Client, key: str | bytes, path: Path, bar: TransferBar) -> 
                 with path.open("wb") as target:
                     _copy(source, target, 0, bar, path.name, size)
                 return size
-            part = file.with_name(f"{file.name}.{source.entry.version}.part")
+            part = file.with_name(file.name + _part_suffix(key, source.entry))
             with claimed(part):
                 with part.open("ab") as target:
                     done = target.tell()
@@ -150,6 +153,14 @@ def download(client: Client, key: str | bytes, path: Path, bar: TransferBar) -> 
             if _PART.fullmatch(old.name.removeprefix(file.name)):
                 remove_unclaimed(old)
     return size
+
+
+def _part_suffix(key: str | bytes, entry: Entry) -> str:
+    """Return the suffix of the temporary file for a download of this value (see `_PART`)."""
+    # A version does not identify a value: other keys can have the same one, and a rollback of the
+    # cluster assigns it again. For a large value, `entry.value` has its size and any SHA-256.
+    digest = hashlib.sha256(repr((key, entry.version, entry.value)).encode()).hexdigest()
+    return f".{digest[:4]}.{digest[4:8]}.{digest[8:12]}.part"
 
 
 def _copy(

@@ -1,0 +1,86 @@
+"""An interrupted command resumes only if its source and its target are still the same."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+import kvstore
+from kvstore.cli.files import bulk, dump, transfer
+from kvstore.cli.files.transfer import TransferBar, download, upload
+from tests.support.cluster_processes import command_here
+
+
+class Interrupting(TransferBar):
+    """Interrupts a transfer after its third piece."""
+
+    pieces = 0
+
+    def advance(self, size):
+        self.pieces += 1
+        if self.pieces == 3:
+            raise KeyboardInterrupt
+
+
+@pytest.fixture
+def db(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(bulk, "REMEMBER_EVERY_S", 0.0)
+    with kvstore.open(tmp_path / "store", durability="os", timeout=60) as client:
+        yield client
+
+
+def test_a_download_does_not_continue_another_key_with_the_same_version(db, tmp_path, monkeypatch):
+    monkeypatch.setattr(transfer, "PIECE_BYTES", 1)
+
+    def write_both(tx):
+        tx.put("{t}a", b"aaaaaa")
+        tx.put("{t}b", b"bbbbbb")
+
+    db.transact(write_both)
+    assert db.get_entry("{t}a").version == db.get_entry("{t}b").version
+    with pytest.raises(KeyboardInterrupt):
+        download(db, "{t}a", tmp_path / "out", Interrupting())
+    download(db, "{t}b", tmp_path / "out", TransferBar())
+    assert (tmp_path / "out").read_bytes() == b"bbbbbb"
+
+
+@pytest.mark.long
+def test_an_upload_does_not_continue_another_file_with_the_same_size_and_date(db, tmp_path):
+    size = 3 * transfer.PIECE_BYTES
+    for name in "ab":
+        (tmp_path / name).write_bytes(name.encode() * size)
+        os.utime(tmp_path / name, (1, 1))  # as in reproducible builds
+    with pytest.raises(KeyboardInterrupt):
+        upload(db, tmp_path / "a", "model", Interrupting())
+    (tmp_path / "b").replace(tmp_path / "a")
+    upload(db, tmp_path / "a", "model", TransferBar())
+    assert db.get("model").count(b"b") == size
+
+
+@pytest.mark.long
+def test_a_dump_starts_again_if_its_url_leads_to_another_cluster(tmp_path, monkeypatch):
+    file = tmp_path / "keys.jsonl"
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    def dump_store(name):
+        db = kvstore.open(tmp_path / name, durability="os", timeout=60)
+        db.put_many({f"key:{n}": name for n in range(20)})
+        monkeypatch.setattr(dump, "connect", lambda *_: db)
+        return command_here("dump", str(file))
+
+    monkeypatch.setattr(dump, "PAGE_KEYS", 5)
+    with monkeypatch.context() as patch:
+        patch.setattr(bulk.Bar, "advance", interrupt)
+        assert "the same command continues" in dump_store("first").stderr
+    assert dump_store("second").returncode == 0
+    assert file.read_text().count("second") == 20
+
+
+def test_a_position_without_an_identity_is_accepted(tmp_path):
+    """Releases up to 0.6 saved none."""
+    (tmp_path / "saved").write_text('{"job": {}, "place": {"rows": 7}}')
+    assert bulk.SavedPosition(tmp_path / "saved", {}, "cluster").recall() == {"rows": 7}
