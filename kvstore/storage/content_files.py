@@ -29,7 +29,8 @@ from kvstore.system import OPEN_FLAGS, release_pages, sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable
-    from pathlib import Path
+
+    from kvstore.storage.pinned_directory import PinnedDirectory
 
 FOLDER: Final = "content"
 
@@ -72,8 +73,9 @@ class ContentFiles:
         database: The directory of the store.
     """
 
-    def __init__(self, database: Path) -> None:
-        self._folder = str(database / FOLDER)
+    def __init__(self, database: PinnedDirectory) -> None:
+        self._database = database
+        self._shown = database.path / FOLDER
         self._run_id = secrets.token_bytes(NUMBER_BYTES // 2)
         self._counter = count()
         self.size_bytes = 0
@@ -98,7 +100,7 @@ class ContentFiles:
                     self._write(content, files)
             except OSError as error:
                 self.remove(files)
-                raise EngineError(f"cannot write {self._folder}: {error.strerror}") from error
+                raise EngineError(f"cannot write {self._shown}: {error.strerror}") from error
             try:
                 for at, file in enumerate(files.values()):
                     sync_file(file)
@@ -106,7 +108,7 @@ class ContentFiles:
                         release_pages(file)
                 sync_folder(self._folder)
             except OSError as error:
-                raise EngineSyncError(f"{self._folder}: {error.strerror}") from error
+                raise EngineSyncError(f"{self._shown}: {error.strerror}") from error
         finally:
             for file in files.values():
                 os.close(file)
@@ -149,11 +151,13 @@ class ContentFiles:
                 return head + file.read()
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
-                raise EngineError(f"cannot read {self._folder}: {error.strerror}") from error
+                raise EngineError(f"cannot read {self._shown}: {error.strerror}") from error
             return head
 
     def remove(self, numbers: Iterable[bytes]) -> None:
         """Delete the files with these file numbers, if they exist."""
+        if not self._database.is_reachable():
+            return
         for number in numbers:
             path = self._path(number)
             with suppress(OSError):
@@ -167,11 +171,15 @@ class ContentFiles:
         size = 0
         with suppress(FileNotFoundError), os.scandir(self._folder) as entries:
             for entry in entries:
-                with suppress(FileNotFoundError):  # it was deleted meanwhile
+                with suppress(FileNotFoundError, ValueError):  # just deleted, or not our file
                     size += entry.stat().st_size
                     numbers.add(bytes.fromhex(entry.name))
         self.size_bytes = size
         return {number for number in numbers if not number.startswith(self._run_id)}
+
+    @property
+    def _folder(self) -> str:
+        return f"{self._database.stable_path}/{FOLDER}"
 
     def _path(self, number: bytes) -> str:
         return f"{self._folder}/{number.hex()}"

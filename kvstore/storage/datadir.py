@@ -45,6 +45,9 @@ import msgspec
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.errors import SetupError
 from kvstore.log import get_logger
+from kvstore.storage.engine import salvage_advice
+from kvstore.storage.pinned_directory import PinnedDirectory
+from kvstore.storage.synced_mark import MARK_NAME
 from kvstore.system import HAS_OWNERS, lock_file, sync_file, sync_folder
 
 if TYPE_CHECKING:
@@ -110,10 +113,13 @@ class DataDir:
         self.path = path
         self.identity = identity
         self._lock = lock
+        self._pinned = PinnedDirectory(path)
 
     @classmethod
     def open(cls, path: Path) -> DataDir:
         """Lock a data directory and return it, first creating and initializing it if necessary.
+
+        Symbolic links in ``path`` are resolved now, so changing one later has no effect.
 
         Raises:
             DataDirError: the directory is in use, holds unrelated files, was written by a newer
@@ -122,6 +128,7 @@ class DataDir:
         path = path.absolute()
         try:
             make_directory(path)
+            path = path.resolve()
             _identity_or_none(path)
             lock = _lock_directory(path)
         except OSError as exc:
@@ -133,13 +140,23 @@ class DataDir:
             # Check again: another process may have formatted it before this one had the lock.
             identity = _identity_or_none(path) or _format(path)
             _write(path / _PID, str(os.getpid()).encode())
+            return cls(path, identity, lock)
         except OSError as exc:
             lock.release()
             raise _unusable(path, exc) from exc
         except BaseException:
             lock.release()
             raise
-        return cls(path, identity, lock)
+
+    def _own_path(self) -> Path:
+        """Return a path that leads to this directory, and never to one that has replaced it.
+
+        Raises:
+            FileNotFoundError: there is no such path.
+        """
+        if not self._pinned.is_reachable():
+            raise FileNotFoundError("it was moved, replaced or deleted")
+        return self._pinned.stable_path
 
     @property
     def member_id(self) -> NodeId:
@@ -183,7 +200,7 @@ class DataDir:
         if self.fresh or self.identity.format != version:
             identity = msgspec.structs.replace(self.identity, format=version, formatted=True)
             try:
-                _write_identity(self.path, identity)
+                _write_identity(self._own_path(), identity)
             except OSError as exc:
                 raise _unusable(self.path, exc) from exc
             self.identity = identity
@@ -200,6 +217,8 @@ class DataDir:
         try:
             partial.mkdir(mode=0o700)
             yield partial
+            if self._pinned.is_moved():
+                raise DataDirError(f"{self.path} was moved, replaced or deleted meanwhile")
             sync_folder(partial)
             partial.rename(self.path / _REBUILT)
             names = (self.path / f"{_DAMAGED}{number}" for number in count(1))
@@ -242,13 +261,14 @@ class DataDir:
         The file contains ``reason``. If the file cannot be written, the error is ignored.
         """
         with suppress(OSError):
-            _write(self.path / _LOST, reason.encode())
+            _write(self._own_path() / _LOST, reason.encode())
 
     def close(self) -> None:
         """Unlock the directory, if it is still locked."""
         if self._lock.is_locked:
             with suppress(OSError):
-                (self.path / _PID).unlink()
+                (self._own_path() / _PID).unlink()
+            self._pinned.close()
             self._lock.release()
 
     def __enter__(self) -> Self:
@@ -280,7 +300,7 @@ def stopped(path: Path, *, even_lost: bool = False) -> Iterator[Path]:
     database = path / _DATABASE
     with ExitStack() as held:
         try:
-            if not (database / "CURRENT").exists():
+            if not has_store(path):
                 raise DataDirError(
                     f"{path} has no store to read: it is not a data directory, or it was emptied"
                 )
@@ -293,6 +313,11 @@ def stopped(path: Path, *, even_lost: bool = False) -> Iterator[Path]:
         except OSError as exc:
             raise _unusable(path, exc) from exc
         yield database
+
+
+def has_store(path: Path) -> bool:
+    """Return whether a data directory holds a store, or the remains of a damaged one."""
+    return any(any(path.glob(f"{_DATABASE}/{name}")) for name in ("CURRENT", "*.sst", "[0-9]*.log"))
 
 
 def make_directory(path: Path) -> None:
@@ -346,6 +371,10 @@ def _identity_or_none(path: Path) -> Identity | None:
     names = {each.name for each in path.iterdir()}
     if _IDENTITY not in names:
         foreign = sorted(names - _BEFORE_IDENTITY)
+        if (path / _DATABASE / MARK_NAME).exists():
+            raise DataDirError(
+                f"{path} has a store, but its file {_IDENTITY} is missing. {salvage_advice(path)}"
+            )
         if foreign:
             shown = ", ".join(foreign[:3]) + (", ..." if len(foreign) > 3 else "")
             raise DataDirError(
@@ -355,12 +384,17 @@ def _identity_or_none(path: Path) -> Identity | None:
         return None
     identity = _parsed(path / _IDENTITY)
     _refuse_lost(path)
-    has_store = any((path / name / "CURRENT").exists() for name in (_REBUILT, _DATABASE))
-    if identity.formatted and not has_store:
+    has_current = any((path / name / "CURRENT").exists() for name in (_REBUILT, _DATABASE))
+    if identity.formatted and not has_current:
+        if has_store(path):
+            raise DataDirError(
+                f"{path / _DATABASE / 'CURRENT'} is missing: this disk counts as lost."
+                f" {salvage_advice(path)}"
+            )
         raise DataDirError(
             f"{path} belongs to member {identity.member}, but its store {_DATABASE}/ is gone: this"
-            " disk counts as lost. Remove the directory and start again; the node comes back as a"
-            " new, empty member"
+            " disk counts as lost. Put the store back, or move the directory away. Then replace"
+            " the node (`kvstore replace`) if other nodes have copies, or restore a backup"
         )
     return identity
 
@@ -370,10 +404,7 @@ def _refuse_lost(path: Path) -> None:
         reason = (path / _LOST).read_text(errors="replace")
         raise DataDirError(
             f"the disk of {path} failed, and counts as lost: {reason}. Acknowledged writes may not"
-            " be on it. Check the hardware, remove the data directory and start the"
-            " node again; it comes back as a new, empty member and is filled from the others. If"
-            f" they are lost too, keep it: `kvstore dump --data-dir {path} --even-lost` reads what"
-            " is left"
+            f" be on it. {salvage_advice(path)}"
         )
 
 
@@ -392,8 +423,7 @@ def _parsed(file: Path) -> Identity:
     except (ValueError, TypeError, KeyError, RecursionError) as exc:  # also msgspec's and json's
         raise DataDirError(
             f"{file} cannot be understood ({exc}): this disk counts as lost, or the directory is"
-            " not ours. Nothing was changed. Choose another directory, or remove this one; the"
-            " node comes back as a new, empty member"
+            f" not ours. Nothing was changed. {salvage_advice(file.parent)}"
         ) from exc
     age = "a newer" if found > FORMAT_VERSION else "an older"
     raise DataDirError(

@@ -72,8 +72,6 @@ class DiskSpace:
         self.full = False
         self.spent = False
         """Whether the free space has fallen below half of the reserve."""
-        self.gone = False
-        """Whether the directory was deleted. Writes still succeed, but go to unlinked files."""
         self.disk = 0 if free_bytes else _disk_id(path)
         """Id of the file system, equal for all nodes that share this disk; 0 if unknown."""
         self._free_bytes = free_bytes or self._from_file_system
@@ -81,14 +79,9 @@ class DiskSpace:
 
     def measure(self) -> bool:
         """Check the free space; returns whether the disk is full now."""
-        self.gone = False
-        try:
+        with suppress(OSError):  # the engine reports a failed disk or a missing directory
             self._compaction_bytes = max(0, self._merge_bytes() - self.reserve_bytes // 2)
             self.free_bytes = max(0, self._free_bytes() - self._compaction_bytes)
-        except FileNotFoundError:
-            self.gone = True
-        except OSError:
-            pass  # writes report a disk that has failed
         self.full = self._is_below(self.reserve_bytes, was_below=self.full)
         self.spent = self._is_below(self.reserve_bytes // 2, was_below=self.spent)
         return self.full

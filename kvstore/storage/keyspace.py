@@ -146,6 +146,12 @@ OLD_COPY = meta_node_key("old copy")
 """`kvstore.node.membership.old_copies` uses the last three rows; earlier releases ignore them."""
 
 
+def slot_of_prefix(prefix: bytes) -> int:
+    """Extract the slot number from a `record_prefix`."""
+    slot: int = _PREFIX.unpack(prefix)[0]
+    return slot
+
+
 def log_sequence(key: bytes) -> int:
     """Extract the sequence number from the storage key of a log entry."""
     return int.from_bytes(key[PREFIX_BYTES:], "big")
@@ -283,9 +289,9 @@ def _refuse_unless_new(engine: Engine, *, fresh: bool) -> None:
     if not fresh:
         what = f"has rows in {', '.join(occupied)} but no format" if occupied else "is empty"
         raise FormatError(
-            f"the store {what}, although it was made before: its content is lost. Treat this disk"
-            " as lost: remove the data directory and start again; the node comes back as a new,"
-            " empty member. Nothing was changed"
+            f"the store {what}, although it was made before: its content is lost. Nothing was"
+            " changed. Move the directory away. Then replace the node (`kvstore replace`) if other"
+            " nodes have copies, or restore a backup"
         )
 
 

@@ -10,18 +10,22 @@ RocksDB is imported when a store is opened, because not every Python has it (`in
 from __future__ import annotations
 
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.errors import SetupError
+from kvstore.storage.content_files import FOLDER
 from kvstore.storage.datadir import stopped
-from kvstore.storage.engine import EngineError
+from kvstore.storage.engine import EngineCorruption, EngineError, salvage_advice
 from kvstore.storage.group_commit import GroupCommit, ImmediateCommit
 from kvstore.storage.installed import require_engine
 from kvstore.storage.keyspace import check_format, claim_store
-from kvstore.storage.log_tail import torn_logs
+from kvstore.storage.log_format import LOG_NAME, numbered_files
 from kvstore.storage.memory import MemoryEngine
+from kvstore.storage.rocksdb_manifest import MANIFEST_NAME, current_manifest
+from kvstore.storage.store_check import TABLE_NAME, check_store
 from kvstore.system import link_or_copy
 
 if TYPE_CHECKING:
@@ -125,23 +129,93 @@ def read_database(database: Path, *, even_lost: bool) -> Iterator[RocksEngine]:
     Unlike with `read_store`, the caller must already have locked the node's data directory. With
     `even_lost`, a damaged store is opened too, as far as it can be read.
     """
+    link_files = partial(_link_store, even_lost=even_lost)
+    with _read_links(database, link_files, even_lost=even_lost) as engine:
+        yield engine
+
+
+def passes_check(path: Path) -> bool:
+    """Return whether the logs and the MANIFEST of a stopped node agree (`store_check`)."""
+    with stopped(path, even_lost=True) as database:
+        try:
+            check_store(database)
+        except (EngineCorruption, OSError):
+            return False
+    return True
+
+
+@contextmanager
+def read_all_tables(path: Path) -> Iterator[Engine]:
+    """Like `read_store`, but read every table file, whether or not the MANIFEST lists it.
+
+    This is for a store whose MANIFEST is damaged. An obsolete file may bring back deleted keys, and
+    the parts of large values that are in blob files are unreadable.
+    """
+    require_engine()
+    with (
+        stopped(path, even_lost=True) as database,
+        _read_links(database, _link_with_new_manifest, even_lost=True) as engine,
+    ):
+        yield engine
+
+
+@contextmanager
+def _read_links(
+    database: Path, link_files: Callable[[Path, Path], None], *, even_lost: bool
+) -> Iterator[RocksEngine]:
+    """Open a temporary directory, which ``link_files`` fills with links to the files of a store.
+
+    The store is not opened in place, because `rocksdict` writes a file even when it only reads.
+    """
     from kvstore.storage.rocksdb import OpenMode, RocksEngine
 
-    # `rocksdict` writes a small file beside the store even when it only reads. So it gets a
-    # temporary directory with links to the files of the store.
+    access = OpenMode.READ_DAMAGED if even_lost else OpenMode.READ
     with TemporaryDirectory() as links:
-        for file in database.iterdir():
-            if file.name != "rocksdict-config.json":
-                link_or_copy(file, Path(links, file.name))
-        for name, length in torn_logs(database).items():
-            Path(links, name).unlink()
-            Path(links, name).write_bytes((database / name).read_bytes()[:length])
-        access = OpenMode.READ_DAMAGED if even_lost else OpenMode.READ
         try:
-            engine = RocksEngine(Path(links), cache_bytes=READ_CACHE_BYTES, access=access)
+            link_files(database, Path(links))
+            engine = RocksEngine(
+                Path(links), cache_bytes=READ_CACHE_BYTES, access=access, original=database
+            )
             with closing(engine):
-                check_format(engine)
+                try:
+                    check_format(engine)
+                except EngineCorruption:
+                    if not even_lost:
+                        raise
                 yield engine
         except EngineError as error:
-            reason = str(error).replace(links, str(database))
-            raise SetupError(f"cannot read the store in {database.parent}: {reason}") from error
+            raise SetupError(f"cannot read the store in {database.parent}: {error}") from error
+
+
+def _link_store(database: Path, links: Path, *, even_lost: bool) -> None:
+    """Check a store, and link its files. Those that would have to be changed are copied."""
+    contents: dict[str, bytes] = {}
+    try:
+        for name, length in check_store(database).items():
+            contents[name] = (database / name).read_bytes()[:length]
+    except (EngineCorruption, OSError) as error:
+        if not even_lost:
+            raise EngineCorruption(f"{error}. {salvage_advice(database.parent)}") from error
+        manifests = numbered_files(database, MANIFEST_NAME)
+        if manifests and current_manifest(database) is None:
+            contents["CURRENT"] = f"{manifests[max(manifests)].name}\n".encode()
+    for name, content in contents.items():
+        (links / name).write_bytes(content)
+    for file in database.iterdir():
+        if file.name not in (*contents, "rocksdict-config.json"):
+            link_or_copy(file, links / file.name)
+
+
+def _link_with_new_manifest(database: Path, links: Path) -> None:
+    from kvstore.storage.rocksdb import write_new_manifest
+
+    tables = numbered_files(database, TABLE_NAME)
+    for file in tables.values():
+        link_or_copy(file, links / file.name)
+    write_new_manifest(links)
+    # The logs come afterwards: the repair would drop the batches of tables that have no file yet.
+    # Their new numbers are above those of all other files, so that RocksDB replays them.
+    for number, log in numbered_files(database, LOG_NAME).items():
+        link_or_copy(log, links / f"{max(tables, default=0) + 1_000 + number:06}.log")
+    if (database / FOLDER).exists():
+        link_or_copy(database / FOLDER, links / FOLDER)

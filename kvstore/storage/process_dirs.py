@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from kvstore.storage.datadir import DataDirError, replace_file
+from kvstore.storage.datadir import DataDirError, has_store, replace_file
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 _RECORD: Final = "PROCESSES"
-_STORE: Final = "db/CURRENT"
 
 
 class ProcessRecord(msgspec.Struct, frozen=True):
@@ -63,15 +62,10 @@ def write_record(data_dir: Path, record: ProcessRecord) -> None:
     replace_file(data_dir / _RECORD, msgspec.json.encode(record) + b"\n")
 
 
-def has_store(path: Path) -> bool:
-    """Whether a node has created its store in this directory."""
-    return any(path.glob(_STORE))
-
-
 def further_stores(data_dir: Path) -> dict[int, Path]:
     """Return the data directories of this machine's additional node processes, by number.
 
     Process 0, and directories in which no store was created, are left out.
     """
-    folders = (file.parents[1] for file in data_dir.glob(f"[1-9]*/{_STORE}"))
+    folders = filter(has_store, data_dir.glob("[1-9]*"))
     return dict(sorted((int(path.name), path) for path in folders if path.name.isdecimal()))

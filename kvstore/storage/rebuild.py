@@ -31,12 +31,18 @@ from kvstore.cluster.replication.slot import decode_row, encode_row
 from kvstore.errors import SetupError
 from kvstore.storage import keyspace
 from kvstore.storage.content_files import FOLDER
-from kvstore.storage.engine import EngineCorruption, EngineError, Table, first_key_behind_damage
+from kvstore.storage.engine import (
+    EngineCorruption,
+    EngineError,
+    Table,
+    first_key_behind_damage,
+    salvage_advice,
+)
 from kvstore.storage.keyspace import ABOVE_ALL, INCOMPLETE_KEY, PART_ROW, log_key, prefix_end
-from kvstore.storage.log_tail import torn_logs
+from kvstore.storage.log_format import LOG_NAME, numbered_files
 from kvstore.storage.opening import READ_CACHE_BYTES, read_database
 from kvstore.storage.rocksdb import OpenMode, RocksEngine
-from kvstore.storage.synced_mark import shortfall
+from kvstore.storage.store_check import check_store
 from kvstore.system import disk_usage, sync_file, sync_folder
 from kvstore.units import human_bytes
 
@@ -112,16 +118,19 @@ def _check_logs(database: Path, scratch: Path) -> None:
     replays the logs on an empty store in ``scratch``, with the checks on. See rule 12 of
     `protocol.md`.
     """
-    if missing := shortfall(database):
-        raise EngineCorruption(f"synced writes are lost ({missing}): replace the node")
+    try:
+        lengths = check_store(database)
+    except EngineCorruption as error:
+        raise SetupError(f"{error}. {salvage_advice(database.parent)}") from error
     RocksEngine(scratch, cache_bytes=READ_CACHE_BYTES).close()
-    lengths = torn_logs(database)
-    for log in database.glob("*.log"):
-        copy = scratch / f"{1_000 + int(log.stem):06}.log"  # newer than the empty store's log
+    for number, log in numbered_files(database, LOG_NAME).items():
+        copy = scratch / f"{1_000 + number:06}.log"  # newer than the empty store's log
         shutil.copyfile(log, copy)
         if log.name in lengths:
             os.truncate(copy, lengths[log.name])
-    RocksEngine(scratch, cache_bytes=READ_CACHE_BYTES, access=OpenMode.READ).close()
+    RocksEngine(
+        scratch, cache_bytes=READ_CACHE_BYTES, access=OpenMode.READ, original=database
+    ).close()
     shutil.rmtree(scratch)
 
 

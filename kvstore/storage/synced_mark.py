@@ -1,4 +1,4 @@
-"""Records how far the write-ahead logs were synced, so that a truncated log is detected.
+"""Records how far the write-ahead logs were synced, so that a lost write is detected.
 
 After a crash the last record of a log may be incomplete, and RocksDB takes that as normal: it drops
 whatever it cannot read at the end of a file. It cannot know whether the dropped part had been
@@ -8,14 +8,12 @@ to 25 synced batches, a flipped record type at the front lost a whole log, and s
 one of two logs left a gap.
 
 So the sizes that the logs had at the beginning of a sync are written into a small file beside them,
-fifty times a second while there are writes (`kvstore.storage.group_commit`). When the store is
-opened, each log must have at least this size, and nothing within it may look like an interrupted
-write. Otherwise the disk counts as lost (rule 12). The file itself is not synced. After a kill or a
-power cut it may have older sizes, which promise less, never more.
+fifty times a second while there are writes (`kvstore.storage.group_commit`). `store_check` compares
+the logs with them when the store is opened. The file itself is not synced. After a kill or a power
+cut it may have older sizes, which promise less, never more.
 
-The logs have RocksDB's format: blocks of 32 KiB with records that never cross a block. A record
-begins with a header of seven bytes (checksum, length, type). RocksDB verifies the checksums. Only
-lengths and types, by which it finds the end, are checked here (0.2 s for a log of 128 MiB).
+The newest log that is gone stays listed. If RocksDB has deleted it, the MANIFEST says so. If not,
+somebody else has deleted it, or the MANIFEST has lost its end.
 """
 
 from __future__ import annotations
@@ -25,6 +23,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from kvstore.storage.log_format import LOG_NAME, numbered_files
 from kvstore.system import OPEN_FLAGS, flush_drive, sync_file, write_beginning
 
 if TYPE_CHECKING:
@@ -33,10 +32,6 @@ if TYPE_CHECKING:
 MARK_NAME: Final = "SYNCED"
 
 _MARK_BYTES_MAX: Final = 4_096
-BLOCK_BYTES: Final = 32_768
-HEADER_BYTES: Final = 7
-_RECORD_TYPES: Final = (1, 2, 3, 4)
-"""Log record types: whole, first, middle, last. Recycled and compressed logs are not used."""
 
 
 class SyncedMark:
@@ -49,30 +44,50 @@ class SyncedMark:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._descriptor = os.open(path / MARK_NAME, os.O_CREAT | os.O_RDWR | OPEN_FLAGS, 0o600)
-        self._sizes: dict[str, int] = {}
+        self._sizes = synced_sizes(path)
         """The last result of `sizes`."""
+        self._listed_at = 0
+        """The argument of `sizes` at the last listing of the directory."""
+        self._newest = ""
+        """The name of the newest log in that listing."""
+        self.lacks_newest_log = True
+        """Whether the deletion of the newest log might go unnoticed, until the next `write`."""
+        self.are_logs_deleted = False
+        """Whether the last listing found no log, although RocksDB always keeps one."""
 
-    def sizes(self) -> dict[str, int]:
+    def sizes(self, memtable_changes: int) -> dict[str, int]:
         """Return the current size of each write-ahead log, by file name.
 
         An fsync that starts after this call makes at least this many bytes of each log durable.
+
+        Args:
+            memtable_changes: A counter that rises whenever RocksDB may have started a new log.
         """
         # Usually only the newest log has grown, so one `stat` is enough. Listing the directory is
         # the fallback, because it takes the GIL from the event loop many times.
-        if self._sizes:
-            newest = max(self._sizes)
+        if memtable_changes == self._listed_at and not self.lacks_newest_log:
             with suppress(OSError):
-                size = os.stat(f"{self._path}/{newest}").st_size
-                if size > self._sizes[newest]:
-                    self._sizes[newest] = size
+                size = os.stat(f"{self._path}/{self._newest}").st_size
+                if size > self._sizes.get(self._newest, size):
+                    self._sizes[self._newest] = size
                     return self._sizes
-        self._sizes = {}
-        with suppress(OSError), os.scandir(self._path) as entries:  # too many open files, perhaps
-            for entry in entries:
-                if entry.name.endswith(".log"):
-                    with suppress(FileNotFoundError):
-                        self._sizes[entry.name] = entry.stat().st_size
+        with suppress(OSError):  # too many open files, perhaps: the old sizes are still valid
+            self._list_logs()
+            self._listed_at = memtable_changes
         return self._sizes
+
+    def _list_logs(self) -> None:
+        sizes = {}
+        for log in numbered_files(self._path, LOG_NAME).values():
+            with suppress(FileNotFoundError):
+                sizes[log.name] = log.stat().st_size
+        self._newest = max(sizes, key=log_number, default="")
+        self.lacks_newest_log = not sizes.get(self._newest)
+        self.are_logs_deleted = not sizes
+        if gone := [name for name, size in self._sizes.items() if size and name not in sizes]:
+            newest_gone = max(gone, key=log_number)
+            sizes[newest_gone] = self._sizes[newest_gone]
+        self._sizes = sizes
 
     def write(self, sizes: dict[str, int]) -> None:
         """Record the log sizes that a successful sync covered.
@@ -110,47 +125,11 @@ def synced_sizes(path: Path) -> dict[str, int]:
         if int(checksum, 16) != crc32(text.encode()):
             return {}
         pairs = (part.rpartition(":") for part in text.split())
-        return {name: int(size) for name, _, size in pairs}
+        return {name: int(size) for name, _, size in pairs if LOG_NAME.fullmatch(name)}
     except (OSError, ValueError):
         return {}
 
 
-def shortfall(path: Path) -> str:
-    """Describe the synced data that the write-ahead logs have lost; empty if they lost none.
-
-    Call this before RocksDB opens the store, because that replaces the logs.
-    """
-    for name, synced in synced_sizes(path).items():
-        log = path / name
-        if not log.exists():
-            continue  # flushed into tables, and removed
-        size = log.stat().st_size
-        if size < synced:
-            return f"{name} has {size} bytes, of which {synced} were synced"
-        if synced and not _is_readable(log, synced):
-            return f"{name} is damaged within the {synced} bytes that were synced"
-    return ""
-
-
-def _is_readable(log: Path, synced: int) -> bool:
-    """Return whether RocksDB can read all of the first ``synced`` bytes of a write-ahead log.
-
-    The result is False if a malformed record starts within these bytes. RocksDB could mistake that
-    record for the end of the log, and silently drop everything after it.
-    """
-    with log.open("rb") as file:
-        for begin in range(0, synced, BLOCK_BYTES):
-            block = file.read(BLOCK_BYTES)
-            at = 0
-            size = len(block)
-            while at + HEADER_BYTES <= size:
-                end = at + HEADER_BYTES + (block[at + 4] | block[at + 5] << 8)
-                # The record overruns its block, or has an unexpected type.
-                if end > size or block[at + 6] not in _RECORD_TYPES:
-                    break
-                at = end
-            rest = size - at
-            is_padding = size == BLOCK_BYTES and rest < HEADER_BYTES
-            if rest and not is_padding and begin + at < synced:
-                return False
-    return True
+def log_number(name: str) -> int:
+    """Return the file number in the name of a write-ahead log."""
+    return int(name.removesuffix(".log"))

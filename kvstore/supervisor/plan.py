@@ -22,8 +22,9 @@ from kvstore.setting_values import (
     join_address,
     split_address,
 )
+from kvstore.storage.datadir import has_store
 from kvstore.storage.disk_space import DiskSpace
-from kvstore.storage.process_dirs import further_stores, has_store, process_dir, read_record
+from kvstore.storage.process_dirs import further_stores, process_dir, read_record
 from kvstore.system import usable_cpus
 
 if TYPE_CHECKING:

@@ -67,7 +67,7 @@ FILES: Final = (
 )
 """What runs, by its path in the last release."""
 
-PASSED_MIN: Final = 646
+PASSED_MIN: Final = 822
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
 CORRECTED: Final[dict[str, str]] = {}

@@ -59,7 +59,7 @@ from kvstore.node.views.operator_status import OperatorChange
 from kvstore.setting_values import split_address
 from kvstore.settings import load_settings
 from kvstore.storage.datadir import DataDirError, _parsed
-from kvstore.storage.synced_mark import MARK_NAME, shortfall
+from kvstore.storage.synced_mark import MARK_NAME, synced_sizes
 from kvstore.values import pack_value, unpack_value, version_from_text, version_to_text
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.packing import unpack
@@ -356,7 +356,7 @@ def node_files(mutator: Mutator) -> None:
         _parsed(file)
     mark = SCRATCH / MARK_NAME
     mark.write_bytes(mutator.raw(b"5d3c1c1e 000004.log:100 000009.log:20\n"))
-    shortfall(SCRATCH)
+    synced_sizes(SCRATCH)
     progress = SCRATCH / "x.progress"
     progress.write_bytes(_json_text(mutator, {"job": {"size": 1}, "place": {"rows": 5}}))
     SavedPosition(progress, {"size": 1}).recall()

@@ -165,7 +165,7 @@ def test_a_node_with_a_truncated_log_does_not_start(filled: LocalCluster) -> Non
     assert bad.process.wait() != 0
     output = bad.log_tail()
     assert "synced writes are lost" in output
-    assert "remove the data directory" in output
+    assert "move the directory away" in output
     with kvstore.connect(filled.url, timeout=60) as db:
         assert db.get_many(list(KEYS)) == KEYS, "the other nodes serve"
 

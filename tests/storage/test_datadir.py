@@ -170,10 +170,10 @@ def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:
     assert "a, b, c, ..." in message
 
 
-def test_a_store_without_identity_is_foreign_too(tmp_path: Path) -> None:
+def test_a_store_without_identity_is_refused(tmp_path: Path) -> None:
     make_store(tmp_path)
     (tmp_path / "IDENTITY").unlink()
-    assert_refused(tmp_path, match="not a data directory")
+    assert_refused(tmp_path, match="IDENTITY is missing")
 
 
 def test_a_newer_format_is_left_alone(tmp_path: Path) -> None:
@@ -296,5 +296,5 @@ def test_a_disk_whose_sync_failed_is_not_opened_again(
     with DataDir.open(tmp_path) as directory:  # synced data is not lost
         process._disk_lost(directory, EngineSyncError("IO error: fdatasync"))
     assert ended == [process.LOST_DISK_STATUS] * 2
-    with pytest.raises(DataDirError, match=r"fdatasync.*remove the data directory"):
+    with pytest.raises(DataDirError, match=r"fdatasync.*move the directory away"):
         DataDir.open(tmp_path)

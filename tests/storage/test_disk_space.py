@@ -101,20 +101,6 @@ def test_a_disk_that_does_not_answer_keeps_its_figure(tmp_path: Path) -> None:
     assert space.free_bytes == before
 
 
-def test_a_data_directory_that_was_deleted_under_its_node_is_a_problem(tmp_path: Path) -> None:
-    """Writes still succeed, but into files that have no name any more."""
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    engine = MemoryEngine()
-    table = SlotTable(1, 1, TickStore(engine), Random(0))
-    health = Health(table, DiskSpace(disk, 1), engine, str, Clock())
-    health.tick()
-    assert not health.problems()
-    disk.rmdir()
-    health.tick()
-    assert "was deleted or moved" in health.problems()[0]
-
-
 def bytes_under(folder: Path) -> int:
     total = 0
     for file in folder.rglob("*"):

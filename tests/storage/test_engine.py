@@ -223,7 +223,7 @@ def test_stats_of_a_directory_that_was_deleted(tmp_path: Path) -> None:
     engine = rocks(tmp_path / "db")
     put(engine, Table.RECORDS, a=b"x")
     (tmp_path / "db").rename(tmp_path / "gone")  # to remove it file by file would race with RocksDB
-    assert (engine.stats().disk_bytes, engine.stats().records_count) == (0, 1)
+    assert engine.stats().records_count == 1
     engine.close()
 
 
@@ -489,7 +489,7 @@ def test_a_log_with_damage_in_the_middle_is_refused(tmp_path: Path, part: float)
     assert log.name in message
     assert str(tmp_path / "db") in message
     assert "lost" in message
-    assert "remove the data directory" in message
+    assert "move the directory away" in message
     after = {file.name: file.read_bytes() for file in (tmp_path / "db").glob("*.log")}
     assert {name: after[name] for name in before} == before, "the examined files are kept"
 

@@ -232,6 +232,16 @@ def test_a_damaged_write_ahead_log_is_a_lost_disk(directory, tmp_path, is_cut):
     assert_refused(directory, "synced writes" if is_cut else "checksum mismatch")
 
 
+def test_a_truncated_manifest_is_a_lost_disk(directory):
+    with opened(directory) as engine:
+        batch = engine.batch()
+        batch.put(Table.RECORDS, key(0, 0), noise("newest"))
+        engine.write(batch)
+    manifest = max(directory.database_path.glob("MANIFEST-*"))
+    manifest.write_bytes(manifest.read_bytes()[:-100])
+    assert_refused(directory, "synced writes are lost")
+
+
 def test_the_only_copy_of_a_slot_is_not_rebuilt(directory):
     write(directory, meta={keyspace.meta_slot_key(2): row(directory.member_id)})
     damage(directory, "record", 1, 15)

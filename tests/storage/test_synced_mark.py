@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from kvstore.storage.engine import EngineCorruption, Table
-from kvstore.storage.log_tail import torn_logs
 from kvstore.storage.rocksdb import RocksEngine
-from kvstore.storage.synced_mark import MARK_NAME, shortfall
+from kvstore.storage.store_check import check_store
+from kvstore.storage.synced_mark import MARK_NAME
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -28,7 +28,6 @@ WRITER = f"""
 import sys
 from pathlib import Path
 from kvstore.storage.engine import Table
-from kvstore.storage.log_tail import torn_logs
 from kvstore.storage.rocksdb import RocksEngine
 engine = RocksEngine(Path(sys.argv[1]), cache_bytes=8 << 20)
 for number in range({BATCHES}):
@@ -100,7 +99,7 @@ def copy_store(killed_store: Path, to: Path) -> Path:
 
 def test_complete_logs_are_accepted(killed_store: Path, tmp_path: Path) -> None:
     path = copy_store(killed_store, tmp_path / "db")
-    assert shortfall(path) == ""
+    assert check_store(path) == {}
     assert open_and_count(path) == [BATCHES, BATCHES]
     assert open_and_count(path) == [BATCHES, BATCHES], "and after a clean end"
 
@@ -113,9 +112,7 @@ def test_a_log_cut_short_is_refused(
     path = copy_store(killed_store, tmp_path / "db")
     log = logs(path)[which]
     os.truncate(log, int(log.stat().st_size * share))
-    with pytest.raises(
-        EngineCorruption, match=r"synced writes are lost.*remove the data directory"
-    ):
+    with pytest.raises(EngineCorruption, match=r"synced writes are lost.*move the directory away"):
         RocksEngine(path)
 
 
@@ -184,7 +181,7 @@ def test_zeros_in_an_older_log_drop_the_newer_one(killed_store: Path, tmp_path: 
     older, newer = logs(path)
     content = older.read_bytes()
     older.write_bytes(content[: len(content) // 2].ljust(len(content), b"\0"))
-    kept = torn_logs(path)
+    kept = check_store(path)
     assert kept[newer.name] == 0
     assert 0 < kept[older.name] <= len(content) // 2
     assert kept[older.name] in heads(older)

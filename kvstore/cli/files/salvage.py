@@ -21,28 +21,23 @@ import io
 import os
 import time
 from contextlib import ExitStack, closing, suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, Self
 
 import click
 
 from kvstore.cli.files.committed_intents import CommittedIntents
+from kvstore.cli.files.disks import Copy, copies_by_slot, open_disks
 from kvstore.client.large_values.files import ValueReader
 from kvstore.client.outcomes import entry_of, shown, text_key, value_of
 from kvstore.client.scanning import checked_prefix, page_of
-from kvstore.cluster.ballot import Position
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.limits import SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, is_expired
 from kvstore.cluster.replication.quorum import is_quorum
-from kvstore.cluster.replication.transaction_records import TRANSACTION_RECORDS
-from kvstore.errors import CorruptValue, SetupError
-from kvstore.node.recovery import stored_rows, stored_slots, stored_topology
+from kvstore.errors import CorruptValue
 from kvstore.storage import keyspace
 from kvstore.storage.engine import EngineError, Table, first_key_behind_damage
-from kvstore.storage.opening import read_store
-from kvstore.storage.process_dirs import further_stores
 from kvstore.values import check_key
 
 if TYPE_CHECKING:
@@ -51,77 +46,9 @@ if TYPE_CHECKING:
 
     from kvstore.client.outcomes import Entry, Key
     from kvstore.client.scanning import ScanPage
-    from kvstore.cluster.ballot import NodeId
     from kvstore.cluster.large_values import Manifest
-    from kvstore.cluster.replication.slot import SlotRow
-    from kvstore.cluster.replication.slot_config import SlotConfig
-    from kvstore.cluster.topology.document import Topology
-    from kvstore.storage.engine import Engine
 
 SLOTS_SHOWN_MAX: Final = 5
-
-
-class _Disk(NamedTuple):
-    """A data directory that is open for reading."""
-
-    path: str
-    engine: Engine
-    member: NodeId
-    topology: Topology
-    slots: list[tuple[int, SlotRow, int]]
-    """The slots on this disk, as returned by `kvstore.node.recovery.stored_slots`."""
-    is_sound: bool
-    """False if the disk has failed: it may lack writes that the node acknowledged."""
-
-
-class _Copy(NamedTuple):
-    """One disk's copy of a slot."""
-
-    disk: _Disk
-    position: Position
-    config: SlotConfig
-    prefix: bytes
-    is_whole: bool
-    """False if the copy was found damaged."""
-
-    def rank(self) -> tuple[bool, Position, bool]:
-        """Return a sort key for the copies of a slot. The copy that is best to read sorts highest.
-
-        Undamaged copies are best. Among equals, the later log position wins, and then the copy on a
-        disk that has not failed.
-        """
-        return self.is_whole, self.position, self.disk.is_sound
-
-    def lacks_records(self) -> bool:
-        """Return whether this copy of a slot lost records when its damaged store was rebuilt.
-
-        A rebuild leaves out the records that it cannot read (rule 21 of `protocol.md`).
-        """
-        if not self.is_whole:
-            with suppress(EngineError):  # the scan reports read errors
-                marker = self.prefix + keyspace.INCOMPLETE_KEY
-                return self.disk.engine.get(Table.RECORDS, marker) is not None
-        return False
-
-    def is_equal_to(self, other: _Copy) -> bool:
-        """Return whether two copies of a slot are both intact and at the same log position.
-
-        Such copies are certain to have the same records.
-        """
-        is_intact = all(copy.is_whole and copy.disk.is_sound for copy in (self, other))
-        return is_intact and self.position == other.position
-
-    def transaction_rows(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield this copy's transaction records (pending writes and outcomes) with their keys.
-
-        Raises:
-            EngineError: They cannot be read.
-        """
-        begin = self.prefix + TRANSACTION_RECORDS
-        end = keyspace.prefix_end(begin)
-        with closing(self.disk.engine.cursor(Table.CONTENT, begin, end)) as cursor:
-            while (row := cursor.read()) is not None:
-                yield row[0][keyspace.PREFIX_BYTES :], row[1]
 
 
 class StoppedNodes:
@@ -138,14 +65,12 @@ class StoppedNodes:
 
     def __init__(self, paths: Sequence[str], *, even_lost: bool) -> None:
         with ExitStack() as opened:
-            disks = [
-                _open_any(path, opened, even_lost=even_lost) for path in _with_process_dirs(paths)
-            ]
-            self._copies = _copies(disks)
+            disks = open_disks(paths, opened, even_lost=even_lost)
+            self._copies = copies_by_slot(disks)
             self._intents = CommittedIntents()
             self._inexact: set[int] = set()
             """Slots that were partly unreadable, or were partly read from an older copy."""
-            self._uses_transactions = any(keyspace.uses_transactions(disk.engine) for disk in disks)
+            self._uses_transactions = any(disk.uses_transactions for disk in disks)
             if self._uses_transactions:
                 for slot in range(len(self._copies)):
                     self._read_transactions(slot)
@@ -222,7 +147,7 @@ class StoppedNodes:
     def _records(self, slot: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a slot's keys and records from the key ``start`` on.
 
-        Read the best copy of the slot, according to `_Copy.rank`: normally the most up-to-date
+        Read the best copy of the slot, according to `Copy.rank`: normally the most up-to-date
         undamaged one. After a read error, continue with the next best copy.
 
         Raises:
@@ -415,64 +340,7 @@ def _listed(slots: Sequence[int]) -> str:
     return f"slots {', '.join(map(str, slots[:SLOTS_SHOWN_MAX]))}{more}"
 
 
-def _with_process_dirs(paths: Sequence[str]) -> list[str]:
-    """Return the data directories ``paths``, plus the additional ones that belong to them.
-
-    With `serve --processes`, each process after the first has a data directory of its own.
-    """
-    named = {Path(path).resolve() for path in paths}
-    further = [folder for path in paths for folder in further_stores(Path(path)).values()]
-    return [*paths, *(str(folder) for folder in further if folder.resolve() not in named)]
-
-
-def _open_any(path: str, opened: ExitStack, *, even_lost: bool) -> _Disk:
-    try:
-        return _open(path, opened, is_sound=True)
-    except SetupError:
-        if not even_lost:
-            raise
-    return _open(path, opened, is_sound=False)
-
-
-def _open(path: str, opened: ExitStack, *, is_sound: bool) -> _Disk:
-    with ExitStack() as here:  # closes the engine if a later step fails
-        engine = here.enter_context(read_store(Path(path), even_lost=not is_sound))
-        topology = stored_topology(engine)
-        if topology is None:
-            raise SetupError(f"{path} has no data: its node has never joined a cluster")
-        member = int.from_bytes(engine.get(Table.META, keyspace.MEMBER_ID) or b"", "big")
-        try:
-            slots = list(stored_slots(engine))
-        except EngineError:  # the key logs are unreadable
-            if is_sound:
-                raise
-            slots = [(number, row, 0) for number, row in stored_rows(engine)]
-        opened.enter_context(here.pop_all())
-        return _Disk(path, engine, member, topology, slots, is_sound)
-
-
-def _copies(disks: Sequence[_Disk]) -> list[list[_Copy]]:
-    """Return, for each slot, its copies on these disks, the best first (see `_Copy.rank`).
-
-    Raises:
-        SetupError: The disks belong to several clusters.
-    """
-    first = disks[0]
-    copies: list[list[_Copy]] = [[] for _ in range(first.topology.slot_count)]
-    for disk in disks:
-        if disk.topology.cluster_id != first.topology.cluster_id:
-            raise SetupError(f"{first.path} and {disk.path} belong to different clusters")
-        for number, row, sequence in disk.slots:
-            if row.holds_state and number < len(copies):  # the last one is the system slot
-                position = Position(row.established, sequence)
-                prefix = keyspace.record_prefix(number, row.generation)
-                copies[number].append(_Copy(disk, position, row.config, prefix, not row.damaged))
-    for found in copies:
-        found.sort(key=_Copy.rank, reverse=True)
-    return copies
-
-
-def _is_complete(copies: Sequence[_Copy]) -> bool:
+def _is_complete(copies: Sequence[Copy]) -> bool:
     """Return whether the intact copies of a slot form a quorum.
 
     If so, the most up-to-date one has every acknowledged write (rule 9 of `protocol.md`).

@@ -136,6 +136,7 @@ class Health:
         now_ms = self._clock.now_ms()
         is_due = now_ms - self._checked_ms >= CHECK_INTERVAL_MS
         if is_due or space.full or is_small:
+            self._engine.check_directory()  # so that a store that is only read stops too
             self.check_space(offered_bytes)
         is_short = space.free_bytes < 2 * space.reserve_bytes
         flush_interval_ms = FLUSH_FULL_MS if is_short else FLUSH_MS
@@ -158,10 +159,7 @@ class Health:
             step_bytes = max(space.reserve_bytes // CHECKS_PER_RESERVE, CHECK_BYTES_MIN)
             self.check_at_bytes = self._engine.written_bytes + step_bytes
         before = (space.full, space.spent)
-        was_gone = space.gone
         space.measure()
-        if space.gone and not was_gone:
-            log.error(_gone(space))
         self._table.set_full(
             full=space.full,
             # The replication code accounts for the offered files itself, so add them back.
@@ -191,7 +189,6 @@ class Health:
         """Return one line of text for each problem of this node's disk or its copies of slots."""
         self._check_repairs()
         scrub = self._table.scrub
-        space = self._space
         found = [self._describe(finding) for finding in scrub.findings.values()]
         if len(found) > FINDINGS_LISTED_MAX:
             more = len(found) - FINDINGS_LISTED_MAX
@@ -203,8 +200,6 @@ class Health:
                 f"{self._repaired} damaged copies on this node were replaced: check its disk and"
                 " memory"
             )
-        if space is not None and space.gone:
-            found.append(_gone(space))
         if self._table.disks.waiting:
             found.append(_lacks_room(self._table.disks))
         return found
@@ -232,13 +227,6 @@ def _lacks_room(disks: Disks) -> str:
         f"{human_bytes(max(disks.spare_bytes, 0))} can be used"
         + (f"; {others} more slots wait too" if others else "")
         + ". Make room, or replace the node: an empty disk needs no room for the old copy"
-    )
-
-
-def _gone(space: DiskSpace) -> str:
-    return (
-        f"the data directory {space.path} was deleted or moved: this node's data is lost when its"
-        " process ends. Put the directory back, or replace the node"
     )
 
 
