@@ -9,6 +9,9 @@ the last of them has left. It is a separate process, because a user's program ma
 the GIL, or fork. A *private* owner serves only the forked worker that started it
 (`kvstore.embedded_private`).
 
+The store's directory is the owner's working directory, and the socket and the log have relative
+paths. So the owner never touches those of another store that is moved to the same path.
+
 An owner that cannot open the store prints the reason as its last line. The store's modules are
 imported late: many programs may start an owner at once, and all but one exit because the directory
 is locked.
@@ -36,7 +39,6 @@ from kvstore.shared_directory import (
     READY,
     REFUSED,
     peer_user,
-    short_path,
     socket_path,
 )
 
@@ -62,26 +64,27 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
     process that started this one may connect. `reserve` is the disk space to keep free, in bytes;
     an empty string means the default.
     """
-    identity = Path(path, "IDENTITY")
-    had_store = os.path.exists(identity)
+    os.chdir(path)
+    had_store = os.path.exists("IDENTITY")
     if mode == "shared":
-        if not shared_directory.lock_directory(path):
+        if not shared_directory.lock_directory(os.curdir):
             return
-        if os.path.exists(socket_path(path, "disk")):
+        if os.path.exists(socket_path(os.curdir, "disk")):
             durability = "disk"  # the last owner was killed, and its clients may rely on this
     if os.fork():  # only the child goes on, so the program has no child process to wait for
         os._exit(0)
 
     from kvstore.embedded import EmbeddedTransport
-    from kvstore.errors import KVError
+    from kvstore.errors import KVError, SetupError
     from kvstore.storage.installed import require_engine
     from kvstore.system import raise_open_files
 
-    if had_store and not os.path.exists(identity):  # opening it would make a new store
-        sys.exit(f"the store in {path} was removed")
     raise_open_files()
     try:
         require_engine()
+        is_emptied = had_store and not os.path.exists("IDENTITY")
+        if is_emptied or not _is_same_file(path, os.stat(os.curdir)):
+            raise SetupError(f"the store in {path} was removed or replaced")
         store = EmbeddedTransport(Path(path), durability, int(reserve) if reserve else None)
     except KVError as error:
         if mode == "shared":
@@ -92,8 +95,8 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
         _serve_shared(store, path, durability)
     else:
         with suppress(OSError):  # the lock only tells the next opener to wait for this process
-            shared_directory.lock_directory(path)
-        _serve_private(store, path)
+            shared_directory.lock_directory(os.curdir)
+        _serve_private(store)
 
 
 def _other_machine_hint(path: str, error: Exception) -> str:
@@ -120,13 +123,13 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
     """
     from kvstore.log import get_logger
 
-    name = socket_path(path, durability)
+    name = socket_path(os.curdir, durability)
     try:
-        listener = _listen(path, name)
+        listener = _listen(os.curdir, name)
     except OSError as error:
         sys.exit(f"cannot listen in {path}: {error.strerror or error}. Use a local disk")
     bound = os.stat(name)
-    _redirect_log(path)
+    _redirect_log()
     log = get_logger("kvstore.embedded_owner")
     log.info("owner started", pid=os.getpid(), release=__version__, durability=durability)
     signals: list[int] = []
@@ -145,9 +148,9 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
                 time.sleep(CHECK_INTERVAL_S)  # there may be no free file descriptor
         if has_client:
             end_at = time.monotonic() + LINGER_S
-        if not _is_same_file(name, bound):
+        if not _is_same_file(socket_path(path, durability), bound):
             # Closing would write files by their paths, where there may be a new store by now.
-            log.warning("owner ends: its directory or socket was removed")
+            log.warning("owner ends: its directory or socket was moved, replaced or deleted")
             os._exit(1)
     if not signals and not store.failure:  # else the socket tells the next owner the durability
         os.unlink(name)
@@ -165,8 +168,7 @@ def _listen(path: str, name: str) -> socket.socket:
     for durability in DURABILITIES:
         Path(socket_path(path, durability)).unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
-    with short_path(name) as short:
-        listener.bind(short)
+    listener.bind(name)
     os.chmod(name, 0o600)
     listener.listen(socket.SOMAXCONN)
     listener.setblocking(False)
@@ -190,12 +192,12 @@ def _is_same_file(name: str, before: os.stat_result) -> bool:
         return False
 
 
-def _serve_private(store: EmbeddedTransport, path: str) -> None:
+def _serve_private(store: EmbeddedTransport) -> None:
     """Serve the store to the one process that started this helper, until that process closes it.
 
     Stdin is a Unix socket, over which that process passes the socket of each new connection.
     """
-    _redirect_log(path)
+    _redirect_log()
     # A signal to all processes of a service must leave the worker time for its last writes.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with socket.socket(fileno=0) as control, suppress(ConnectionError):
@@ -211,20 +213,19 @@ def _serve_private(store: EmbeddedTransport, path: str) -> None:
     os._exit(0)  # a worker that ends without closing frees its directory at once
 
 
-def _redirect_log(path: str) -> None:
-    """Send this process's further output to the log file in the store's directory `path`.
+def _redirect_log() -> None:
+    """Send this process's further output to the log file in the store's directory.
 
     Until this call, stdout and stderr go to a pipe, from which the program that spawned this
     process reads startup errors. This process closes its end of that pipe here.
     """
     from kvstore.log import configure_logging
 
-    name = os.path.join(path, LOG)
     with suppress(OSError):
-        if os.path.getsize(name) > LOG_BYTES_MAX:
-            os.replace(name, f"{name}.old")
+        if os.path.getsize(LOG) > LOG_BYTES_MAX:
+            os.replace(LOG, f"{LOG}.old")
     try:
-        log = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        log = os.open(LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     except OSError:  # a store on a full disk must still serve deletes
         log = os.open(os.devnull, os.O_WRONLY)
     os.dup2(log, 1)

@@ -15,6 +15,7 @@ import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvstore.client.transport.connecting import reraise_signal_timeout
 from kvstore.client.transport.sockets import SocketTransport
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.errors import ClientClosed, SetupError
@@ -31,6 +32,7 @@ from kvstore.shared_directory import (
     last_line,
     spawn_owner,
 )
+from kvstore.storage.datadir import make_directory
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -65,7 +67,12 @@ class PrivateOwner(LocalAddress):
             SetupError: the helper process cannot open the store.
             CannotShare: the helper process cannot be run.
         """
-        self = cls(path.absolute())
+        try:
+            make_directory(path.absolute())
+        except OSError as error:
+            reraise_signal_timeout(error)
+            raise SetupError(f"the directory {path} cannot be used: {error.strerror}") from error
+        self = cls(os.path.realpath(path))
         self._process = os.getpid()
         self._control, theirs = socket.socketpair()
         self._control.settimeout(None)

@@ -75,6 +75,10 @@ that are being refused."""
 LOST_DISK_STATUS: Final = 74
 """Exit status after a disk failure (EX_IOERR)."""
 
+_DIRECTORY_VARIABLE: Final = "RINGKV_REBUILD_DIRECTORY"
+"""The data directory of a node that restarts itself. By then its settings may name another
+directory, or a symlink that was switched."""
+
 REBUILD_VARIABLE: Final = "RINGKV_REBUILD_STORE"
 """Environment variable that a node sets when it restarts itself to rebuild its store."""
 
@@ -99,7 +103,7 @@ def run_node(settings: NodeSettings) -> int:
     os.umask(0o077)  # for the files of libraries: the data belongs to this user alone
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(GC_THRESHOLD, 20, 50)  # the older generations are collected less often too
-    directory = DataDir.open(Path(settings.data_dir))
+    directory = DataDir.open(Path(os.environ.pop(_DIRECTORY_VARIABLE, settings.data_dir)))
     with directory:
         if not os.environ.pop(REBUILD_VARIABLE, ""):
             try:
@@ -376,8 +380,9 @@ def _disk_lost(directory: DataDir, error: Exception, *, stop: asyncio.Event | No
         log.error("a table file is damaged; this node restarts", error=str(error))
         sys.stderr.flush()
         command = [sys.executable, *sys.orig_argv[1:]]
+        variables = {REBUILD_VARIABLE: "1", _DIRECTORY_VARIABLE: str(directory.path)}
         with suppress(OSError):
-            os.execve(sys.executable, command, os.environ | {REBUILD_VARIABLE: "1"})
+            os.execve(sys.executable, command, os.environ | variables)
     if isinstance(error, EngineSyncError):
         directory.mark_lost(str(error))
     log.error("the disk failed; this node stops", error=str(error))

@@ -8,6 +8,7 @@ type. If the value is not allowed, it raises a ValueError that says what is allo
 from __future__ import annotations
 
 import ipaddress
+import logging
 import re
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,7 @@ from kvstore.cluster.limits import (
     REPLICAS_MAX,
     SLOT_COUNT_MAX,
 )
+from kvstore.names import is_url
 
 if TYPE_CHECKING:
     import os
@@ -144,6 +146,34 @@ def parse_path(value: object, what: str = "a directory") -> Path:
 
 
 parse_file: Final = partial(parse_path, what="a file")
+
+
+def parse_data_dir(value: object) -> Path:
+    """Parse the path of a store's directory."""
+    path = parse_path(value)
+    check_not_url(value)
+    return path
+
+
+def check_not_url(location: object, identity_glob: str = "IDENTITY") -> None:
+    """Refuse a URL as the directory of a store, because it would name a local folder.
+
+    Releases up to 0.6 created that folder. If it has a store, only log a warning.
+
+    Args:
+        location: The directory, as the user gave it.
+        identity_glob: Matches a store's identity file, relative to the directory.
+    """
+    if not is_url(location):
+        return
+    folder = Path(str(location))
+    if not any(folder.glob(identity_glob)):
+        raise ValueError("a store needs the path of a local directory, not a URL")
+    logging.getLogger(__name__).warning(
+        "this store is not at its URL, but in the local folder %s: give the path ./%s",
+        folder.absolute(),
+        folder,
+    )
 
 
 def parse_host(value: object) -> str:

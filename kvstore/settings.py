@@ -53,6 +53,7 @@ from kvstore.setting_values import (
     parse_addresses,
     parse_bool,
     parse_cache,
+    parse_data_dir,
     parse_file,
     parse_host,
     parse_minutes,
@@ -145,8 +146,8 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
         "HOST:PORT",
         "address at which they reach its HTTP port [HTTP host and port]",
     ]
-    data_dir: Annotated[Path, parse_path, "DIR", "directory for the node's data [./kvdata]"] = Path(
-        "kvdata"
+    data_dir: Annotated[Path, parse_data_dir, "DIR", "directory for the node's data [./kvdata]"] = (
+        Path("kvdata")
     )
     processes: Annotated[
         int | Literal["auto"] | None,

@@ -184,6 +184,55 @@ def test_a_stopped_owner_is_not_replaced_and_calls_keep_their_timeout(folder):
         assert (db.get("a"), owner_of(folder)) == (1, owner)
 
 
+SWAP_INSIDE_OWNER = """
+import os, sys
+from kvstore import embedded_owner, system
+
+module, name = {"opening": (system, "raise_open_files"), "listening": (embedded_owner, "_listen")}[
+    sys.argv[2]
+]
+path, step = sys.argv[1], getattr(module, name)
+
+def swap_first(*arguments):
+    os.rename(path, f"{path}.old")
+    os.rename(f"{path}.new", path)
+    return step(*arguments)
+
+setattr(module, name, swap_first)
+embedded_owner.main("shared", path, "disk", "")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("before", ["opening", "listening"])
+def test_an_owner_leaves_the_store_alone_that_replaces_its_directory(tmp_path, before):
+    def files_in(directory):
+        files = filter(os.path.isfile, directory.rglob("*"))
+        return {file.relative_to(directory): file.read_bytes() for file in files}
+
+    for name in ("data", "data.new"):
+        kvstore.open(tmp_path / name).close()
+    (tmp_path / "data.new" / "SOCKET-disk").touch()
+    files = files_in(tmp_path / "data.new")
+    command = [sys.executable, "-c", SWAP_INSIDE_OWNER, tmp_path / "data", before]
+    subprocess.run(command, capture_output=True, check=True, timeout=WAIT_S)
+    wait_until_free(tmp_path / "data.old")
+    assert files_in(tmp_path / "data") == files
+
+
+@pytest.mark.long
+def test_a_switched_symlink_does_not_affect_an_open_store(folder, tmp_path):
+    folder.mkdir()
+    current = tmp_path / "current"
+    current.symlink_to(folder)
+    with shared(current) as db:
+        db.incr("n")
+        current.unlink()
+        current.symlink_to(tmp_path / "other")
+        kill_owner(folder)
+        assert db.incr("n") == 2
+
+
 @pytest.mark.long
 def test_a_removed_store_stays_removed_and_its_owner_ends(folder):
     with shared(folder) as old:

@@ -83,6 +83,8 @@ def supervise(settings: NodeSettings, program: Sequence[str]) -> int:
         except OSError as error:
             reason = system_reason(error)
             raise SetupError(f"cannot write into {settings.data_dir}: {reason}") from error
+    # A symlink may be switched before a process restarts.
+    settings = msgspec.structs.replace(settings, data_dir=settings.data_dir.resolve())
     log.info("supervising", node=settings.name, processes=count, pid=os.getpid())
     return asyncio.run(Supervisor(settings, count, program).run())
 

@@ -118,8 +118,12 @@ def test_a_node_gets_more_processes_and_fewer_again(machine, tmp_path):
 
 
 def test_a_killed_process_is_restarted_and_a_killed_supervisor_leaves_no_orphans(machine):
-    machine.run("--processes", "2")
+    machine.directory.mkdir()
+    current = machine.directory.with_name("current")
+    current.symlink_to(machine.directory)
+    machine.run("--processes", "2", "--data-dir", str(current))
     machine.wait_ready(2)
+    current.unlink()  # the restarted process must get the directory that it had
     first, second = machine.child(0), machine.child(1)
     second.kill()
     wait_for(lambda: has_ended(second), "the process has ended")

@@ -228,9 +228,9 @@ class LocalCluster:
                 f"{directory} holds a cluster of {present} nodes: start it with --nodes {present}, "
                 "or choose another --dir"
             )
-        self.directory = directory
+        self.directory = directory.resolve()  # a symlink may be switched before a node restarts
         self.nodes = [
-            LocalNode(f"n{n}", port + n - 1, http_port + n - 1, directory / f"n{n}")
+            LocalNode(f"n{n}", port + n - 1, http_port + n - 1, self.directory / f"n{n}")
             for n in range(1, count + 1)
         ]
         self.extra = extra or []

@@ -26,6 +26,7 @@ from kvstore.cli.local.keyboard import can_press_keys
 from kvstore.cli.local.local_cluster import NODES_MAX, LocalCluster, nodes_in, program
 from kvstore.cli.output import ExitStatus, stderr_console
 from kvstore.cluster.limits import REPLICAS_MAX
+from kvstore.setting_values import check_not_url
 from kvstore.settings import CONTROL_VARIABLE
 from kvstore.system import STOP_SIGNALS
 
@@ -40,6 +41,14 @@ READY_TIMEOUT_S: Final = 180.0
 """Timeout for the nodes to become ready. It is ample even on a slow, busy machine."""
 CHECK_INTERVAL_S: Final = 0.25
 NODES_DEFAULT: Final = 3
+
+
+def _parse_directory(_ctx: click.Context, _option: click.Parameter, given: str | Path) -> Path:
+    try:
+        check_not_url(given, "n*/IDENTITY")
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    return Path(given)
 
 
 @click.command()
@@ -64,7 +73,8 @@ NODES_DEFAULT: Final = 3
 @click.option(
     "--dir",
     "directory",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=click.Path(file_okay=False),
+    callback=_parse_directory,
     default=Path("var"),
     show_default=True,
     help="Directory for the data, which is kept between runs.",
