@@ -31,6 +31,12 @@ async def batch(http: Harness, document: Any, target: str = "/v1/batch") -> Answ
     return await http.ask("POST", target, json.dumps(document).encode(), Content_Type=JSON)
 
 
+async def test_a_null_version_is_no_condition(http: Harness) -> None:
+    put = {"op": "put", "key": "a", "value": 1, "if_version": None}
+    answer = await batch(http, [put, put, put | {"if_absent": True}])
+    assert [result["status"] for result in answer.json["results"]] == [200, 200, 412]
+
+
 async def test_results_come_in_the_order_of_the_operations(http: Harness) -> None:
     answer = await batch(
         http,
