@@ -468,6 +468,15 @@ def test_a_dump_of_consul_is_stored_as_the_keys_and_values_that_it_had() -> None
     assert ["not base64" in reason for reason in bad.values()] == [True]
 
 
+@pytest.mark.parametrize("form", ["json", "jsonl"])
+def test_a_single_entry_of_consul_is_one_key(form: str) -> None:
+    entry = {"Key": "color", "Flags": 0, "Value": "Ymx1ZQ==", "LockIndex": 0, "ModifyIndex": 7}
+    assert read(json.dumps(entry), form=form) == ({"color": "blue"}, {})
+    assert read(json.dumps(entry), form="object") == (entry, {})
+    with pytest.raises(BadRequest, match=r"not base64.*--format object"):
+        read(json.dumps(entry | {"Value": "?"}), form=form)
+
+
 def test_a_table_without_a_header_needs_the_names_of_its_columns() -> None:
     text = 'user:1\t{"name":"Ada"}\nuser:2\t{"name":"Alan"}\nuser:1\tnull\n'
     with pytest.raises(BadRequest, match="--columns key,value"):

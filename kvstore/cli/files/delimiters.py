@@ -20,6 +20,7 @@ from kvstore.errors import BadRequest
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from kvstore.cli.files.options import Options
     from kvstore.cli.files.source import Line, Source
 
 DELIMITERS: Final = (",", ";", "\t", "|")
@@ -33,9 +34,8 @@ def find_delimiter(
     lines: Iterator[Line],
     names: list[str],
     source: Source,
+    options: Options,
     note: Callable[[str], None],
-    *,
-    mysql: bool,
 ) -> tuple[str, Iterator[Line]]:
     """Detect the delimiter. Return it with an iterator that yields all lines from the start.
 
@@ -43,12 +43,13 @@ def find_delimiter(
         lines: The lines of the table.
         names: The names of its columns.
         source: The file.
+        options: What the user has said about the file.
         note: Called with a remark if another delimiter would fit, too.
-        mysql: Whether the table is an export of MySQL.
 
     Raises:
         BadRequest: Two delimiters are equally likely.
     """
+    mysql = options.form == "mysql"
     sample, lines = look_ahead(lines, 1)
     first = "".join(text or "" for _, text in sample)
     most_frequent = max(DELIMITERS, key=first.count)
@@ -56,10 +57,11 @@ def find_delimiter(
         return ("\t" if mysql else most_frequent), lines
     # If the first line is clear, the rows of a slow pipe need not wait for more lines.
     is_clear = [d for d in DELIMITERS if d in first] == [most_frequent]
-    if is_clear and not mysql and _fitting_rows(sample, names, most_frequent):
+    if is_clear and not mysql and _fitting_rows(sample, names, most_frequent, options):
         return most_frequent, lines
     sample, lines = look_ahead(lines, SAMPLE_LINES if mysql or source.status else _PIPE_LINES)
-    fitness = {d: (_fitting_rows(sample, names, d, mysql=mysql), 0) for d in DELIMITERS}
+    sample = [line for line in sample if not options.is_comment(line[1])]
+    fitness = {d: (_fitting_rows(sample, names, d, options), 0) for d in DELIMITERS}
     if mysql:
         fitness = {d: max(fitness[d], Export(names, d).fitness(sample)) for d in DELIMITERS}
     best_fitness = max(fitness.values())
@@ -77,7 +79,7 @@ def find_delimiter(
         # probably the real delimiter.
         return all(other in text.partition(chosen)[0].partition('"')[0] for text in texts)
 
-    suffix = source.name.lower().rpartition(".")[2]
+    suffix = source.suffix.removeprefix(".")
     if is_in_keys("\t") or ("\t" in best and suffix in ("tsv", "tab")):
         return "\t", lines
     if mysql and "\t" in best and suffix != "csv":
@@ -104,15 +106,16 @@ def find_delimiter(
     return chosen, lines
 
 
-def _fitting_rows(
-    sample: list[Line], names: list[str], delimiter: str, *, mysql: bool = False
-) -> int:
+def _fitting_rows(sample: list[Line], names: list[str], delimiter: str, options: Options) -> int:
     """Split the sample as CSV at ``delimiter``, and count the rows that have one cell per column.
 
-    ``names`` are the column names. With ``mysql``, a backslash is an escape character.
+    ``names`` are the column names. In an export of MySQL, a backslash is an escape character.
     """
     texts = (text or "" for _, text in sample)
-    rows = csv.reader(texts, delimiter=delimiter, escapechar="\\" if mysql else None, strict=True)
+    escape = "\\" if options.form == "mysql" else None
+    rows = csv.reader(
+        texts, delimiter=delimiter, quotechar=options.quote, escapechar=escape, strict=True
+    )
     count = 0
     for _ in sample:
         try:

@@ -38,6 +38,7 @@ _ROW_FIELDS_MAX: Final = 20
 
 A larger object is a map of keys even if it has "key" or "value", as a tokenizer's vocabulary does.
 """
+_SPLIT_ADVICE: Final = "if its members are keys, add --format object"
 _CHUNK_CHARS: Final = 1 << 16
 _OBJECT_CHARS_MAX: Final = 8 * ROW_BYTES_MAX
 """The longest document that is a single object. It must fit into memory."""
@@ -165,7 +166,7 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
         try:
             make_row(number, value, shape)
         except BadRequest as error:
-            value = BadRequest(f"{error}; if its members are keys, add --format object")
+            value = BadRequest(f"{error}; {_SPLIT_ADVICE}")
         yield number, value
     elif form == "jsonl":
         advice = "add --key FIELD if it is a row, or --format json if its members are keys"
@@ -179,14 +180,19 @@ def _single_object(values: Values, shape: Shape, note: Callable[[str], None], fo
 def _is_no_entry(value: Any) -> bool:
     """Return whether ``value`` is a JSON object that does not look like a key-value row.
 
-    A row has a field "key" or "value", and is in the format of `kvstore dump`, etcd or Consul.
+    A row is in the format of `kvstore dump`, etcd or Consul.
+
+    Raises:
+        BadRequest: It has the fields of etcd or Consul, but is not valid.
     """
     if not isinstance(value, dict):
         return False
-    if not value.keys() & {"key", "value"}:
-        return True
-    # `entry_of` converts rows of etcd and Consul dumps, and returns other objects unchanged.
-    return bool(value.keys() - ENTRY_FIELDS - PIECE_FIELDS) and entry_of(value) is value
+    if value.keys() & {"key", "value"} and value.keys() <= ENTRY_FIELDS | PIECE_FIELDS:
+        return False
+    try:
+        return entry_of(value) is value  # it converts only the rows of etcd and Consul
+    except BadRequest as error:
+        raise BadRequest(f"{error}; {_SPLIT_ADVICE}") from None
 
 
 def _members(values: Values) -> Values:

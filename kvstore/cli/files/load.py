@@ -110,6 +110,22 @@ Reading a full stretch at normal speed takes half this time.
     "--columns", metavar="NAMES", help="Of a table without a header: for example key,value."
 )
 @click.option(
+    "--literal-quotes",
+    is_flag=True,
+    help="Read quotes in a table as ordinary text, as in plain TSV.",
+)
+@click.option(
+    "--comment",
+    default="",
+    metavar="PREFIX",
+    help="Skip the lines of a table that begin with this.",
+)
+@click.option(
+    "--rename-columns",
+    is_flag=True,
+    help="Name unnamed and repeated columns after their positions: column_1, Other_5.",
+)
+@click.option(
     "--enclosed/--not-enclosed",
     default=None,
     help="With --format mysql: whether the export used ENCLOSED BY.  [default: found]",
@@ -130,13 +146,16 @@ def load(
     encoding: str | None,
     delimiter: str | None,
     columns: str | None,
+    literal_quotes: bool,
+    comment: str,
+    rename_columns: bool,
     enclosed: bool | None,
     keep_null: bool,
     restart: bool,
 ) -> ExitStatus:
     """Import keys from FILE, which may be CSV, JSON or MessagePack.
 
-    If FILE is "-", the input is read from stdin.
+    If FILE is "-", the input is read from stdin. It may be compressed with gzip.
 
     With --key FIELD, each row is stored as a whole, and its field FIELD is the key. Without --key,
     each row needs the fields "key" and "value", and may have "expires_at" and "content_type". In
@@ -156,7 +175,17 @@ def load(
     """
     console = stderr_console()
     shape = Shape(key_field, prefix)
-    options = Options(form, encoding, delimiter, columns, enclosed, keep_null)
+    options = Options(
+        form,
+        encoding,
+        delimiter,
+        columns,
+        enclosed,
+        keep_null,
+        literal_quotes,
+        comment,
+        rename_columns,
+    )
     with open_source(file) as source:
         rows = read_rows(
             source, shape, options, lambda text: console.print(shortened(text), markup=False)
@@ -164,9 +193,7 @@ def load(
         with connect(url, timeout) as client:
             job = Job(client, console, source, rows, prefix + only, if_absent=if_absent)
             if source.status is not None:
-                # Omit the MySQL options if unused, so that a load begun by 0.5 can be resumed.
-                given = options if enclosed is not None or keep_null else options[:4]
-                about = {"shape": list(shape), "options": list(given), "url": url}
+                about = {"shape": list(shape), "options": options.for_checkpoint(), "url": url}
                 job.resume(about | {"only": only, "if_absent": if_absent}, restart=restart)
             return job.run()
 
@@ -311,8 +338,7 @@ class Job:
 
     def _import(self) -> None:
         self._skip(self._done)
-        status = self._source.status
-        total = None if status is None else status.st_size
+        total = self._source.size_bytes
         stretches = self._stretches(PIPE_STRETCH_S if total is None else inf)
         with Bar(self._console, f"loading {self._source.name}", total, "rows") as bar:
             if total is not None:

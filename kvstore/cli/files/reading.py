@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from kvstore.cli.files.json_rows import read_json
+from kvstore.cli.files.options import Options as Options  # noqa: TC001 - re-exported
 from kvstore.cli.files.rows import BadRow, make_rows
 from kvstore.cli.files.source import ROW_BYTES_MAX
-from kvstore.cli.files.tables import Options as Options
 from kvstore.cli.files.tables import has_header, read_table
 from kvstore.errors import BadRequest
 from kvstore.text_files import marked_encoding
@@ -50,9 +50,8 @@ def read_rows(
         BadRequest: The file cannot be read, or none of its first rows can be stored. The message
             names the cause, and the command-line option that would fix it.
     """
-    if options.form != "mysql" and (options.enclosed is not None or options.keep_null):
-        raise BadRequest("--enclosed, --not-enclosed and --keep-null need --format mysql")
-    form = options.form or ("csv" if options.columns else _find_format(source, shape))
+    form = options.form or ("csv" if options.columns else _find_format(source, shape, options))
+    options.check(form)
     if form == "msgpack":
         rows = _read_msgpack(source, shape)
     elif form in ("csv", "mysql"):
@@ -95,21 +94,19 @@ def _batched_by_read(source: Source, rows: Iterator[AnyRow]) -> Iterator[list[An
         yield found
 
 
-def _find_format(source: Source, shape: Shape) -> str:
+def _find_format(source: Source, shape: Shape, options: Options) -> str:
     """Detect a file's format from its extension, or else from its first bytes.
 
     Raises:
         BadRequest: The format cannot be detected.
     """
-    name = source.name.lower()
-    found = next((form for suffix, form in _SUFFIXES.items() if name.endswith(suffix)), None)
-    if found is not None:
-        return found
+    if source.suffix in _SUFFIXES:
+        return _SUFFIXES[source.suffix]
     head = source.head()
     begin = head.decode(marked_encoding(head) or "utf-8", errors="replace").lstrip("\ufeff \t\r\n")
     if begin.startswith(("{", "[")) or not begin:
         return "jsonl"
-    if has_header(begin.splitlines(keepends=True), shape):
+    if options.adjusts_table or has_header(begin.splitlines(keepends=True), shape, options):
         return "csv"
     raise BadRequest(f"{source.name} does not show its format: add --format {'|'.join(FORMATS)}")
 

@@ -3,18 +3,22 @@
 The encoding is detected here, once for all formats (`kvstore.text_files`). A file is checked to its
 end before anything is stored. For a pipe, only the beginning can be checked; if a later line is not
 valid text, only that line is skipped.
+
+Input that begins with the signature of gzip is decompressed while it is read, whatever its name.
 """
 
 from __future__ import annotations
 
+import gzip
 import io
 import os
 import re
 import stat
 import sys
+import zlib
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from kvstore.cluster.limits import VALUE_BYTES_MAX
 from kvstore.errors import BadRequest
@@ -33,9 +37,14 @@ _BUFFER_BYTES: Final = 1 << 18
 _UNDECODED: Final = re.compile("[\udc80-\udcff]")
 """Characters that stand for bytes which are not valid in the file's encoding."""
 
+_GZIP_SIGNATURE: Final = b"\x1f\x8b"
+_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
+_TAR_SIGNATURES: Final = (b"ustar\x00", b"ustar  \x00")
+_TAR_SIGNATURE_OFFSET: Final = 257
+
 _TO_THE_GATEWAY: Final = "`redis-cli --pipe < FILE.aof` sends its commands to `kvstore redis`"
 _OTHER_FILES: Final = {
-    b"\x1f\x8b": "is compressed: unpack it first, for example with gunzip",
+    _GZIP_SIGNATURE: "is compressed twice: unpack it first, for example with gunzip",
     b"BZh": "is compressed: unpack it first, for example with bunzip2",
     b"\x28\xb5\x2f\xfd": "is compressed: unpack it first, for example with unzstd",
     b"\xfd7zXZ": "is compressed: unpack it first, for example with unxz",
@@ -54,8 +63,12 @@ _OTHER_FILES: Final = {
 }
 
 
-class Undecodable(BadRequest):
-    """Line ``number`` of the input is not valid in the file's encoding, so reading cannot go on."""
+class Unreadable(BadRequest):
+    """The rest of the input cannot be read."""
+
+
+class Undecodable(Unreadable):
+    """Line ``number`` of the input is not valid in the file's encoding."""
 
     def __init__(self, number: int, error: UnicodeDecodeError) -> None:
         super().__init__(f"line {number} is not valid {error.encoding}: {error.reason}")
@@ -75,6 +88,10 @@ class Source(io.RawIOBase):
         self._file = file
         self.name = name
         self.status = status
+        self.suffix = _suffix(name)
+        """The extension that names the format, such as ".csv"."""
+        self.size_bytes = None if status is None else status.st_size
+        """The length of the content, or None for a pipe."""
         self.count_bytes = 0
         self.row_unit = "line"
         """The word for a row's position in messages: "line", or "entry" in a binary file."""
@@ -138,13 +155,66 @@ class Source(io.RawIOBase):
         """
         try:
             if self.status is not None:
-                with Path(self.name).open("rb") as file:
+                with self._reopen() as file:
                     return find_encoding(file)
             head = self.head()
             find_encoding(io.BytesIO(head[: head.rfind(b"\n") + 1]))
             return "utf-8"
         except UnknownEncoding as error:
             raise BadRequest(_ask_for_encoding(self.name, error)) from None
+
+    def _reopen(self) -> IO[bytes]:
+        """Open the content of a regular file for a separate pass."""
+        return Path(self.name).open("rb")
+
+
+class GzipSource(Source):
+    """The decompressed content of ``compressed``. All sizes and limits apply to that content.
+
+    Raises:
+        Unreadable: The file is damaged. The checksum is at its end, so a regular file is verified
+            in a first pass. Damage in a pipe is noticed only while it is read.
+    """
+
+    def __init__(self, compressed: Source) -> None:
+        content = gzip.GzipFile(fileobj=compressed.buffered, mode="rb")
+        super().__init__(content, compressed.name, compressed.status)
+        self._compressed = compressed
+        self.suffix = _suffix(self.name.lower().removesuffix(".gz"))
+        if self.status is not None:
+            try:
+                with self._reopen() as file:
+                    self.size_bytes = file.seek(0, os.SEEK_END)
+            except _GZIP_ERRORS as error:
+                self.close()
+                raise self._damaged(error, "nothing was stored") from None
+
+    def close(self) -> None:
+        """Close the compressed file too."""
+        super().close()
+        self._compressed.close()
+
+    def readinto(self, buffer: Any) -> int:
+        """Decompress the next bytes into ``buffer``, and return their number."""
+        try:
+            return super().readinto(buffer)
+        except _GZIP_ERRORS as error:
+            raise self._damaged(error, "some rows may have been stored") from None
+
+    def head(self) -> bytes:
+        """Peek at the first bytes like `Source.head`, and also refuse a ``.tar.gz``."""
+        head = super().head()
+        if head.startswith(_TAR_SIGNATURES, _TAR_SIGNATURE_OFFSET):
+            raise BadRequest(f"{self.name} is a tar archive: unpack it first, with tar -xf")
+        return head
+
+    def _reopen(self) -> IO[bytes]:
+        return cast("IO[bytes]", gzip.open(self.name))
+
+    def _damaged(self, error: Exception, outcome: str) -> Unreadable:
+        return Unreadable(
+            f"{self.name} is damaged or incomplete (gzip: {error}); {outcome}. Load an intact copy"
+        )
 
 
 def open_source(path: str) -> Source:
@@ -153,14 +223,23 @@ def open_source(path: str) -> Source:
     Raises:
         BadRequest: The file cannot be read.
     """
-    if path == "-":
-        return Source(sys.stdin.buffer, "stdin")
+    source = Source(sys.stdin.buffer, "stdin") if path == "-" else _open_file(path)
+    is_compressed = source.buffered.peek(1).startswith(_GZIP_SIGNATURE)
+    return GzipSource(source) if is_compressed else source
+
+
+def _open_file(path: str) -> Source:
     try:
         file = open(path, "rb")  # noqa: SIM115 - the source closes it
     except OSError as error:
         raise BadRequest(f"cannot read {path}: {error.strerror}") from error
     status = os.fstat(file.fileno())
     return Source(file, path, status if stat.S_ISREG(status.st_mode) else None)
+
+
+def _suffix(name: str) -> str:
+    _, dot, extension = name.lower().rpartition(".")
+    return dot + extension
 
 
 def _ask_for_encoding(name: str, error: UnknownEncoding) -> str:
@@ -216,7 +295,7 @@ def look_ahead(lines: Iterator[Line], count: int) -> tuple[list[Line], Iterator[
             length += len(line[1] or "")
             if length > ROW_BYTES_MAX:
                 break
-    except Undecodable as error:  # the rows before it are still to be read
+    except Unreadable as error:  # the rows before it are still to be read
         return sample, _then_raise(sample, error)
     return sample, chain(sample, lines)
 

@@ -21,6 +21,9 @@ Other habits of spreadsheets and people are read as a person would read them:
 In CSV a backslash is a character like any other; MySQL escapes with it. Most rows do not show which
 is meant, so only ``--format mysql`` reads all of them that way (`kvstore.cli.files.mysql`). Without
 it, this is tried for a row that has a backslash before a quote and makes no sense as CSV.
+
+A file does not show whether its quotes are text, or whether a line with ``#`` is a comment. Only
+options decide that, and the messages name them.
 """
 
 from __future__ import annotations
@@ -28,7 +31,8 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from itertools import islice, zip_longest
+from functools import partial
+from itertools import dropwhile, islice, zip_longest
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.cli.files.delimiters import DELIMITERS, find_delimiter
@@ -41,13 +45,14 @@ from kvstore.cli.files.rows import (
     listed,
     make_row,
 )
-from kvstore.cli.files.source import ROW_BYTES_MAX, Undecodable, check_text, numbered_lines
+from kvstore.cli.files.source import ROW_BYTES_MAX, Unreadable, check_text, numbered_lines
 from kvstore.errors import BadRequest
 from kvstore.json_values import load_json_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from kvstore.cli.files.options import Options
     from kvstore.cli.files.rows import AnyRow
     from kvstore.cli.files.source import Line, Source
 
@@ -61,20 +66,9 @@ _ROW_COUNT: Final = re.compile(r"\(\d+ \w+( affected)?\)|\d+ rows? in set( \(.*\
 """Matches a database shell's row count, such as "(3 rows)". psql translates the word "rows"."""
 _DELIMITER_NAMES: Final = {"\\t": "\t", "tab": "\t"}
 _ENTRY_COLUMNS: Final = ENTRY_FIELDS | {"json", "exact_key"}
-
-
-class Options(NamedTuple):
-    """The options of `kvstore load` that describe the file. None means to detect the setting."""
-
-    form: str | None = None
-    encoding: str | None = None
-    delimiter: str | None = None
-    columns: str | None = None
-    """The names of the columns of a table without a header, with commas between them."""
-    enclosed: bool | None = None
-    """Whether an export of MySQL has quotes around its texts."""
-    keep_null: bool = False
-    """Whether NULL in an export of MySQL becomes null, instead of an empty text."""
+_QUOTES_ADVICE: Final = "if quotes are ordinary text in this file, add --literal-quotes"
+_COMMENT_ADVICE: Final = "if lines that begin with # are comments, add --comment '#'"
+_RENAME_ADVICE: Final = "to name such columns after their positions, add --rename-columns"
 
 
 class Header(NamedTuple):
@@ -91,8 +85,15 @@ class Header(NamedTuple):
     """Lines of the file before the header."""
     end: int
     """Lines of the file up to the header's end."""
+    quote: str | None
+    """The character that encloses cells, or None if quotes are ordinary text."""
     is_escaped: bool = False
     """Whether a backslash is an escape character, as in MySQL exports."""
+
+    @property
+    def has_csv_quotes(self) -> bool:
+        """Whether quotes follow the rules of CSV."""
+        return self.quote is not None and not self.is_escaped
 
 
 def read_table(
@@ -123,31 +124,45 @@ def read_table(
             header = header._replace(is_escaped=True)
             cells = _mysql_cells(lines, header, options, note, line_end)
         else:
-            cells = _cells(_Lines(lines), header, note)
-        return _rows(cells, header.names, *_columns(header, shape), note)
+            cells = _cells(lines, header, options, note)
+        return _rows(cells, header.names, *_columns(header, shape, options), note)
 
     if options.columns is not None:
-        names = _given_names(options.columns, shape)
+        names = _given_names(options.columns, shape, renames=options.rename_columns)
         if delimiter is None:
-            delimiter, lines = find_delimiter(lines, names, source, note, mysql=escaped)
+            lines = dropwhile(lambda line: options.is_comment(line[1]), lines)
+            delimiter, lines = find_delimiter(lines, names, source, options, note)
         return rows_below(
-            Header(names, delimiter, has_blanks=False, is_padded=False, begin=0, end=0)
+            Header(
+                names,
+                delimiter,
+                has_blanks=False,
+                is_padded=False,
+                begin=0,
+                end=0,
+                quote=options.quote,
+            )
         )
     above: list[str] = []
-    for number, line in islice(lines, _HEADER_LINES_MAX):
+    uncommented = (line for line in lines if not options.is_comment(line[1]))
+    for number, line in islice(uncommented, _HEADER_LINES_MAX):
         try:
             above.append(check_text(line))
         except BadRequest as error:
             raise BadRequest(f"line {number}: {error}") from None
-        if number == 1 and (named := _DELIMITER_LINE.fullmatch(above[0])) is not None:
+        if len(above) == 1 and (named := _DELIMITER_LINE.fullmatch(above[0])) is not None:
             delimiter = delimiter or named[1]
             above[0] = ""
         delimiters = DELIMITERS if delimiter is None else [delimiter]
-        headers = (_find_header(above, candidate, shape.wanted) for candidate in delimiters)
+        headers = (
+            _find_header(above, candidate, shape.wanted, options) for candidate in delimiters
+        )
         found = [header for header in headers if header is not None]
         if found:
             header = max(found, key=lambda header: len(header.names))
             titles = [title.strip() for title in above[: header.begin] if title.strip()]
+            comments = number - len(above)
+            header = header._replace(begin=header.begin + comments, end=header.end + comments)
             if titles:
                 note(
                     f"the table begins in line {header.begin + 1}, below {', '.join(titles)!r:.200}"
@@ -156,24 +171,24 @@ def read_table(
             return rows_below(header, "\n" if is_mysql_batch else "")
     if not any(map(str.strip, above)):
         return iter(())
-    raise BadRequest(_no_header(above, delimiter, shape))
+    raise BadRequest(_no_header(above, delimiter, shape, options))
 
 
-def _given_names(columns: str, shape: Shape) -> list[str]:
+def _given_names(columns: str, shape: Shape, *, renames: bool) -> list[str]:
     """Parse the comma-separated names of ``--columns``, and check that the key column is there."""
     names = [name.strip() for name in columns.split(",")]
-    if _match(shape.wanted, names) is None:
+    if _match(shape.wanted, names, renames=renames) is None:
         raise BadRequest(f"--columns must name the column {shape.wanted!r}, not only {columns!r}")
     return names
 
 
-def has_header(lines: list[str], shape: Shape) -> bool:
+def has_header(lines: list[str], shape: Shape, options: Options) -> bool:
     """Return whether ``lines`` begin with a table header that names the key column."""
     begin = lines[:_HEADER_LINES_MAX]
-    return any(_find_header(begin, delimiter, shape.wanted) for delimiter in DELIMITERS)
+    return any(_find_header(begin, delimiter, shape.wanted, options) for delimiter in DELIMITERS)
 
 
-def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None:
+def _find_header(lines: list[str], delimiter: str, wanted: str, options: Options) -> Header | None:
     """Find a table's header: the first row that has a cell named ``wanted``.
 
     Return None if there is no such row. Also return None if a row above it has at least as many
@@ -182,7 +197,13 @@ def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None
     widest = 0
     begin = 0
     while begin < len(lines):
-        reader = csv.reader(lines[begin:], delimiter=delimiter, skipinitialspace=True, strict=True)
+        reader = csv.reader(
+            lines[begin:],
+            delimiter=delimiter,
+            quotechar=options.quote,
+            skipinitialspace=True,
+            strict=True,
+        )
         try:
             cells = next(reader)
         except csv.Error:
@@ -192,26 +213,50 @@ def _find_header(lines: list[str], delimiter: str, wanted: str) -> Header | None
         names = [name.strip() for name in cells]
         end = begin + reader.line_num
         width = sum(map(bool, names))
-        if _match(wanted, names) is not None:
+        if width and _match(wanted, names, renames=options.rename_columns) is not None:
             row = "".join(lines[begin:end])
             has_blanks = 0 < row.count(delimiter) == row.count(f"{delimiter} ")
             is_padded = any(cell != cell.rstrip() for cell in cells[:-1] or cells)
-            header = Header(names, delimiter, has_blanks, is_padded, begin, end)
+            header = Header(names, delimiter, has_blanks, is_padded, begin, end, options.quote)
             return header if widest < width or not begin else None
         widest = max(widest, width)
         begin = end
     return None
 
 
-def _match(wanted: str, names: list[str]) -> str | None:
-    """Find a column by its exact name, or else by a unique case-insensitive match."""
+def _match(wanted: str, names: list[str], *, renames: bool = False) -> int | None:
+    """Find a column's index by its exact name, or else by a unique case-insensitive match.
+
+    An empty name means an unnamed first column. With ``renames``, `_renamed` applies first.
+    """
+    if not wanted:
+        return None if names[0] else 0
+    if renames:
+        names = _renamed(names)
     if wanted in names:
-        return wanted
-    found = [name for name in names if name.casefold() == wanted.casefold()]
+        return names.index(wanted)
+    found = [index for index, name in enumerate(names) if name.casefold() == wanted.casefold()]
     return found[0] if len(found) == 1 else None
 
 
-def _no_header(lines: list[str], delimiter: str | None, shape: Shape) -> str:
+def _renamed(names: list[str]) -> list[str]:
+    """Name the unnamed and repeated columns after their positions.
+
+    >>> _renamed(["", "Other", "Other"])
+    ['column_1', 'Other', 'Other_3']
+    """
+    written = set(names)
+    unique: dict[str, None] = {}
+    for position, name in enumerate(names, 1):
+        new = name
+        if not name or name in unique:
+            while new in written:
+                new = f"{new or 'column'}_{position}"
+        unique[new] = None
+    return list(unique)
+
+
+def _no_header(lines: list[str], delimiter: str | None, shape: Shape, options: Options) -> str:
     """Return the error message for a table that lacks the required column ``shape.wanted``.
 
     The message quotes the table's first row, and suggests options that may help.
@@ -225,18 +270,30 @@ def _no_header(lines: list[str], delimiter: str | None, shape: Shape) -> str:
     found += "; if this is no header but data, name the columns: --columns key,value"
     if delimiter is None and len(names) == 1:
         found += "; if another character separates its cells, add --delimiter"
+    if not names[0]:
+        found += "; if the unnamed first column has the keys, add --key ''"
+    if not options.comment and any(line.startswith("#") for line in lines):
+        found += f"; {_COMMENT_ADVICE}"
+    if '"' in first and _find_header(
+        lines, likely, shape.wanted, options._replace(literal_quotes=True)
+    ):
+        found += f"; {_QUOTES_ADVICE}"
     return f"the table has no column {shape.wanted!r}; {found}"
 
 
-def _columns(header: Header, shape: Shape) -> tuple[Header, Shape]:
+def _columns(header: Header, shape: Shape, options: Options) -> tuple[Header, Shape]:
     """Validate the header, and normalize the names of known columns, such as "Expires At"."""
     names = header.names
+    key_index = _match(shape.wanted, names, renames=options.rename_columns)
+    assert key_index is not None
+    if options.rename_columns or not names[key_index]:
+        names = _renamed(names)
     counts = Counter(name for name in names if name)
     twice = [name for name, count in counts.items() if count > 1]
     if twice:
-        raise BadRequest(f"the header has the column {twice[0]!r} twice")
+        raise BadRequest(f"the header has the column {twice[0]!r} twice; {_RENAME_ADVICE}")
     if shape.key_field is not None:
-        return header, shape._replace(key_field=_match(shape.key_field, names))
+        return header._replace(names=names), shape._replace(key_field=names[key_index])
     usual = {name: re.sub(r"[\s-]+", "_", name.lower()) for name in names}
     names = [usual[name] if usual[name] in _ENTRY_COLUMNS else name for name in names]
     extra = [name for name in names if name and name not in _ENTRY_COLUMNS]
@@ -306,18 +363,12 @@ def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
     names = header.names
     if header.is_padded:
         cells = [cell.strip() for cell in cells]
-    if not header.is_escaped and any(cell.startswith('="') for cell in cells):
+    if header.has_csv_quotes and any(cell.startswith('="') for cell in cells):
         texts = map(_TEXT_FORMULA.fullmatch, cells)
         cells = [t[1].replace('""', '"') if t else c for t, c in zip(texts, cells, strict=True)]
     fields: dict[str, Any] = dict(zip(names, cells, strict=False))
     if len(cells) != len(names) or "" in fields:
-        if any(names[len(cells) :]):
-            raise BadRequest(
-                f"the header has {len(names)} columns, but this row has {len(cells)} cells"
-            )
-        for cell, name in zip_longest(cells, names, fillvalue=""):
-            if cell.strip() and not name:
-                raise BadRequest(f"the cell {cell!r:.40} has no column in the header")
+        _check_cells(cells, header)
         fields.pop("", None)
     if header.is_escaped and NULL in cells:
         fields = {name: None if cell == NULL else cell for name, cell in fields.items()}
@@ -331,6 +382,20 @@ def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
             name: cell for name, cell in fields.items() if cell not in ("", None) or name == "value"
         }
     return fields
+
+
+def _check_cells(cells: list[str], header: Header) -> None:
+    """Raise `BadRequest` if a row lacks a named column, or has content outside of those columns."""
+    names = header.names
+    if any(names[len(cells) :]):
+        reason = f"the header has {len(names)} columns, but this row has {len(cells)} cells"
+        has_quoted_delimiter = any(header.delimiter in cell for cell in cells)
+        raise BadRequest(_quoting_error(reason, header) if has_quoted_delimiter else reason)
+    for index, (cell, name) in enumerate(zip_longest(cells, names, fillvalue="")):
+        if cell.strip() and not name:
+            reason = f"the cell {cell!r:.40} has no column in the header"
+            is_inside_table = any(names[index:])
+            raise BadRequest(f"{reason}; {_RENAME_ADVICE}" if is_inside_table else reason)
 
 
 def _mysql_cells(
@@ -351,7 +416,7 @@ def _mysql_cells(
             enclosed_lines = yield from Export(header.names, header.delimiter).unenclosed_rows(
                 lines, note, is_certain=options.enclosed is False, line_end=line_end
             )
-        yield from _cells(_Lines(enclosed_lines), header, note)
+        yield from _cells(enclosed_lines, header, options, note)
 
     is_noted = options.keep_null
     for number, cells in rows():
@@ -365,72 +430,101 @@ def _mysql_cells(
 
 
 def _cells(
-    lines: _Lines, header: Header, note: Callable[[str], None]
+    numbered: Iterator[Line], header: Header, options: Options, note: Callable[[str], None]
 ) -> Iterator[tuple[int, list[str] | str]]:
     """Yield each CSV row's line number with its cells, or with an error message.
 
     If a line has an unclosed quote, only that line is reported; the following lines are still read.
     """
-    is_noted = False
+    noted: set[str] = set()
 
-    def or_escaped(number: int, line: str | None, found: list[str] | str) -> list[str] | str:
-        """Parse a line again with MySQL's backslash escapes, if parsing it as plain CSV has failed.
+    def note_once(finding: str, advice: str) -> None:
+        if advice not in noted:
+            noted.add(advice)
+            note(f"{finding}; {advice}")
 
-        ``found`` is the result of plain CSV parsing: cells or an error message. Too many cells
-        count as a failure too. Only a line with a backslash before a quote is parsed again.
-
-        Return the new cells if there is one for each column, and otherwise ``found``.
-        """
-        nonlocal is_noted
-        if header.is_escaped or line is None or '\\"' not in line:
-            return found
-        if isinstance(found, list) and not any(map(str.strip, found[len(header.names) :])):
-            return found
-        cells = _parse_line(line, header._replace(is_escaped=True))
-        if isinstance(cells, str) or len(cells) != len(header.names):
-            advice = 'it has \\", so if MySQL wrote the file, add --format mysql'
-            return f"{found}; {advice}" if isinstance(found, str) else found
-        if not is_noted:
-            is_noted = True
-            note(
-                f'line {number} has \\" for a quote, as MySQL writes it, and is read so. Rows '
-                "without it keep their backslashes, unless you add --format mysql"
-            )
-        return [cell.replace(NULL, "") for cell in cells]
-
+    or_escaped = partial(_or_escaped, header, note_once)
+    lines = _Lines(numbered, options)
     rows = _reader(lines, header)
     while True:
         lines.begin_row()
         try:
-            cells = next(rows)
+            cells: list[str] | str = next(rows)
         except StopIteration:
             return
-        except Undecodable:
+        except Unreadable:
             raise
         except (csv.Error, BadRequest) as error:
-            (first, line), *others = lines.row
-            if not others:
-                yield first, or_escaped(first, line, str(error))
-                continue
+            cells = _parse_error(error, lines.row, header)
+        first, line = lines.row[0]
+        if line and line[0] == "#" and not (options.comment or header.is_escaped):
+            note_once(f"line {first} is read as a row", _COMMENT_ADVICE)
+        if len(lines.row) == 1:
+            yield first, or_escaped(first, line, cells)
+        elif isinstance(cells, list):
+            if header.delimiter == "\t" and header.has_csv_quotes:
+                last, _ = lines.row[-1]
+                note_once(f"quotes join lines {first} to {last} into one row", _QUOTES_ADVICE)
+            yield first, cells
+        else:
             # An unclosed quote swallowed the following lines, until a later quote caused a syntax
             # error. Parse those lines again. Only the last may begin a multi-line row: otherwise a
             # file full of unclosed quotes would take quadratic time.
-            last = others.pop()
-            reason = f"its quote is still open in line {last[0]}: {error}"
-            yield first, or_escaped(first, line, reason)
-            for number, line in others:
-                yield number, or_escaped(number, line, _parse_line(line, header))
-            lines.again = last
-        else:
-            first, line = lines.row[0]
-            yield first, or_escaped(first, line, cells) if len(lines.row) == 1 else cells
+            yield first, or_escaped(first, line, cells)
+            for number, line in lines.row[1:-1]:
+                if not options.is_comment(line):
+                    yield number, or_escaped(number, line, _parse_line(line, header))
+            lines.again = lines.row[-1]
+
+
+def _or_escaped(
+    header: Header,
+    note_once: Callable[[str, str], None],
+    number: int,
+    line: str | None,
+    found: list[str] | str,
+) -> list[str] | str:
+    """Parse a line again with MySQL's backslash escapes, if parsing it as plain CSV has failed.
+
+    ``found`` is the result of plain CSV parsing: cells or an error message. Too many cells
+    count as a failure too. Only a line with a backslash before a quote is parsed again.
+
+    Return the new cells if there is one for each column, and otherwise ``found``.
+    """
+    if not header.has_csv_quotes or line is None or '\\"' not in line:
+        return found
+    if isinstance(found, list) and not any(map(str.strip, found[len(header.names) :])):
+        return found
+    cells = _parse_line(line, header._replace(is_escaped=True))
+    if isinstance(cells, str) or len(cells) != len(header.names):
+        advice = 'it has \\", so if MySQL wrote the file, add --format mysql'
+        return f"{found}; {advice}" if isinstance(found, str) else found
+    note_once(
+        f'line {number} has \\" for a quote, as MySQL writes it, and is read so',
+        "rows without it keep their backslashes, unless you add --format mysql",
+    )
+    return [cell.replace(NULL, "") for cell in cells]
+
+
+def _parse_error(error: csv.Error | BadRequest, row: list[Line], header: Header) -> str:
+    """Return the message for an error that occurred while the lines of ``row`` were parsed."""
+    if len(row) > 1:
+        return _quoting_error(f"its quote is still open in line {row[-1][0]}: {error}", header)
+    return _quoting_error(str(error), header) if isinstance(error, csv.Error) else str(error)
+
+
+def _quoting_error(reason: str, header: Header) -> str:
+    reason = reason.replace("'\t'", "a tab")  # `csv` puts the delimiter into its messages
+    return f"{reason}; {_QUOTES_ADVICE}" if header.has_csv_quotes else reason
 
 
 def _parse_line(line: str | None, header: Header) -> list[str] | str:
     """Parse a single line as a row. Return its cells, or an error message."""
     try:
         return next(_reader([check_text(line)], header))
-    except (csv.Error, BadRequest) as error:
+    except csv.Error as error:
+        return _quoting_error(str(error), header)
+    except BadRequest as error:
         return str(error)
 
 
@@ -438,6 +532,7 @@ def _reader(lines: Iterable[str], header: Header) -> Iterator[list[str]]:
     return csv.reader(
         map(with_csv_escapes, lines) if header.is_escaped else lines,
         delimiter=header.delimiter,
+        quotechar=header.quote,
         escapechar="\\" if header.is_escaped else None,
         skipinitialspace=header.has_blanks,
         strict=True,
@@ -448,10 +543,11 @@ class _Lines:
     """An iterator that feeds a file's lines to `csv.reader`, and records those of the current row.
 
     The recorded lines are in ``row``. The iterator raises `BadRequest` for a line that is not valid
-    text, and for a row that is too long.
+    text, and for a row that is too long. It skips comments between rows.
     """
 
-    def __init__(self, lines: Iterator[Line]) -> None:
+    def __init__(self, lines: Iterator[Line], options: Options) -> None:
+        self._options = options
         self._lines = lines
         self._row_length = 0
         self.row: list[Line] = []
@@ -472,6 +568,8 @@ class _Lines:
     def __next__(self) -> str:
         number, line = self.again or next(self._lines)
         self.again = None
+        while not self.row and self._options.is_comment(line):
+            number, line = next(self._lines)
         self.row.append((number, line))
         self._row_length += len(line or "")
         if self._row_length > ROW_BYTES_MAX:

@@ -1,0 +1,59 @@
+"""What the user has said about a file to load."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.errors import BadRequest
+
+
+class Options(NamedTuple):
+    """The options of `kvstore load` that describe the file. None means to detect the setting."""
+
+    form: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    columns: str | None = None
+    """The names of the columns of a table without a header, with commas between them."""
+    enclosed: bool | None = None
+    """Whether an export of MySQL has quotes around its texts."""
+    keep_null: bool = False
+    """Whether NULL in an export of MySQL becomes null, instead of an empty text."""
+    literal_quotes: bool = False
+    """Whether quotes in a table are ordinary characters, as in plain TSV."""
+    comment: str = ""
+    """The text with which the comment lines of a table begin, if it has any."""
+    rename_columns: bool = False
+    """Whether unnamed and repeated columns are named after their positions."""
+
+    @property
+    def adjusts_table(self) -> bool:
+        """Whether there is an option for the quotes, comments or column names of a table."""
+        return self.literal_quotes or bool(self.comment) or self.rename_columns
+
+    @property
+    def quote(self) -> str | None:
+        """The ``quotechar`` for `csv.reader`, where None turns quoting off."""
+        return None if self.literal_quotes else '"'
+
+    def is_comment(self, line: str | None) -> bool:
+        """Return whether to skip a line that is not inside a quoted cell."""
+        return bool(self.comment and line and line.startswith(self.comment))
+
+    def check(self, form: str) -> None:
+        """Raise `BadRequest` if an option does not apply to the format ``form``."""
+        if form != "mysql" and (self.enclosed is not None or self.keep_null):
+            raise BadRequest("--enclosed, --not-enclosed and --keep-null need --format mysql")
+        if form != "csv" and (self.literal_quotes or self.comment):
+            raise BadRequest(
+                f"--literal-quotes and --comment apply only to CSV and TSV, not to {form}"
+            )
+        if form not in ("csv", "mysql") and self.rename_columns:
+            raise BadRequest(f"--rename-columns applies only to tables, not to {form}")
+
+    def for_checkpoint(self) -> list[object]:
+        """List the options, without unused newer ones: a load of 0.5 or 0.6 can then be resumed."""
+        if self.adjusts_table:
+            return list(self)
+        has_mysql_options = self.enclosed is not None or self.keep_null
+        return list(self[:6] if has_mysql_options else self[:4])
