@@ -21,10 +21,11 @@ from __future__ import annotations
 import random
 import secrets
 from itertools import count, groupby, islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from kvstore.client.call_observers import CallObserver, after_writes, before_call
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import (
     Answer,
@@ -49,9 +50,6 @@ from kvstore.client.retry import (
 )
 from kvstore.client.routing import NOBODY, RoutingTable
 from kvstore.client.runs import Run, chunks, grouped, own_numbers
-from kvstore.client.transactions.nesting import check_outside_use, note_writes
-from kvstore.client.transactions.shared_keys import SharedKeys
-from kvstore.client.transactions.waiting_line import WaitingLine
 from kvstore.cluster.operations import (
     EARLIER_RELEASE,
     ENABLING,
@@ -77,7 +75,8 @@ from kvstore.wire.protocol import PausedRead, Request, Response, Routes
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from kvstore.client.transactions.attempts import Attempt
+
+T = TypeVar("T")
 
 UNKNOWN_ANSWERS_MAX: Final = 4
 """Limit on retries of a write after "unknown" answers. Its outcome then stays unknown, because
@@ -173,10 +172,19 @@ class ClientCore:
         self._fetching_since = float("-inf")
         self._has_asked_seed = False
         """Whether a get was sent without a routing table."""
-        self.running: set[Attempt] = set()
+        self.running: set[CallObserver] = set()
         """The attempts of transactions whose functions are running in this process."""
-        self.waiting_line: WaitingLine = WaitingLine()
-        self.shared_keys: SharedKeys = SharedKeys()
+        self._process_locals: dict[type, Any] = {}
+
+    def process_local(self, kind: type[T]) -> T:
+        """Return this client's only instance of `kind`, creating it on first use and after a fork.
+
+        Higher layers keep their state for a client here, so the core need not import them.
+        """
+        if kind not in self._process_locals:
+            self._process_locals.setdefault(kind, kind())  # another thread may have been faster
+        instance: T = self._process_locals[kind]
+        return instance
 
     def ready(self, deadline: float) -> Flow[None]:
         """Fetch the routing table unless it is known. Concurrent callers wait for one fetch.
@@ -266,7 +274,7 @@ class ClientCore:
             `Failed` if the operation was not carried out.
         """
         if self.running:
-            check_outside_use(self, ops)
+            before_call(self.running, ops)
         outcomes: list[Outcome] = [NOT_TRIED] * len(ops)
         if own is None:
             runs = self._first_runs(ops, slots, size_bytes)
@@ -348,7 +356,7 @@ class ClientCore:
         reply, the caller continues with `go_on`.
         """
         if self.running:
-            check_outside_use(self, (op,))
+            before_call(self.running, (op,))
         table = self.table
         now = self.now()
         if now >= table.refresh_at or now >= deadline or (type(op) is Get and op.turn_ms):
@@ -407,7 +415,7 @@ class ClientCore:
             if result.version > positions[slot]:  # type: ignore[union-attr]
                 positions[slot] = result.version  # type: ignore[union-attr]
             if self.running:
-                note_writes(self, attempt.request.ops, reply.results)
+                after_writes(self.running, attempt.request.ops, reply.results)
         return result
 
     def go_on(self, attempt: FirstAttempt, reply: Reply, deadline: float) -> Flow[Outcome]:
@@ -610,7 +618,7 @@ class ClientCore:
         if run.seen:
             self._learn_positions(run.slots, results)
             if self.running:
-                note_writes(self, run.ops, results)
+                after_writes(self.running, run.ops, results)
         if _NOT_FINAL.isdisjoint(map(type, results)):
             self._budget.earn(len(results))
             for index, result in zip(run.indices, results, strict=True):

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
 from kvstore.client.address import check_seconds
+from kvstore.client.call_observers import before_call
 from kvstore.client.exchange import Exchange
 from kvstore.client.scanning import checked_prefix, slots_below
-from kvstore.client.transactions.nesting import check_outside_use
 from kvstore.client.watch.session import WatchSession
 from kvstore.client.watch.watch import BEGINNING_MAX, AsyncWatch, Watch, check_resume
 from kvstore.errors import ClientClosed
@@ -127,7 +127,7 @@ class Driver:
         core = self.core
         if self._read and (results := self._read([op])):
             if core.running:
-                check_outside_use(core, (op,))
+                before_call(core.running, (op,))
             result: Outcome = results[0]
             return result
         if self._ask and (attempt := core.first_attempt(op, key, deadline)) is not None:

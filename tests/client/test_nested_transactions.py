@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 
 import pytest
 
@@ -55,6 +56,33 @@ def test_an_inner_transaction_on_a_read_key_is_committed_once_with_the_outer_one
 
     db.transact(order)
     assert (results, db.get("{u}money")) == ([(99, 98, 98), (49, 48, 48)], 48)
+
+
+def test_each_function_that_joins_implicitly_gets_one_warning(db, caplog):
+    def charge(tx):
+        fee(tx)
+
+    def order(tx):
+        tx.get("{u}money")
+        db.transact(charge)
+        assert ".charge (" in caplog.messages[0]
+        db.transact(partial(charge))
+        db.transact(lambda inner: fee(inner) + 1)
+        db.transact(lambda inner: fee(inner) + 2)
+
+    db.transact(order)
+    db.transact(order)
+    assert len(caplog.messages) == 3
+    assert all(__file__ in message and "pass tx=" in message for message in caplog.messages)
+
+
+def test_explicit_joins_and_separate_commits_get_no_warning(db, caplog):
+    def charge(tx):
+        fee(tx)
+
+    db.transact(lambda tx: (tx.get("{u}money"), db.transact(charge, tx=tx)))
+    db.transact(lambda _: db.transact(charge))
+    assert (db.get("{u}money"), caplog.messages) == (98, [])
 
 
 def test_joining_does_not_repeat_a_run_that_saw_the_right_values(db):

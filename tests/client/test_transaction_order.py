@@ -81,7 +81,7 @@ class Stuck:
 
 async def test_callers_that_leave_the_line_block_nobody(db, monkeypatch):
     monkeypatch.setattr("kvstore.client.transactions.contention.RUN_S_MAX", 600)
-    head, line = Stuck(db), db._core.waiting_line
+    head, line = Stuck(db), db._core.process_local(waiting_line.WaitingLine)
     await head.hangs.wait()
     assert await db.transact(lambda tx: tx.get("{s}n")) == 1
     await db.transact(lambda tx: asyncio.sleep(0, tx.put("{s}other", 1)))
@@ -133,7 +133,7 @@ def test_an_interrupt_at_any_line_leaves_later_transactions_intact(tmp_path):
     tried = set()
 
     def interrupt_at_a_new_line(frame, event, _):
-        if "transactions" not in frame.f_code.co_filename:
+        if not any(part in frame.f_code.co_filename for part in ("transactions", "call_observers")):
             return None
         line = frame.f_code, frame.f_lineno, frame.f_back.f_lineno
         if event == "line" and line not in tried:
@@ -142,6 +142,7 @@ def test_an_interrupt_at_any_line_leaves_later_transactions_intact(tmp_path):
         return interrupt_at_a_new_line
 
     with kvstore.open(tmp_path, durability="os", timeout=60) as db:
+        line = db._core.process_local(waiting_line.WaitingLine)
         tracer, is_done = sys.gettrace(), False
         while not is_done:
             before = db.get("n", 0)
@@ -150,9 +151,9 @@ def test_an_interrupt_at_any_line_leaves_later_transactions_intact(tmp_path):
                 db.transact(outer)
                 is_done = True
             sys.settrace(tracer)
-            for place in [*db._core.waiting_line._readers.get(b"n", ())]:
+            for place in [*line._readers.get(b"n", ())]:
                 assert place.expires_at <= db._core.now() + waiting_line.RUN_S_MAX
-                db._core.waiting_line.leave(place)  # saves the wait
+                line.leave(place)  # saves the wait
             db.transact(fee)
             assert db.get("n") - before in (1, 3)
     assert len(tried) > 200

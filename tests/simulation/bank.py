@@ -103,7 +103,8 @@ def a_read_is_no_condition(patch):
     commit = Attempt.commit
 
     def commit_carelessly(self):
-        self.reads = {key: record for key, record in self.reads.items() if key in self.writes}
+        records = self.reads.records
+        self.reads.records = {key: records[key] for key in records if key in self.writes}
         return commit(self)
 
     patch.setattr(Attempt, "commit", commit_carelessly)
@@ -112,11 +113,11 @@ def a_read_is_no_condition(patch):
 def reads_are_not_validated(patch):
     """A function may see keys as they were at different times."""
 
-    def always(self, conditions):
+    def always(core, deadline, records):
         yield from ()
         return True
 
-    patch.setattr(Attempt, "_still_hold", always)
+    patch.setattr("kvstore.client.transactions.read_set.still_hold", always)
 
 
 PLANTS = {plant.__name__: plant for plant in (a_read_is_no_condition, reads_are_not_validated)}

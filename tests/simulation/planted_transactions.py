@@ -7,7 +7,7 @@ from copy import copy
 
 from msgspec.structs import replace
 
-from kvstore.client.transactions import attempts, reading
+from kvstore.client.transactions import read_set, reading
 from kvstore.cluster.ballot import NO_BALLOT
 from kvstore.cluster.operations import Atomic, Check, Conflict, Done, Get, Scan
 from kvstore.cluster.records import is_expired
@@ -397,7 +397,7 @@ def inquire_answers_uncommitted_decision(patch):
 @plant
 def newest_across_slots(patch):
     """R29: the client compares versions of different slots, and skips a validation."""
-    patch.setattr(attempts, "slots_of", lambda keys, slot_count: [0] * len(keys))
+    patch.setattr(read_set, "slots_of", lambda keys, slot_count: [0] * len(keys))
 
 
 @plant

@@ -1,1 +1,14 @@
-"""Transactions over several keys: `attempts` decides, `aio` and `sync` run the function."""
+"""Optimistic transactions: run a function, and commit its writes if its reads still hold.
+
+Start at `attempts`. These are the main modules, and none imports from a row above it:
+
+====================  ==============================================================================
+`aio`, `sync`         the ``tx`` object, and the retry loop
+`contention`          when a transaction commits, runs again or gives up
+`implicit_joins`      nested transactions without ``tx=``
+`joined`              nested transactions that commit with their parent
+`nesting`             which transactions enclose the current call
+`attempts`            one run of the function
+its parts             `phases`, `read_set`, `used_keys`, `self_conflicts` and `commits`
+====================  ==============================================================================
+"""

@@ -19,12 +19,14 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.client import flows
 from kvstore.client.exchange import Pause
-from kvstore.client.outcomes import shown, text_key
+from kvstore.client.outcomes import text_key
+from kvstore.client.transactions import implicit_joins
 from kvstore.client.transactions.attempts import Attempt
 from kvstore.client.transactions.reading import version_of
-from kvstore.client.transactions.waiting_line import RUN_S_MAX, Place
+from kvstore.client.transactions.shared_keys import SharedKeys
+from kvstore.client.transactions.waiting_line import RUN_S_MAX, Place, WaitingLine
 from kvstore.cluster.operations import Atomic, Check, Get
-from kvstore.errors import BadRequest, DeadlineExceeded, Unavailable
+from kvstore.errors import DeadlineExceeded, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.core import ClientCore
@@ -53,8 +55,8 @@ class Attempts:
         self.conflicts = flows.Conflicts(core, deadline)
         self._core = core
         self._deadline = deadline
-        self._line = core.waiting_line
-        self._shared = core.shared_keys
+        self._line = core.process_local(WaitingLine)
+        self._shared = core.process_local(SharedKeys)
         self._is_nested = is_nested
         self._place = Place(signal)
         self._stall_s = (deadline - core.now()) / 2
@@ -64,9 +66,7 @@ class Attempts:
         """How long the last run of the function took."""
         self._has_waited = False
         """Whether the last attempt has waited in the line, which explains a conflict."""
-        self._allows_joining = True
         self._failed_validations = 0
-        self._invalidated_keys: set[bytes] = set()
         self._contended: list[bytes] = []
         """The keys that the function reads and writes, as of its last run that had any."""
         self._turn_ms = 0
@@ -82,30 +82,33 @@ class Attempts:
             DeadlineExceeded: the transaction conflicted with other writers until its deadline.
             BadRequest: the transaction's function itself keeps causing the conflict.
         """
-        if self._place.attempt is not None:
-            yield from self._prepare_retry(self._place.attempt)
+        last = self._place.attempt
+        if last is not None:
+            yield from self._prepare_retry(last)
         self._began_at = self._core.now()
         self._place.expires_at = self._began_at + RUN_S_MAX
         self._has_waited = False
-        attempt = Attempt(self._core, self._deadline, allows_joining=self._allows_joining)
-        attempt.pauses_writers = self._failed_validations >= VALIDATIONS_WITHOUT_PAUSE_MAX
-        attempt.invalidated_before = frozenset(self._invalidated_keys)
+        attempt = Attempt(self._core, self._deadline, implicit_joins.JoinHooks.for_root(last))
+        attempt.reads.pauses_writers = self._failed_validations >= VALIDATIONS_WITHOUT_PAUSE_MAX
+        if last is not None:
+            attempt.self_conflicts.inherit(last.self_conflicts)
         self._place.attempt = attempt
         return attempt
 
     def commit(self, attempt: Attempt) -> Flow[bool]:
         """Wait for competing transactions, then commit; return False if a retry is needed."""
         self._run_s = self._core.now() - self._began_at
-        self._contended = [key for key in attempt.reads if key in attempt.writes] or self._contended
-        if attempt.reads and attempt.writes and not (attempt.has_conflict or self._is_nested):
+        reads = attempt.reads.records
+        self._contended = [key for key in reads if key in attempt.writes] or self._contended
+        if reads and attempt.writes and not (attempt.phase.has_conflict or self._is_nested):
             if (yield from self._wait_in_line(attempt)):
                 return False
             if self._turn is None:
                 with suppress(Unavailable):  # the turn is optional; keep time for the commit
                     yield from self._acquire_turn(attempt, (self._core.now() + self._deadline) / 2)
                 turn = self._turn
-                if turn and attempt.is_outdated_by(turn):
-                    attempt.changed = turn.key
+                if turn and attempt.reads.is_outdated_by(turn):
+                    attempt.changed_key = turn.key
                     return False
         turn = self._turn
         self._turn = None
@@ -147,29 +150,20 @@ class Attempts:
             self._shared.forget(key)
 
     def _prepare_retry(self, last: Attempt) -> Flow[None]:
-        invalidated_twice = self._invalidated_keys & last.invalidated_keys
-        key = last.refused_key or min(invalidated_twice, default=None)
-        if key:
+        error = last.self_conflicts.error(last.what) or implicit_joins.abort_changed_outer(last)
+        if error is not None:
             yield from self.end_turn()
-            raise _conflicts_with_itself(last, key)
-        outer = last.changed_outer
-        if outer is not None and not outer.is_over:
-            yield from self.end_turn()
-            # The outer retry will restart this transaction, so pass its conflict history on.
-            outer.invalidated_keys |= last.invalidated_keys
-            outer.has_stopped_joining |= last.has_stopped_joining
-            raise outer.drop("an inner transaction that has used it must run again")
-        self._invalidated_keys |= last.invalidated_keys
-        if last.has_failed_validation:
+            raise error
+        if last.reads.has_failed_validation:
             self._failed_validations += 1
         pause = self.conflicts.pause(last.what)
-        if last.has_stopped_joining:
-            self._allows_joining = False
+        if implicit_joins.is_cancelled(last):
             return  # no other writer caused this retry, so no backoff is needed
         yield from self._wait_in_line(last)
         if not self._has_waited:
-            if self._contended and not last.invalidated_keys:
-                key = last.changed if last.changed in self._contended else self._contended[0]
+            if self._contended and not last.self_conflicts.keys:
+                changed = last.changed_key
+                key = changed if changed in self._contended else self._contended[0]
                 self._shared.note_conflict(key, self._core.now())
             if self._turn is None:
                 yield pause
@@ -190,7 +184,7 @@ class Attempts:
         place = self._place
         is_outdated = False
         place.expires_at = self._deadline
-        self._line.enter(place, attempt.reads, attempt.writes)
+        self._line.enter(place, attempt.reads.records, attempt.writes)
         stall_s = self._stall_s
         poll_s = min(RUN_S_MAX, stall_s / 4)  # stalls are found by polling
         while True:
@@ -204,7 +198,7 @@ class Attempts:
             yield from self.end_turn()
             seconds = min(ahead.expires_at - now, self._deadline - now, poll_s)
             yield Pause(seconds, until=ahead.left)
-            is_outdated = is_outdated or not ahead.committed.isdisjoint(attempt.reads)
+            is_outdated = is_outdated or not ahead.committed.isdisjoint(attempt.reads.records)
         place.expires_at = self._core.now() + RUN_S_MAX
         return is_outdated
 
@@ -236,17 +230,3 @@ class Attempts:
             f"{attempt.what}: the time ran out while it waited for other writers; the transaction "
             "was not committed; try with more time"
         )
-
-
-def _conflicts_with_itself(attempt: Attempt, key: bytes) -> BadRequest:
-    if attempt.refused_key:
-        outcome = "An inner transaction was stopped before it did so again; earlier changes remain"
-        advice = "Pass tx= to the inner transaction, and read the key with tx.get after it"
-    else:
-        outcome = "That happened twice, and those changes remain"
-        advice = "Write the key with tx.put or tx.delete"
-    return BadRequest(
-        f"{attempt.what}: the function reads key {shown(text_key(key))} in the transaction and "
-        f"then changes it through the client, so it conflicts with itself. {outcome}; the "
-        f"transaction was not committed. {advice}"
-    )

@@ -1,0 +1,70 @@
+"""Sends the commit of a transaction, and resolves a commit whose outcome is unknown.
+
+A commit is one atomic batch, so it is applied at most once, like any write. Only the slot of its
+first key knows the outcome. Therefore the operation id of an `OutcomeUnknown` includes that key.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client import batches, flows
+from kvstore.client.core import Unsettled
+from kvstore.client.outcomes import refuse
+from kvstore.client.transactions.reading import transaction_on
+from kvstore.cluster.operations import Check, Conflict, Done
+from kvstore.errors import BadRequest
+from kvstore.values import check_key
+
+if TYPE_CHECKING:
+    from kvstore.client.core import ClientCore
+    from kvstore.client.exchange import Flow
+    from kvstore.client.transactions.used_keys import UsedKeys
+    from kvstore.cluster.operations import Atomic
+
+_KEY_MARK: Final = "-tx-"
+"""In the id of a commit, a key in hex follows this: only its slot knows the outcome."""
+
+_CHECKED_MARK: Final = "checked-"
+"""Prefix of that key in the id if the commit only checks the key and does not write it."""
+
+
+def send_commit(
+    core: ClientCore, deadline: float, batch: Atomic, used: UsedKeys
+) -> Flow[Done | Conflict]:
+    """Send a transaction's batch of writes and conditions; raise the error of any other outcome."""
+    if used.is_across_tags:
+        batches.check_size_across_tags(batch, "transaction")  # even within one slot
+        yield from core.ready(deadline)
+        batch = batches.routed(batch, core.table.slot_count, "transaction")
+    first = batch.writes[0]
+    outcome = yield from core.execute_one(batch, first.key, deadline)
+    if isinstance(outcome, Unsettled):
+        mark = _KEY_MARK + (_CHECKED_MARK if isinstance(first, Check) else "")
+        outcome = Unsettled(f"{outcome.operation_id}{mark}{first.key.hex()}", outcome.detail)
+    if not isinstance(outcome, Done | Conflict):
+        refuse(outcome, used.what)
+    return outcome
+
+
+def has_committed(core: ClientCore, deadline: float, operation_id: str) -> Flow[bool]:
+    """Return whether the transaction with this `operation_id` was committed.
+
+    The id comes from the transaction's `OutcomeUnknown` error. If the result is False, the commit
+    can never be applied later either.
+    """
+    own_id, _, key_hex = str(operation_id).partition(_KEY_MARK)
+    try:
+        key = check_key(bytes.fromhex(key_hex.removeprefix(_CHECKED_MARK)))
+    except (ValueError, BadRequest):
+        raise BadRequest(
+            f"{operation_id!r:.120} is not the id of a transaction: pass the operation_id of its "
+            "own OutcomeUnknown"
+        ) from None
+    only_checks = key_hex.startswith(_CHECKED_MARK)
+    outcome = yield from flows.settle_many(core, deadline, key, own_id, only_checks=only_checks)
+    if isinstance(outcome, Unsettled):
+        outcome = Unsettled(operation_id, outcome.detail)
+    if outcome is not None and not isinstance(outcome, Done):
+        refuse(outcome, transaction_on(key))
+    return outcome is not None

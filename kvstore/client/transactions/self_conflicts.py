@@ -1,0 +1,65 @@
+"""Detects a function that causes its own retries.
+
+A function can read a key through ``tx`` and then change it through the client. Its commit then
+fails. That is allowed once for each key, for example to create a missing one. The second time,
+the transaction is refused: otherwise it would repeat the outside write until its timeout.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.client.outcomes import shown, text_key
+from kvstore.cluster.operations import Atomic, Check, Delete, Deleted, Done, Number
+from kvstore.errors import BadRequest
+
+if TYPE_CHECKING:
+    from kvstore.client.transactions.read_set import ReadSet
+    from kvstore.cluster.operations import Operation, Result
+
+
+class SelfConflicts:
+    """The keys of an attempt's read set that its own function has changed through the client."""
+
+    def __init__(self) -> None:
+        self.keys: set[bytes] = set()
+        self.earlier_keys: set[bytes] = set()
+        """The `keys` of all earlier attempts."""
+        self.refused_key: bytes | None = None
+        """The key that an inner transaction was about to change for the second time."""
+
+    def inherit(self, last: SelfConflicts) -> None:
+        """Take over the history of the previous attempt."""
+        self.earlier_keys = last.earlier_keys | last.keys
+
+    def note(self, op: Operation, result: Result, reads: ReadSet) -> None:
+        """Record the result of an operation that the function has sent through the client."""
+        if not isinstance(result, Done | Deleted | Number):
+            return
+        for write in op.writes if isinstance(op, Atomic) else (op,):
+            if isinstance(write, Check):
+                continue
+            key = write.key  # type: ignore[union-attr]
+            if reads.is_invalidated_by(key, deletes=isinstance(write, Delete)):
+                self.keys.add(key)
+            else:
+                self.keys.discard(key)
+
+    def error(self, what: str) -> BadRequest | None:
+        """Return the error that ends the transaction `what`, or None if it may run again."""
+        key = self.refused_key or min(self.keys & self.earlier_keys, default=None)
+        if key is None:
+            return None
+        if self.refused_key:
+            outcome = (
+                "An inner transaction was stopped before it did so again; earlier changes remain"
+            )
+            advice = "Pass tx= to the inner transaction, and read the key with tx.get after it"
+        else:
+            outcome = "That happened twice, and those changes remain"
+            advice = "Write the key with tx.put or tx.delete"
+        return BadRequest(
+            f"{what}: the function reads key {shown(text_key(key))} in the transaction and "
+            f"then changes it through the client, so it conflicts with itself. {outcome}; the "
+            f"transaction was not committed. {advice}"
+        )
