@@ -64,6 +64,7 @@ class Attempts:
         self._began_at = 0.0
         self._run_s = 0.0
         """How long the last run of the function took."""
+        self._slow_runs = 0
         self._has_waited = False
         """Whether the last attempt has waited in the line, which explains a conflict."""
         self._failed_validations = 0
@@ -97,7 +98,7 @@ class Attempts:
 
     def commit(self, attempt: Attempt) -> Flow[bool]:
         """Wait for competing transactions, then commit; return False if a retry is needed."""
-        self._run_s = self._core.now() - self._began_at
+        self._measure_run()
         reads = attempt.reads.records
         self._contended = [key for key in reads if key in attempt.writes] or self._contended
         if reads and attempt.writes and not (attempt.phase.has_conflict or self._is_nested):
@@ -148,6 +149,16 @@ class Attempts:
             # Let the next caller commit without a turn. Otherwise it would wait at the node for
             # this abandoned turn, which its commit ends.
             self._shared.forget(key)
+
+    def _measure_run(self) -> None:
+        """Mark the transaction as slow if this run, or any two runs, exceeded `RUN_S_MAX`."""
+        self._run_s = self._core.now() - self._began_at
+        was_slow = self._run_s > RUN_S_MAX
+        if was_slow:
+            self._slow_runs += 1
+        # A single slow run may be due to a cold cache or a failover. If that cost a quick function
+        # its place for good, it would starve on a busy key.
+        self._place.is_slow = was_slow or self._slow_runs >= 2
 
     def _prepare_retry(self, last: Attempt) -> Flow[None]:
         error = last.self_conflicts.error(last.what) or implicit_joins.abort_changed_outer(last)
@@ -208,6 +219,8 @@ class Attempts:
         A turn is a short reservation of the key, for which clients queue at the key's node. `until`
         is the deadline for the wait.
         """
+        if self._place.is_slow:
+            return  # its turn would make other clients wait, and expire before its commit
         key = self._shared.needing_turn(self._contended, self._core.now())
         if key is None:
             return

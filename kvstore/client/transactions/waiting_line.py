@@ -8,6 +8,8 @@ places, so there is no deadlock, with any number of keys.
 
 The line is only about fairness: the conditions of a commit decide whether it succeeds. Therefore it
 needs no lock, and a place can expire. A function that hangs delays others by `RUN_S_MAX`.
+After such a run, its transaction is *slow*: waiting for its retries would only delay the others
+before they overtake it again. So nobody waits for it, but it still waits for earlier places.
 
 In an outage, each place would delay the next one by that time, and the later ones would time out
 without having sent a request. So nobody waits while an earlier place is *stalled*: its request has
@@ -86,6 +88,8 @@ class Place:
         """The keys that the transaction's commit has written."""
         self.expires_at = -inf
         """Time on the core's clock after which no other transaction waits for this one."""
+        self.is_slow = False
+        """Whether the next run is expected to exceed `RUN_S_MAX`, so that nobody waits for it."""
         self.attempt: Attempt | None = None
         self.left = left
         """Set when the transaction has ended."""
@@ -120,7 +124,7 @@ class WaitingLine:
         """Return the queued transaction that `place` must wait for, or None if it need not wait.
 
         The candidates are the earlier transactions that have read a key which `place` writes. The
-        result is the last candidate whose ``expires_at`` time has not passed.
+        result is the last candidate that is neither expired nor slow.
 
         If a candidate has waited `stall_s` seconds for a node's reply, an outage is likely, and the
         result is None.
@@ -132,5 +136,5 @@ class WaitingLine:
         if any(each.attempt and each.attempt.requesting_since <= stalled_since for each in earlier):
             return None
         # Places expire so that a transaction that hangs cannot block the others.
-        ahead = [each for each in earlier if each.expires_at > now]
+        ahead = [each for each in earlier if each.expires_at > now and not each.is_slow]
         return max(ahead, key=attrgetter("number"), default=None)
