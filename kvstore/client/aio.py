@@ -577,10 +577,8 @@ class AsyncClient:
         `tx`. The inner transaction then *joins* the outer one: it is committed with the outer one,
         or not at all.
 
-        Without `tx`, an inner transaction normally commits separately. But it tries to join if it
-        writes a key that the outer one has read, or uses a key that a joined one has written. Such
-        an automatic join can fail or be cancelled, so prefer `tx`. The manual has the rules, under
-        "Nested transactions".
+        Always pass `tx`. Without it, the keys decide whether the inner transaction commits
+        separately, or joins implicitly and logs a warning.
 
         Args:
             function: Receives the transaction, and reads and writes through it.
