@@ -262,6 +262,29 @@ def has_hooks(kind: Any) -> bool:
     return any(map(_has_own_hooks, walk(kind)))
 
 
+def has_record_hooks(kind: Any) -> bool:
+    """Return whether a record class has hooks, not counting those of nested record classes."""
+    return _has_own_hooks(kind) or any(has_validators(field.kind) for field in fields_of(kind))
+
+
+def has_validators(kind: Any) -> bool:
+    """Return whether an annotation has validators outside of its record classes."""
+    parts = walk(kind, enters=lambda part: not is_record(part))
+    return any(_has_own_hooks(part) for part in parts if not is_record(part))
+
+
+def without_validators(kind: Any) -> Any:
+    """Strip the ``Annotated`` validators from an annotation, except inside its classes."""
+    if not has_validators(kind):
+        return kind
+    kind = resolved(kind)
+    if get_origin(kind) is Annotated:
+        return without_validators(get_args(kind)[0])
+    arguments = tuple(map(without_validators, get_args(kind)))
+    origin: Any = Union if is_union(kind) else get_origin(kind)
+    return origin[arguments] if arguments else kind
+
+
 def _has_own_hooks(kind: Any) -> bool:
     if get_origin(kind) is Annotated:
         return any(map(_is_validator, get_args(kind)[1:]))
@@ -385,6 +408,37 @@ def set_field(record: Any, name: str, value: Any) -> None:
         vars(record)[name] = value
     else:
         object.__setattr__(record, name, value)
+
+
+def create(kind: Any, values: dict[str, Any]) -> Any:
+    """Create an instance from its field values, and run its validators and ``__post_init__``."""
+    cls = class_of(kind)
+    if missing := [name for name in getattr(cls, "__required_keys__", ()) if name not in values]:
+        raise ValueError(f"Object missing required field `{min(missing)}`")
+    if not is_record(cls) or issubclass(cls, msgspec.Struct):
+        return cls(**values)
+    # Bypass `__init__`: it takes no `init=False` fields, and would run converters a second time.
+    record = object.__new__(cls)
+    for field in fields_of(kind):
+        if field.name in values:
+            set_field(record, field.name, values[field.name])
+        elif field.default is not None:
+            set_field(record, field.name, field.default(record))
+        elif field.is_argument:
+            raise ValueError(f"Object missing required field `{field.name}`")
+    if hasattr(cls, "__attrs_attrs__"):
+        sys.modules["attr"].validate(record)
+        if hasattr(cls, "__attrs_post_init__"):
+            record.__attrs_post_init__()
+    elif hasattr(cls, "__post_init__"):
+        # An `InitVar` is not stored. Without a default for it, the hook cannot run.
+        variables = init_variables(cls)
+        if not any(default is dataclasses.MISSING for default in variables):
+            record.__post_init__(*variables)
+    for field in fields_of(kind):
+        if not hasattr(record, field.name):
+            raise ValueError(f"Object missing required field `{field.name}`")
+    return record
 
 
 def load_rows(record: Any, parents: tuple[int, ...] = ()) -> None:

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.inspect import DataclassType, type_info
 
 from kvstore.typed.classes import CLASSES_CACHED, is_pydantic
+from kvstore.typed.schemas import SNAPSHOT_LOCATION, Corrections, with_corrections
 
 Reader = Callable[[Any], Any]
 """A function that converts a stored form to a typed value, or raises one of `MISFITS`."""
@@ -31,17 +32,22 @@ _REASON_CHARACTERS_MAX: Final = 300
 _NESTED_PLACES: Final = re.compile(r" - at `\$([^`]*)` - at `\$([^`]*)`$")
 
 
-def pydantic_reader(kind: Any) -> Reader:
+def pydantic_reader(kind: Any, corrections: Corrections | None = None) -> Reader:
     """Return a function that converts stored data to the type ``kind`` with Pydantic.
 
-    Raise one of `UNSUPPORTED` if Pydantic does not support the type.
+    ``corrections`` are applied to the records in it. Raise one of `UNSUPPORTED` if Pydantic does
+    not support the type.
     """
     adapter = import_module("pydantic").TypeAdapter(kind)
     adapter.rebuild()  # refuses a class whose annotations are not all defined
     # Fields are stored by their names, but Pydantic looks for their aliases first.
     by_alias = False if _has_ambiguous_alias(adapter.core_schema) else None
+    validator = adapter
+    if corrections is not None:
+        schema = with_corrections(adapter.core_schema, corrections)
+        validator = import_module("pydantic_core").SchemaValidator(schema)
     # Not strict, because a UUID or a date is stored as text.
-    read: Reader = partial(adapter.validate_python, strict=False, by_name=True, by_alias=by_alias)
+    read: Reader = partial(validator.validate_python, strict=False, by_name=True, by_alias=by_alias)
     if getattr(kind, "__pydantic_custom_init__", False) and (aliases := _init_aliases(kind)):
         return lambda stored: read(_renamed(stored, aliases))
     return read
@@ -162,7 +168,8 @@ def reason(error: Any) -> str:
     text = str(error)
     if hasattr(error, "errors"):
         first = error.errors()[0]
-        text = f"{first['msg']} - at `{'.'.join(map(str, ('$', *first['loc'])))}`"
+        path = [str(step) for step in first["loc"] if step != SNAPSHOT_LOCATION]
+        text = f"{first['msg']} - at `{'.'.join(['$', *path])}`"
     elif not isinstance(error, ValueError | msgspec.ValidationError):
         text = f"{type(error).__name__}: {error}"
     text = _NESTED_PLACES.sub(r" - at `$\2\1`", text)
