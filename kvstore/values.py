@@ -254,9 +254,11 @@ def pack_value(value: Any) -> bytes:
             raise BadRequest(f"the value cannot be stored: {error}") from None
     size = len(packed)
     if size > VALUE_BYTES_MAX:
+        is_bytes = isinstance(value, bytes | bytearray | memoryview)
+        conversion = "" if is_bytes else "serialize it and "
         raise ValueTooLarge(
             f"the value has {size:,} bytes, the limit is {VALUE_BYTES_MAX:,}: split it over keys, "
-            "or store it as bytes, which may be longer"
+            f"or {conversion}store it with a `put` of its own, which takes longer bytes"
         )
     if size > VALUE_DEPTH_MAX and type(value) in (list, dict):
         _check_shape(value, size)

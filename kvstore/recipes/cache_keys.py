@@ -13,7 +13,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.errors import BadRequest
-from kvstore.recipes.cache_descriptions import Description
+from kvstore.recipes.cache_descriptions import CallDescription, Description
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -102,7 +102,7 @@ class Keys:
         Raises:
             BadRequest, NoExactKeyError: the values cannot be hashed; `call` lists the cases.
         """
-        description = Description()
+        description = CallDescription()
         try:
             text = self._identity + description.of(arguments)
         except RecursionError:
@@ -163,7 +163,7 @@ def _hash(text: str) -> str:
 
 
 def _is_opaque(value: object) -> bool:
-    description = Description()
+    description = Description()  # omits default loggers and locks too, as the keys of 0.6 do
     description.of(value)
     return bool(description.opaque)
 

@@ -84,13 +84,15 @@ def cached(
             raises or returns None, calls run uncached, with a warning.
         ttl: Seconds for which a result is used.
         name: The name of the cache. Functions that are given the same name share their results,
-            even if their code differs. Without a name, functions share results only if they have
-            the same module, function name, code and captured variables.
+            even if their code differs, so the name or ``key`` must contain every captured value
+            that affects the result. Without a name, functions share results only if they have the
+            same module, function name, code and captured variables.
         key: A function that takes the arguments of a call, and returns the values to build the
             cache key from. By default the cache key is built from all arguments. Supported are
             plain values, instances of dataclasses and of Pydantic, attrs or msgspec classes (with
             all their attributes), dates, UUIDs, enums, paths, IP addresses and Pydantic's URLs. A
-            parameter's default value may be any object.
+            logger counts as its name, and locks are ignored. A parameter's default value may be
+            any object.
         type: The type of the results, in place of the return annotation.
         wait: Seconds that a run may take before one of the waiting callers starts a second run.
             The first result is stored.
