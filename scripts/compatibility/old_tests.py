@@ -70,7 +70,35 @@ FILES: Final = (
 PASSED_MIN: Final = 822
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-CORRECTED: Final[dict[str, str]] = {}
+CORRECTED: Final[dict[str, str]] = {
+    **{
+        f"tests/client/test_typed_round_trips.py::{test}": "a hook is undone without a warning"
+        for test in (
+            "test_ordinary_annotations_come_back_without_a_warning[dict-value11-dataclass]",
+            "test_ordinary_annotations_come_back_without_a_warning[dict-value11-model]",
+            "test_ordinary_annotations_come_back_without_a_warning[kind12-value12-dataclass]",
+            "test_ordinary_annotations_come_back_without_a_warning[kind12-value12-model]",
+            "test_hooks_do_not_replace_stored_fields[value0]",
+            "test_hooks_do_not_replace_stored_fields[value1]",
+            "test_hooks_do_not_replace_stored_fields[value3]",
+            "test_a_deprecated_field_is_written_and_read_without_a_warning",
+        )
+    },
+    **{
+        f"tests/recipes/test_cached_exactly.py::{test}": "an ordinary result is not cached"
+        for test in (
+            "test_every_caller_gets_what_the_function_returned[dict-result12-2]",
+            "test_every_caller_gets_what_the_function_returned[dict-result14-2]",
+        )
+    },
+    **{
+        f"tests/recipes/test_cached.py::{test}": "an ordinary result is not cached"
+        for test in (
+            "test_a_result_that_would_not_come_back_is_returned_uncached[Counter]",
+            "test_a_result_that_would_not_come_back_is_returned_uncached[list]",
+        )
+    },
+}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
 Nothing else excuses a failure.
