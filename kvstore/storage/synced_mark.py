@@ -52,8 +52,10 @@ class SyncedMark:
         """The name of the newest log in that listing."""
         self.lacks_newest_log = True
         """Whether the deletion of the newest log might go unnoticed, until the next `write`."""
-        self.are_logs_deleted = False
-        """Whether the last listing found no log, although RocksDB always keeps one."""
+        self._inodes: dict[str, int] = {}
+        """The inode number that each log had when it was first listed."""
+        self.are_logs_lost = False
+        """Whether the last listing found a replaced log, or none: RocksDB always keeps one."""
 
     def sizes(self, memtable_changes: int) -> dict[str, int]:
         """Return the current size of each write-ahead log, by file name.
@@ -67,9 +69,10 @@ class SyncedMark:
         # the fallback, because it takes the GIL from the event loop many times.
         if memtable_changes == self._listed_at and not self.lacks_newest_log:
             with suppress(OSError):
-                size = os.stat(f"{self._path}/{self._newest}").st_size
-                if size > self._sizes.get(self._newest, size):
-                    self._sizes[self._newest] = size
+                stat = os.stat(f"{self._path}/{self._newest}")
+                is_same_file = stat.st_ino == self._inodes[self._newest]
+                if is_same_file and stat.st_size > self._sizes[self._newest]:
+                    self._sizes[self._newest] = stat.st_size
                     return self._sizes
         with suppress(OSError):  # too many open files, perhaps: the old sizes are still valid
             self._list_logs()
@@ -77,13 +80,16 @@ class SyncedMark:
         return self._sizes
 
     def _list_logs(self) -> None:
-        sizes = {}
+        found = {}
         for log in numbered_files(self._path, LOG_NAME).values():
             with suppress(FileNotFoundError):
-                sizes[log.name] = log.stat().st_size
+                found[log.name] = log.stat()
+        self._inodes = {name: self._inodes.get(name, stat.st_ino) for name, stat in found.items()}
+        is_replaced = any(stat.st_ino != self._inodes[name] for name, stat in found.items())
+        self.are_logs_lost = is_replaced or not found
+        sizes = {name: stat.st_size for name, stat in found.items()}
         self._newest = max(sizes, key=log_number, default="")
-        self.lacks_newest_log = not sizes.get(self._newest)
-        self.are_logs_deleted = not sizes
+        self.lacks_newest_log = self.are_logs_lost or not sizes[self._newest]
         if gone := [name for name, size in self._sizes.items() if size and name not in sizes]:
             newest_gone = max(gone, key=log_number)
             sizes[newest_gone] = self._sizes[newest_gone]

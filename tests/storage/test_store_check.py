@@ -103,6 +103,22 @@ def test_writes_are_kept_if_the_logs_of_an_open_store_are_deleted(store):
         assert keys_of(as_if_killed(store)) == "ab"
 
 
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_writes_are_kept_if_the_log_of_an_open_store_is_replaced(store, is_copy):
+    """logrotate leaves an empty file under the log's name, and rsync or git leave a copy."""
+    with opened(store) as engine:
+        write(engine, "b")
+        engine.sync_and_mark()
+        log = logs(store)[-1]
+        rotated = log.rename(f"{log}.1")
+        log.write_bytes(rotated.read_bytes() if is_copy else b"")
+        write(engine, "c")
+        engine.sync_and_mark()
+        write(engine, "d")
+        engine.sync()
+        assert keys_of(as_if_killed(store)) == "abcd"
+
+
 def test_a_truncated_manifest_is_refused(store):
     manifest = current_manifest(store)
     os.truncate(manifest, manifest.stat().st_size - 100)
