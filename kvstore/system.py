@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 from kvstore.errors import SetupError
-from kvstore.forks import after_fork_in_child as after_fork_in_child
+from kvstore.forks import after_fork_in_child as after_fork_in_child  # it was here in 0.6
 
 if TYPE_CHECKING:
     import subprocess

@@ -134,6 +134,7 @@ SERVES = """echo 'a line of a library'; echo '{"is_member": true, "weight": 1}'"
         (f"{SERVES}; exit 6", 6, 1),
         (f"{SERVES}; exit 70", 74, 2),
         (f"{SERVES}; exit 0", 74, 2),
+        (f'{SERVES}; cd "${{0%/*}}"; mv data old; mkdir data; exit 70', 74, 1),
         (f"{SERVES}; read hangs", 74, 2),
     ],
 )
@@ -146,6 +147,7 @@ async def test_which_ends_of_a_process_lead_to_a_restart(
         monkeypatch.setattr(children, "HEARTBEAT_S", 0.001)
     log = tmp_path / "runs"
     script = f'if [ -e "$0" ]; then echo >> "$0"; exit 74; fi; echo > "$0"; {first_run}'
-    settings = settings_of(data_dir=tmp_path)
+    (tmp_path / "data").mkdir()
+    settings = settings_of(data_dir=tmp_path / "data")
     assert await children.Supervisor(settings, 1, ["sh", "-c", script, str(log)]).run() == status
     assert len(log.read_text()) == runs

@@ -15,7 +15,7 @@ import asyncio
 import os
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -25,6 +25,7 @@ from kvstore.errors import SetupError, system_reason
 from kvstore.log import get_logger
 from kvstore.settings import as_flags, without_settings
 from kvstore.storage.datadir import DataDir
+from kvstore.storage.pinned_directory import PinnedDirectory
 from kvstore.storage.process_dirs import ProcessRecord, further_stores, write_record
 from kvstore.supervisor import plan
 from kvstore.supervisor.link import HEARTBEAT_S, SUPERVISED_VARIABLE, read_line
@@ -83,8 +84,6 @@ def supervise(settings: NodeSettings, program: Sequence[str]) -> int:
         except OSError as error:
             reason = system_reason(error)
             raise SetupError(f"cannot write into {settings.data_dir}: {reason}") from error
-    # A symlink may be switched before a process restarts.
-    settings = msgspec.structs.replace(settings, data_dir=settings.data_dir.resolve())
     log.info("supervising", node=settings.name, processes=count, pid=os.getpid())
     return asyncio.run(Supervisor(settings, count, program).run())
 
@@ -96,7 +95,9 @@ class Supervisor:
     """
 
     def __init__(self, settings: NodeSettings, count: int, program: Sequence[str]) -> None:
-        self._settings = settings
+        self._directory = PinnedDirectory(settings.data_dir)
+        """By the time that a process restarts, the given path may lead to another directory."""
+        self._settings = msgspec.structs.replace(settings, data_dir=self._directory.path)
         self._count = count
         self._program = program
         self._running: dict[int, asyncio.subprocess.Process] = {}
@@ -114,8 +115,9 @@ class Supervisor:
     async def run(self) -> int:
         """Run all processes, and return the exit status once all have ended."""
         call_when_stopped(asyncio.get_running_loop(), self.stop)
-        async with self._tasks:
-            self._tasks.create_task(self._keep_running(0))
+        with closing(self._directory):
+            async with self._tasks:
+                self._tasks.create_task(self._keep_running(0))
         return self._status
 
     def stop(self) -> None:
@@ -176,12 +178,16 @@ class Supervisor:
             self._left.add(number)
             record = ProcessRecord(self._count, tuple(sorted(self._left)))
             try:
-                write_record(self._settings.data_dir, record)
+                write_record(self._directory.stable_path, record)
             except OSError as error:  # the other nodes do not depend on it
                 log.warning("cannot record that a node has left", reason=system_reason(error))
 
     async def _run_once(self, number: int, name: str) -> tuple[int, bool]:
         """Run a process until it exits; return its status, and whether its node had started up."""
+        if self._directory.is_moved():
+            path = str(self._directory.path)
+            log.error("the data directory was moved, replaced or deleted", node=name, path=path)
+            return DISK_FAILED_STATUS, False
         try:
             settings = plan.process_settings(self._settings, number, self._count, self._first)
             # All settings are passed as flags. Config files and the environment must not add any.

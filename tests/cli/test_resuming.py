@@ -7,7 +7,7 @@ import os
 import pytest
 
 import kvstore
-from kvstore.cli.files import bulk, dump, transfer
+from kvstore.cli.files import bulk, dump, load, transfer
 from kvstore.cli.files.transfer import TransferBar, download, upload
 from tests.support.cluster_processes import command_here
 
@@ -78,6 +78,26 @@ def test_a_dump_starts_again_if_its_url_leads_to_another_cluster(tmp_path, monke
         assert "the same command continues" in dump_store("first").stderr
     assert dump_store("second").returncode == 0
     assert file.read_text().count("second") == 20
+
+
+@pytest.mark.long
+def test_a_load_starts_again_if_its_url_leads_to_another_cluster(tmp_path, monkeypatch):
+    file = tmp_path / "keys.jsonl"
+    file.write_text('{"key": "a", "value": 1}\n{"key": "b", "value": 2}\n')
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    def load_into(name):
+        monkeypatch.setattr(load, "connect", lambda *_: kvstore.open(tmp_path / name, timeout=60))
+        return command_here("load", str(file))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(load.Job, "_save_position", interrupt)
+        assert "stopped after 2 rows" in load_into("first").stderr
+    assert load_into("second").returncode == 0
+    with kvstore.open(tmp_path / "second", timeout=60) as db:
+        assert dict(db.scan("")) == {"a": 1, "b": 2}
 
 
 def test_a_position_without_an_identity_is_accepted(tmp_path):

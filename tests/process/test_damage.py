@@ -105,8 +105,11 @@ def test_a_node_rebuilds_its_store_while_another_is_down(tmp_path: Path) -> None
             wait_for(lambda: can_stop(cluster, down.name), "all copies are up to date")
             RocksEngine(stopped(bad)).close()
             flip_in_tables(bad.directory / "db", values["{tag}25"])
+            link = bad.directory
+            link.symlink_to(link.rename(tmp_path / "disk"))
             cluster.start_node(bad)
             cluster.wait_ready(WAIT_S)
+            link.unlink()  # the node must restart in the directory that it had
             kill(down)
 
             def is_rebuilt() -> bool:
@@ -115,7 +118,7 @@ def test_a_node_rebuilds_its_store_while_another_is_down(tmp_path: Path) -> None
 
             wait_for(is_rebuilt, "a compaction meets the bad block")
             assert db.get_many(list(values)) == values
-        wait_for(lambda: not list(bad.directory.glob("damaged-*")), "the old store is deleted")
+        wait_for(lambda: not list(tmp_path.glob("disk/damaged-*")), "the old store is deleted")
         assert figures(bad)["damaged_copies"] == 0
 
 

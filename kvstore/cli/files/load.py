@@ -34,6 +34,7 @@ from kvstore.cli.files.bulk import (
     Pace,
     SavedPosition,
     ahead,
+    identity_of,
     slot_count_of,
     store_rows,
 )
@@ -281,7 +282,9 @@ class Job:
         assert status is not None
         job |= {"size": status.st_size, "modified_ns": status.st_mtime_ns}
         path = Path(self._source.name)
-        self._checkpoint = SavedPosition(path.with_name(path.name + ".progress"), job)
+        self._checkpoint = SavedPosition(
+            path.with_name(path.name + ".progress"), job, identity_of(self._client)
+        )
         position = None if restart else self._checkpoint.recall()
         if position is not None:
             self._done = int(position["rows"])
