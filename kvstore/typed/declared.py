@@ -24,6 +24,7 @@ from kvstore.typed.classes import (
     is_record,
     is_table,
     parts_of,
+    set_field,
     walk,
 )
 from kvstore.typed.comparing import encoded, is_same, unpack
@@ -35,7 +36,8 @@ from kvstore.typed.fields import (
     read_field,
     restore,
 )
-from kvstore.typed.libraries import MISFITS, UNSUPPORTED
+from kvstore.typed.libraries import MISFITS, UNSUPPORTED, aliases_of, reason
+from kvstore.typed.projection import is_unchanged, projection
 from kvstore.typed.schemas import classes_in
 
 _SCALARS: Final = (str, int, float, bool, type(None))
@@ -123,38 +125,88 @@ class DeclaredRule:
         self._unions = {
             f.field.name for f in fields if in_model and _has_union(f.field.kind, nested=has_init)
         }
+        # A custom `__init__` creates the nested records itself, without their corrections.
+        self._uncorrected = {f.field.name for f in fields if has_init and may_restore(f.field.kind)}
         if has_init:
-            # A custom `__init__` creates the nested records itself, without their corrections.
-            self._kept |= {f.field.name for f in fields if may_restore(f.field.kind)}
             self.fields = fields
         else:
             self.fields = [f for f in fields if f.field.name in self._kept | self._unions]
+        self._projections = {f.field.name: projection(f.field.kind) for f in self.fields}
+        self._with_records = {
+            f.field.name for f in fields if any(map(is_record, walk(f.field.kind)))
+        }
+        self._aliases = _names_by_alias(kind)
 
     def __call__(self, record: Any, packed: bytes) -> Any:
         """Put back the kept fields of ``record``, which was created from the data ``packed``."""
         if not is_record(type(record)):  # a validator has returned something else
             return record
         stored = by_name(self._kind, unpack(packed))
+        for alias, name in self._aliases.items():
+            if alias in stored:
+                stored.setdefault(name, stored[alias])
         for readers, form in self._differing(record, stored):
             field = readers.field
-            if field.name in self._kept or is_skipped_by_init(record, field):
-                try:
-                    restore(record, field, read_field(readers.as_stored, field, unpack(form)))
-                except UNSUPPORTED:
-                    raise ValueError(
-                        f"`{field.name}` cannot be kept, as only its validator can convert it"
-                    ) from None
+            if field.name in self._kept:
+                self._keep(record, readers, form)
+            elif field.name in self._uncorrected or is_skipped_by_init(record, field):
+                restore(record, field, read_field(readers.as_stored, field, unpack(form)))
             elif field.name in self._unions:
                 _correct_union(record, readers, form)
         return record
+
+    def _keep(self, record: Any, readers: FieldReaders, form: bytes) -> None:
+        """Give a field its stored value. Raise `ValueError` if only a validator can convert it."""
+        field = readers.field
+        try:
+            value = readers.as_stored(unpack(form))
+            # Nested records have validators of their own, which must not get test values.
+            if is_pydantic(self._kind) and field.name not in self._with_records:
+                self._check_serializer(record, readers, value)
+        except (*MISFITS, *UNSUPPORTED) as error:
+            raise ValueError(
+                f"`{field.name}` is in __keep_stored__, but cannot be read without its "
+                f"validators: {reason(error)}"
+            ) from None
+        restore(record, field, value)
+
+    def _check_serializer(self, record: Any, readers: FieldReaders, value: Any) -> None:
+        """Raise `ValueError` if each write would encode a kept value again, as Base64 does."""
+
+        def write_and_read(value: Any) -> Any:
+            set_field(record, readers.field.name, value)
+            form = field_forms(self._kind, record).get(readers.field.name)
+            return value if form in (None, encoded(value)) else readers.as_stored(unpack(form))
+
+        once = write_and_read(value)
+        # A serializer that rounds changes the value too, but only once.
+        if not is_same(value, once) and not is_same(once, write_and_read(once)):
+            raise ValueError("its serializer would change it at each write")
 
     def _differing(self, record: Any, stored: dict[str, Any]) -> list[tuple[FieldReaders, bytes]]:
         present = differing(self.fields, stored, {})
         if self._has_table:  # rows of SQLModel need converting even if their forms are the same
             return present
         # Serializing the whole record is slow. Only custom serializers make it necessary.
-        others = [f for f, form in present if encoded(get_field(record, f.field.name)) != form]
+        others = [
+            f
+            for f, form in present
+            if not is_unchanged(
+                get_field(record, f.field.name), form, self._projections[f.field.name]
+            )
+        ]
         return differing(others, stored, field_forms(self._kind, record)) if others else []
+
+
+def _names_by_alias(kind: Any) -> dict[str, str]:
+    """Map the aliases of a Pydantic class to its field names, unless they are names themselves."""
+    fields = kind.__pydantic_fields__ if is_pydantic(kind) else {}
+    return {
+        alias: name
+        for name, info in fields.items()
+        for alias in aliases_of(info)
+        if alias not in fields
+    }
 
 
 def _has_union(kind: Any, *, nested: bool) -> bool:

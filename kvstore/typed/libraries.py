@@ -53,6 +53,12 @@ def pydantic_reader(kind: Any, corrections: Corrections | None = None) -> Reader
     return read
 
 
+def aliases_of(info: Any) -> list[str]:
+    """Return the aliases under which Pydantic accepts a field, given its ``FieldInfo``."""
+    choices = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return [choice for choice in choices if isinstance(choice, str)]
+
+
 def _init_aliases(model: Any) -> dict[str, str]:
     """Map field names to aliases for a Pydantic model that has a custom ``__init__``.
 
@@ -61,8 +67,7 @@ def _init_aliases(model: Any) -> dict[str, str]:
     """
     aliases = {}
     for name, info in model.__pydantic_fields__.items():
-        choices = getattr(info.validation_alias, "choices", [info.validation_alias])
-        texts = [choice for choice in choices if isinstance(choice, str)]
+        texts = aliases_of(info)
         if texts and name not in texts:
             aliases[name] = texts[0]
     config = model.model_config

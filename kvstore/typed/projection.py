@@ -12,13 +12,29 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Annotated, Any, Literal, get_args, get_origin
 
+import msgspec
+
 from kvstore.typed.classes import class_of, fields_of, is_array, is_record, is_union, resolved, walk
+from kvstore.typed.comparing import encoded
+from kvstore.typed.libraries import MISFITS
 
 Projection = Callable[[Any, Any], Any]
 """Takes the plain forms of a value and of what was stored, and returns the first one projected.
 
 It raises one of `MISFITS` if their shapes differ.
 """
+
+
+def is_unchanged(value: Any, packed: bytes, project: Projection | None) -> bool:
+    """Return whether a quick comparison proves that all stored fields have their values."""
+    form = encoded(value)
+    if form is None or form == packed or project is None:
+        return form == packed
+    decode = msgspec.msgpack.decode  # faster than `unpack`
+    try:
+        return encoded(project(decode(form), decode(packed))) == packed
+    except (*MISFITS, msgspec.DecodeError):
+        return False
 
 
 def projection(kind: Any) -> Projection | None:

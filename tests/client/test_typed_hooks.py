@@ -138,6 +138,58 @@ def test_hooks_decide_a_kept_field_that_was_not_stored(library):
     assert read({"id": "a"}, cls).count == 16
 
 
+def forget_id(self):
+    self.id = type(self.id)()
+
+
+@pytest.mark.parametrize("alias", ["_id", pydantic.AliasChoices("ID", "_id")])
+def test_a_kept_field_may_be_stored_under_its_alias(alias):
+    aliased = pydantic.Field(validation_alias=alias)
+    cls = make_class("model", {"id": str}, forget_id, ["id"], id=aliased)
+    assert read({"_id": "a"}, cls).id == "a"
+
+
+def test_a_custom_init_does_not_replace_a_kept_field_with_an_alias():
+    class Order(pydantic.BaseModel):
+        __keep_stored__ = ("id",)
+        id: str = pydantic.Field("", alias="_id")
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+            self.id = uuid4().hex
+
+    order = Order()
+    assert read(order, Order).id == order.id
+
+
+def test_a_kept_field_is_not_encoded_again_at_each_write():
+    cls = make_class("model", {"id": pydantic.Base64Str}, keep=["id"])
+    assert read({"id": "YWJj"}, cls).id == "abc"
+    cls = make_class("model", {"id": pydantic.Base64Str}, forget_id, ["id"])
+    with pytest.raises(WrongType, match=r"`id` is in __keep_stored__.*serializer"):
+        read({"id": "YWJj"}, cls)
+
+
+@pytest.mark.parametrize("stored", ["1.2", 1.25])
+def test_a_kept_field_may_have_a_serializer_that_needs_no_validator(stored):
+    rounded = Annotated[float, pydantic.PlainSerializer(lambda number: f"{number:.1f}")]
+    cls = make_class("model", {"id": rounded}, forget_id, ["id"])
+    assert read({"id": stored}, cls).id == float(stored)
+
+
+def test_an_error_names_the_declaration_if_a_kept_field_needs_its_validator():
+    words = Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())]
+    with pytest.raises(WrongType, match=r"`tags` is in __keep_stored__.*valid list"):
+        read({"tags": "a b"}, make_class("model", {"tags": words}, keep=["tags"]))
+
+
+@pytest.mark.parametrize(("outer", "inner"), NESTINGS)
+def test_records_in_a_kept_field_are_read_once_after_a_field_was_added(outer, inner):
+    cls, seen = make_line(inner, ["id"])
+    read({"lines": [{"id": "a"}]}, make_class(outer, {"lines": list[cls]}, keep=["lines"]))
+    assert seen == [64]
+
+
 def test_a_subclass_inherits_the_declaration_and_may_be_recursive():
     cls, seen = make_line("model", ["id"])
 
