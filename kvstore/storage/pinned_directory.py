@@ -11,6 +11,7 @@ opens a directory nor moves one that has open files.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from contextlib import suppress
@@ -41,12 +42,16 @@ class PinnedDirectory:
 
     def is_moved(self) -> bool:
         """Return whether the directory was moved, replaced or deleted while it was open."""
-        if self._descriptor is None or self._is_at(self.path):
+        if self._descriptor is None:
             return False
-        # On an overlay file system, a directory's inode number may change at the first write.
-        with suppress(OSError):
-            self._identity = os.fstat(self._descriptor)
-        return not self._is_at(self.path)
+        try:
+            found = os.stat(self.path)
+            if not os.path.samestat(found, self._identity):
+                # On an overlay file system, the inode number may change at the first write.
+                self._identity = os.fstat(self._descriptor)
+        except OSError as error:  # others, as after dropping privileges, do not prove a move
+            return error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
+        return not os.path.samestat(found, self._identity)
 
     def is_reachable(self) -> bool:
         """Return whether `stable_path` still leads to this directory."""
