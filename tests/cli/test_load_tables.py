@@ -99,3 +99,11 @@ def test_an_unnamed_first_column_may_have_the_keys(label):
 def test_other_formats_refuse_the_options_of_csv(option, form):
     with pytest.raises(BadRequest, match="only to CSV"):
         read('{"key": "a", "value": 1}', form=form, **option)
+
+
+@pytest.mark.parametrize("comment", ["# sorted by name, id, ascending", "# by name, id"])
+def test_a_comment_that_is_taken_for_the_header_names_the_option(comment):
+    text = f"{comment}\nid,a,b,c\n1,x,y,z\n"
+    with pytest.raises(BadRequest, match="--comment '#'"):
+        read(text, "id")
+    assert read(text, "id", comment="#")[0].keys() == {"1"}

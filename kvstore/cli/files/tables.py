@@ -387,13 +387,16 @@ def _fields(cells: list[str], header: Header, shape: Shape) -> dict[str, Any]:
 def _check_cells(cells: list[str], header: Header) -> None:
     """Raise `BadRequest` if a row lacks a named column, or has content outside of those columns."""
     names = header.names
+    # A comment that mentions the key column is taken for the header, and then the rows do not fit.
+    may_be_comment = names[0].startswith("#") and not header.is_escaped
+    advice = f"; {_COMMENT_ADVICE}" if may_be_comment else ""
     if any(names[len(cells) :]):
-        reason = f"the header has {len(names)} columns, but this row has {len(cells)} cells"
+        reason = f"the header has {len(names)} columns, but this row has {len(cells)} cells{advice}"
         has_quoted_delimiter = any(header.delimiter in cell for cell in cells)
         raise BadRequest(_quoting_error(reason, header) if has_quoted_delimiter else reason)
     for index, (cell, name) in enumerate(zip_longest(cells, names, fillvalue="")):
         if cell.strip() and not name:
-            reason = f"the cell {cell!r:.40} has no column in the header"
+            reason = f"the cell {cell!r:.40} has no column in the header{advice}"
             is_inside_table = any(names[index:])
             raise BadRequest(f"{reason}; {_RENAME_ADVICE}" if is_inside_table else reason)
 
