@@ -264,7 +264,7 @@ def test_commands_work_beside_a_program(folder):
         assert "city:1" in command("scan", "city:")
 
 
-@pytest.mark.parametrize("command", ["status", "rebalance", "accept-loss", "backup backups"])
+@pytest.mark.parametrize("command", ["members", "rebalance", "accept-loss"])
 def test_commands_for_clusters_refuse_a_directory(command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     refused = command_here(*command.split(), url=address_of(tmp_path))

@@ -12,10 +12,13 @@ from functools import partial
 from itertools import count, cycle
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from kvstore.client import ClientCore
 from kvstore.client.lowlevel import AsyncDriver, Broken, Content, NotSent, Send, StreamTransport
 from kvstore.cluster.records import are_intact
 from kvstore.errors import Unavailable, ValueReplaced
+from kvstore.shared_directory import LocalAddress
 from kvstore.wire.protocol import (
     EndSnapshot,
     NoSnapshot,
@@ -104,6 +107,11 @@ class Nodes:
         begun = self._core.now()
         why = "no node answers"
         await self._driver.run(self._core.ready(begun + SNAPSHOT_TIMEOUT_S))
+        if isinstance(self._core.table.seeds[0], LocalAddress):
+            why = (
+                "the directory's owner process does not answer. If it runs release 0.6, stop all "
+                "programs that use the directory, and start them with this release"
+            )
         for address in cycle(self._core.table.addresses):
             elapsed_s = self._core.now() - begun
             if elapsed_s >= SNAPSHOT_TIMEOUT_S:
@@ -111,6 +119,8 @@ class Nodes:
             request = TakeSnapshot(partial=True, knows_transactions=True)
             answer = await self._ask(address, request, SNAPSHOT_TIMEOUT_S - elapsed_s)
             if isinstance(answer, Snapshot):
+                if isinstance(address, LocalAddress):  # a directory's node knows no address
+                    answer = replace(answer, nodes=[address])
                 missing = answer.holders.count([])
                 slots = len(answer.holders)
                 is_complete = not missing and not answer.may_split_transactions

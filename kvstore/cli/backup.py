@@ -23,7 +23,6 @@ from kvstore.client.address import parse_url
 from kvstore.client.lowlevel import shown, text_key
 from kvstore.client.scanning import checked_prefix
 from kvstore.errors import BadRequest, KVError
-from kvstore.shared_directory import SharedAddress
 
 if TYPE_CHECKING:
     from kvstore.backup.contents import Backup
@@ -95,11 +94,6 @@ def _create_backup(
     url: str, timeout: float, place: BackupFolder, backup_format: int | None
 ) -> Backup:
     target = parse_url(url, timeout=timeout)
-    if isinstance(target.seeds[0], SharedAddress):
-        raise BadRequest(
-            f"{url} is a directory, and this command backs up only clusters: use `kvstore dump`, "
-            "or copy the directory while no process has it open"
-        )
     console = stderr_console()
 
     def say(why: str) -> None:

@@ -29,6 +29,7 @@ from kvstore.cli.admin import (
     learn_routes,
     report_of,
 )
+from kvstore.cli.directory_report import ask_directory_report
 from kvstore.cli.output import (
     Duration,
     cluster_options,
@@ -37,8 +38,10 @@ from kvstore.cli.output import (
     print_json,
     print_rows,
 )
+from kvstore.client.address import parse_url
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.views.node_status import SlotStatus
+from kvstore.shared_directory import SCHEME as DIRECTORY_SCHEME
 from kvstore.units import human_bytes, human_time
 
 if TYPE_CHECKING:
@@ -88,7 +91,7 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
     """
 
     def show() -> None:
-        report = asyncio.run(ask_report(url, timeout))
+        report = _status_report(url, timeout)
         if output == "json":
             print_json(report)
         elif output == "name":
@@ -105,6 +108,12 @@ def status(url: str, timeout: float, output: str, watch: bool, wait: float | Non
         show()
 
 
+def _status_report(url: str, timeout: float) -> ClusterReport:
+    if url.startswith(DIRECTORY_SCHEME):
+        return asyncio.run(ask_directory_report(parse_url(url, timeout=timeout)))
+    return asyncio.run(ask_report(url, timeout))
+
+
 def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
     """Wait until every slot is served.
 
@@ -114,7 +123,7 @@ def _wait_until_served(url: str, timeout: float, seconds: float) -> None:
     until = time.monotonic() + seconds
     while True:
         try:
-            report = asyncio.run(ask_report(url, timeout))
+            report = _status_report(url, timeout)
         except Unavailable as error:
             why = str(error)
         else:

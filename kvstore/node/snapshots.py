@@ -557,8 +557,13 @@ class Snapshots:
         timeout_s: float,
     ) -> dict[str, Kept | NoSnapshot]:
         """Send a request to these nodes; return the answers that arrive in time, by address."""
-        sends = [Send(address, SnapshotQuery(next(self._ids), ask)) for address in addresses]
-        replies = await self._transport.exchange(sends, self._loop.time() + timeout_s)
+        replies: Sequence[object]
+        if [node.id for node in self._topology().nodes] == [self._table.reads.ctx.me]:
+            # The only node may be an embedded store, which has no address to connect to.
+            replies = [await self.answer(SnapshotQuery(0, ask)) for _ in addresses]
+        else:
+            sends = [Send(address, SnapshotQuery(next(self._ids), ask)) for address in addresses]
+            replies = await self._transport.exchange(sends, self._loop.time() + timeout_s)
         return {
             address: reply.answer
             for address, reply in zip(addresses, replies, strict=True)

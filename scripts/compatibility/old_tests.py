@@ -98,6 +98,13 @@ CORRECTED: Final[dict[str, str]] = {
             "test_a_result_that_would_not_come_back_is_returned_uncached[list]",
         )
     },
+    **{
+        f"tests/test_embedded_shared.py::{test}": "the command refuses a directory"
+        for test in (
+            "test_commands_for_clusters_refuse_a_directory[status]",
+            "test_commands_for_clusters_refuse_a_directory[backup backups]",
+        )
+    },
 }
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
