@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.limits import COPIES_PER_SECOND_BYTES_DEFAULT
+from kvstore.cluster.replication.connectivity import Connectivity
 from kvstore.cluster.replication.id_index import IdIndexes
 from kvstore.cluster.replication.leaders import Leaders
 from kvstore.cluster.replication.outputs import Outputs
@@ -30,6 +31,7 @@ class Context:
     """The state that all slots of a node share, which is passed to every handler."""
 
     __slots__ = (
+        "connectivity",
         "coordinating",
         "differences",
         "disks",
@@ -75,6 +77,7 @@ class Context:
         self.holds_writes = False
         """Set during a snapshot, which suspends client writes and transaction steps (R30)."""
         self.leaders = Leaders(self.reachable)
+        self.connectivity = Connectivity(self.reachable)
         self.disks = Disks(me, self.reachable)
         self.retention = Retention(me)
         self.id_indexes = IdIndexes(store)

@@ -91,8 +91,12 @@ def is_ready(slot: Slot, primary: Primary, step: SlotConfig, ctx: Context) -> bo
     of writes (`Slot.long_begin`). So while the slot's log is long, ``step`` may add only nodes that
     are known to run a later release.
 
-    See rules 14 and 20 of `protocol.md`.
+    A node becomes a learner or a member only if the slot's other nodes can connect to it.
+
+    See rules 13, 14 and 20 of `protocol.md`.
     """
+    if not ctx.connectivity.allows_move(slot.config.members, step.everyone):  # R13
+        return False
     newcomers = set(step.everyone).difference(slot.config.everyone)
     # R20: the log must be made short first.
     if slot.long_begin and not newcomers <= ctx.retention.upgraded:

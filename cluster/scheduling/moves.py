@@ -11,8 +11,9 @@ which slots start, how many at once, and how fast their content is sent. There a
 
 New members have a bound of their own (`scheduling.incoming_copies`).
 
-A move starts only when all new members can be reached and have free disk space. If a new member
-becomes unreachable or full during the move, the move no longer counts against the first bound.
+A move starts only when all new members have free disk space and can be reached, also by the slot's
+other members (`replication.connectivity`). If a new member becomes unreachable or full during the
+move, the move no longer counts against the first bound.
 While moves are paused, only last steps are taken, so that no config stays joint.
 
 A *walk* checks every slot once a second, some slots in each tick, and finds moves that were missed.
@@ -289,8 +290,10 @@ class Moves:
 
     def _are_new_members_available(self, slot: Slot) -> bool:
         """Whether all nodes that must get a copy of the slot are reachable and have disk space."""
-        missing = set(self.wanted[slot.number]).difference(slot.config.members)
-        return missing <= self._ctx.reachable - self._ctx.disks.full
+        ctx = self._ctx
+        members = slot.config.members
+        new = set(self.wanted[slot.number]).difference(members)
+        return new <= ctx.reachable - ctx.disks.full and ctx.connectivity.allows_move(members, new)
 
     def on_content_request(self, slot: Slot, sender: NodeId, message: Gap | Fetch | More) -> None:
         """Answer or defer a request for a state transfer; learners are rate-limited.
@@ -447,7 +450,7 @@ class Moves:
             if not _is_stable(config) or not is_config_committed(role):
                 self.active.add(number)
                 self._copies_this_walk += len(config.learners)
-                if not set(config.learners) <= ctx.reachable - ctx.disks.full:
+                if not self._are_new_members_available(slot):
                     self._stalled.add(number)
             elif config.sets[0] != wanted:
                 self._copies_this_walk += len(set(wanted).difference(config.sets[0]))

@@ -3,7 +3,7 @@
 The topology says which nodes there are. Links and gossip say which of them can be reached: a node
 counts as reachable if its data link is up and gossip does not believe it dead. This module decides
 that in one place, and tells the core about changes only. It also exchanges with the peers which
-node leads which slot.
+node leads which slot, and which connections each node lacks.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import asyncio
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.cluster.gossip.members import MemberState
+from kvstore.cluster.replication.connectivity import LinkReport
+from kvstore.cluster.topology.document import LEAVING
 from kvstore.log import get_logger
 from kvstore.node.routing.summaries import pack_leads, unpack_leads
 
@@ -32,6 +34,10 @@ log = get_logger(__name__)
 
 START_GRACE_S = 3.0
 """Time that a starting node gives the other nodes to start, before it takes over their slots."""
+
+REPORT_AGAIN_MS = 30_000
+"""Interval at which an unchanged `LinkReport` is repeated. A late frame of a broken connection may
+have overwritten it at a peer, which would otherwise hold up moves indefinitely."""
 
 
 class PeerLinks(Protocol):
@@ -113,8 +119,13 @@ class Neighbours:
         """
         self._starting: set[NodeId] = set()
         """Peers that may still be starting."""
+        self.one_way_since_ms: dict[NodeId, int] = {}
+        """When a peer connected to this node, if this node has not connected to it since."""
         self._rotation = 0
         self.adopt(members)
+        self._report = self._link_report()
+        """The report that every `Leads` message carries."""
+        self._reported_at_ms = now_ms()
         for other in self._others():
             table.assume_reachable(other)
             self._starting.add(other)
@@ -150,6 +161,7 @@ class Neighbours:
         self.members = {member.id: member for member in members}
         self.is_member = self._me in self.members
         self._names = {member.id: member.name for member in members}
+        self._table.connectivity.joined = {member.id: member.joined for member in members}
         for other, before in list(former.items()):
             now = self.members.get(other)
             if other == self._me:
@@ -189,6 +201,7 @@ class Neighbours:
         self._table.peer_left(other)
         self._router.peer_lost(other)
         self._reachable.pop(other, None)
+        self.one_way_since_ms.pop(other, None)
         self._starting.discard(other)
 
     def _end_start_grace(self) -> None:
@@ -210,11 +223,13 @@ class Neighbours:
             epoch: The version of the peer's topology; 0 if the peer knows this node or is starting.
         """
         self._starting.discard(other)
+        self.one_way_since_ms.pop(other, None)
         # The peer may have no node to ask for the topology: all the nodes that it knew may have
         # been replaced while it was offline.
         if epoch and (newer := self._newer_topology(epoch)) is not None:
             self._links.send(other, newer)
-        self._links.send(other, pack_leads(self._table.led(), (), complete=True))
+        leads = pack_leads(self._table.led(), (), complete=True, links=self._report)
+        self._links.send(other, leads)
         self._update_reachable(other)
 
     def link_down(self, other: NodeId) -> None:
@@ -258,6 +273,24 @@ class Neighbours:
             self._table.peer_down(other)
             self._router.peer_lost(other)  # the connections of a frozen node do not break
 
+    def tick(self) -> None:
+        """Send all peers this node's `LinkReport`, if it has changed or is due again (rule 13)."""
+        report = self._link_report()
+        now_ms = self._now_ms()
+        if report != self._report or now_ms - self._reported_at_ms >= REPORT_AGAIN_MS:
+            self._report = report
+            self._reported_at_ms = now_ms
+            self.send_leads(set())
+
+    def _link_report(self) -> LinkReport | None:
+        # A node may be leaving because of its bad network. That must not keep its slots on it.
+        if not self.is_member or self.members[self._me].state == LEAVING:
+            return None
+        return LinkReport(
+            epoch=max(member.joined for member in self.members.values()),
+            unlinked=tuple(other for other, is_up in self._links.names().items() if not is_up),
+        )
+
     def detour(self, slot: int) -> NodeId | None:
         """Choose a peer to relay a request to a slot's leader that this node cannot reach.
 
@@ -277,13 +310,17 @@ class Neighbours:
     # -- leaders ---------------------------------------------------------------------------------
 
     def on_leads(self, sender: NodeId, leads: Leads) -> None:
-        """Apply a peer's announcement of the slots that it leads.
+        """Apply a peer's announcement of the slots that it leads, and of its missing connections.
 
         Raises:
             ValueError: ``leads`` is malformed.
         """
         led, lost = unpack_leads(leads, self._table.slot_count)
+        is_new_connection = leads.complete
+        if is_new_connection and not self._links.is_up(sender):
+            self.one_way_since_ms.setdefault(sender, self._now_ms())
         self._wake()
+        self._table.connectivity.learn(sender, leads.links)
         newest = self._table.peer_leads(sender, led, lost, complete=leads.complete)
         self._router.leads_changed(newest)
 
@@ -291,7 +328,7 @@ class Neighbours:
         """Tell all peers that this node has begun or stopped leading these slots."""
         led = list(self._table.led_of(sorted(slots)))
         lost = slots.difference(number for number, _ in led)
-        leads = pack_leads(led, sorted(lost), complete=False)
+        leads = pack_leads(led, sorted(lost), complete=False, links=self._report)
         for other in self._links.names():
             self._links.send(other, leads)
         self._router.leads_changed([number for number, _ in led])

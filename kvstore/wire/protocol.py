@@ -18,6 +18,7 @@ import msgspec
 from kvstore.cluster.gossip.messages import GossipMessage
 from kvstore.cluster.limits import REQUEST_OPERATIONS_MAX, SLOT_COUNT_MAX, TRANSACTION_KEYS_MAX
 from kvstore.cluster.operations import Failed, Operation, Result
+from kvstore.cluster.replication.connectivity import LinkReport
 from kvstore.cluster.replication.messages import Change, SlotMessage
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.cluster.replication.survivors import HeldCopy, Rescue
@@ -423,19 +424,22 @@ class Routes(msgspec.Struct, frozen=True, array_like=True, tag=73):
 class Leads(msgspec.Struct, frozen=True, array_like=True, tag=80):
     """A message that lists the slots whose primary is the sending node.
 
-    A node sends it to a peer when their connection opens, and after the list has changed.
+    A node sends it to a peer when their connection opens, and after the list or ``links`` changes.
 
     Attributes:
         complete: True if ``slots`` is the whole list; False if it has only the additions.
         slots: The slot numbers, two bytes each.
         positions: Each slot's log position (ballot and committed sequence number), 20 bytes each.
         lost: The slots for which the sender is no longer the primary, two bytes each.
+        links: The sender's missing connections (rule 13 of `protocol.md`). None from releases up
+            to 0.6, which also ignore this field, and from a node that is leaving the cluster.
     """
 
     complete: bool
     slots: bytes
     positions: bytes
     lost: bytes
+    links: LinkReport | None = None
 
 
 class SlotMessages(msgspec.Struct, frozen=True, array_like=True, tag=81):

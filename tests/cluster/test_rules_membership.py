@@ -6,8 +6,11 @@ move at a certain stage.
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.cluster.ballot import NO_POSITION, Ballot, Position
 from kvstore.cluster.operations import Done
+from kvstore.cluster.replication.connectivity import LinkReport
 from kvstore.cluster.replication.messages import (
     Accept,
     Ack,
@@ -84,6 +87,63 @@ def test_r13_the_missing_owners_are_named_as_learners_by_an_operation() -> None:
     c.deliver(1, 2)
     assert c.slot(2).config == named
     assert c.content(2) == c.content(1)
+
+
+def report_links(c: Cluster, sender: int, *unlinked: int, epoch: int = 2) -> None:
+    """Give the primary a node's report. The nodes 4 and 5 have joined in epoch 2."""
+    connectivity = c.nodes[1].table.connectivity
+    connectivity.joined = {node: 1 if node in MEMBERS else 2 for node in IDS}
+    connectivity.learn(sender, LinkReport(epoch, unlinked))
+
+
+@pytest.mark.parametrize("sender", [2, 3, 5], ids=["stays", "goes", "comes"])
+def test_r13_a_move_waits_until_the_other_nodes_can_connect_to_a_new_owner(sender: int) -> None:
+    c = cluster_of_five()
+    report_links(c, sender, 4)
+    c.want((1, 2, 4, 5))
+    c.calm_down()
+    assert (c.slot(1).config, c.holders()) == (OLD, {*MEMBERS})
+    report_links(c, sender)
+    c.calm_down()
+    assert c.slot(1).config.sets == ((1, 2, 4, 5),)
+
+
+def test_r13_a_member_that_has_not_heard_of_the_new_owner_blocks_only_while_it_is_up() -> None:
+    c = cluster_of_five()
+    report_links(c, 3, epoch=1)
+    c.want((1, 2, 4))
+    c.calm_down()
+    assert c.slot(1).config == OLD
+    c.isolate(3)
+    c.calm_down()
+    assert c.slot(1).config.sets == ((1, 2, 4),)
+
+
+def test_r13_other_missing_connections_block_no_move_and_remove_no_member() -> None:
+    c = cluster_of_five()
+    report_links(c, 5, 4)
+    report_links(c, 3, 2, 5)
+    c.want((1, 2, 4))
+    c.calm_down()
+    assert c.slot(1).config.sets == ((1, 2, 4),)
+
+
+def test_r13_a_learner_does_not_become_a_member_while_a_connection_to_it_is_missing() -> None:
+    c = cluster_with_learners(1, 2, 4)
+    report_links(c, 2, 4)
+    c.release(1, 4)
+    c.calm_down()
+    assert c.slot(1).config == SlotConfig((MEMBERS,), (4,))
+    c.want(MEMBERS)
+    c.calm_down()
+    assert c.slot(1).config == OLD
+
+
+def test_r13_a_joint_config_is_finished_although_a_connection_is_missing() -> None:
+    c = cluster_with_joint_config(1, 2, 4)
+    report_links(c, 2, 4)
+    c.calm_down()
+    assert c.slot(1).config.sets == ((1, 2, 4),)
 
 
 def test_r13_a_learner_receives_the_slot_and_every_operation() -> None:

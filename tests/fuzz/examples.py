@@ -31,6 +31,7 @@ from kvstore.cluster.operations import (
     Touch,
 )
 from kvstore.cluster.records import encode_record, pack_version
+from kvstore.cluster.replication.connectivity import LinkReport
 from kvstore.cluster.replication.key_log import LogEntry, Run
 from kvstore.cluster.replication.messages import (
     Accept,
@@ -234,7 +235,7 @@ FRAMES: Final[tuple[Frame, ...]] = (
         [RouteNode(7, "n7", "10.0.0.7:7401", "10.0.0.7:8401", "", "alive")],
         *(b"\0\0\0\0", VERSION * 2),
     ),
-    Leads(True, b"\0\1\0\2", VERSION * 2, b"\0\3"),
+    Leads(True, b"\0\1\0\2", VERSION * 2, b"\0\3", LinkReport(2, (3,))),
     *(SlotMessages([message]) for message in MESSAGES),
     SlotMessages(list(MESSAGES)),
     msgspec.msgpack.decode(PACKED[4:], type=Packed),

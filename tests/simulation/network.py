@@ -46,6 +46,8 @@ class Network:
         """Probability that a piece takes much longer than others."""
         self.cuts: set[tuple[str, str]] = set()
         """(from, to) pairs between which nothing gets through."""
+        self.closed_ports: set[tuple[str, str]] = set()
+        """(from, to) pairs for which a firewall drops new connections, in that direction only."""
         self.slow: dict[str, float] = {}
         """Host -> factor for the delay of everything from and to it."""
         self._listeners: dict[str, tuple[Process, Callable[[], Any]]] = {}
@@ -58,6 +60,7 @@ class Network:
     def mend(self) -> None:
         """Let everything through again, stalled bytes first."""
         self.cuts.clear()
+        self.closed_ports.clear()
         self.slow.clear()
         for end in list(self._ends):
             end.pump()
@@ -119,7 +122,8 @@ class Network:
         """Connect like `asyncio.loop.create_connection`."""
         there = address.rpartition(":")[0]
         await asyncio.sleep(self.delay(process.host, there))
-        while (process.host, there) in self.cuts or (there, process.host) in self.cuts:  # noqa: ASYNC110
+        way = (process.host, there)
+        while way in self.closed_ports or way in self.cuts or way[::-1] in self.cuts:  # noqa: ASYNC110
             await asyncio.sleep(SYN_AGAIN_S)
         listener = self._listeners.get(address)
         if listener is None:

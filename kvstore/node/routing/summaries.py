@@ -14,8 +14,16 @@ from kvstore.wire.protocol import Leads
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from kvstore.cluster.replication.connectivity import LinkReport
 
-def pack_leads(led: Iterable[tuple[int, bytes]], lost: Iterable[int], *, complete: bool) -> Leads:
+
+def pack_leads(
+    led: Iterable[tuple[int, bytes]],
+    lost: Iterable[int],
+    *,
+    complete: bool,
+    links: LinkReport | None = None,
+) -> Leads:
     """Build the `Leads` message, which tells other nodes which slots this node leads.
 
     Args:
@@ -23,13 +31,14 @@ def pack_leads(led: Iterable[tuple[int, bytes]], lost: Iterable[int], *, complet
             (ballot and committed sequence number).
         lost: The slots that this node has stopped leading.
         complete: True if `led` has all slots that this node leads, False if only new ones.
+        links: This node's missing connections.
     """
     numbers = []
     positions = bytearray()
     for number, position in led:
         numbers.append(number)
         positions += position
-    return Leads(complete, pack_slots(numbers), bytes(positions), pack_slots([*lost]))
+    return Leads(complete, pack_slots(numbers), bytes(positions), pack_slots([*lost]), links)
 
 
 def unpack_leads(leads: Leads, slot_count: int) -> tuple[list[tuple[int, bytes]], list[int]]:

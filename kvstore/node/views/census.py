@@ -49,8 +49,8 @@ class Census(NamedTuple):
                 slots
                 for config, slots in slots_of.items()
                 if not stopping.isdisjoint(config.members)
-                and _can_be_served(config, self.reached)
-                and not _can_be_served(config, left)
+                and can_be_served(config, self.reached)
+                and not can_be_served(config, left)
             )
         return lost
 
@@ -107,16 +107,23 @@ def take_census(
     for group in configs:
         config = SlotConfig(tuple(map(tuple, group.sets)), tuple(group.learners))
         slots[frozenset(group.behind)][config] += group.slots
+    return Census(slots, connected_nodes(up, unlinked))
+
+
+def connected_nodes(
+    up: Collection[NodeId], unlinked: Mapping[NodeId, Collection[NodeId]]
+) -> dict[NodeId, set[NodeId]]:
+    """Map each node in ``up`` to those that it is connected to in both directions, and itself."""
     reached = {node: set(up) for node in up}
     for one, others in unlinked.items():
         for other in others:
             if one in reached and other in reached:
                 reached[one].discard(other)
                 reached[other].discard(one)
-    return Census(slots, reached)
+    return reached
 
 
-def _can_be_served(config: SlotConfig, reached: Mapping[NodeId, Collection[NodeId]]) -> bool:
+def can_be_served(config: SlotConfig, reached: Mapping[NodeId, Collection[NodeId]]) -> bool:
     """Return whether one of a slot's replicas is up and reaches a quorum, so that it can lead.
 
     ``reached`` maps each node that is up to the nodes that it reaches.

@@ -8,7 +8,7 @@ disagree. Each fact comes from the node that knows it best:
 - A slot can be used if some node reports that it leads the slot with a quorum. So the slots of all
   nodes and those without a leader always add up to all slots.
 - The members of a slot that nobody serves come from a node that has a copy, or else from the
-  topology.
+  topology. The slot is stopped unless a quorum of them is up and connected.
 
 `diagnosis.find_problems` then says what is wrong, why, and what to do.
 """
@@ -24,7 +24,7 @@ from kvstore.cluster.replication.quorum import is_quorum
 from kvstore.cluster.replication.slot_config import SlotConfig
 from kvstore.cluster.topology.machines import machine_of
 from kvstore.cluster.topology.owners import is_spread_by_machine, owners_of
-from kvstore.node.views.census import take_census
+from kvstore.node.views.census import can_be_served, connected_nodes, take_census
 from kvstore.node.views.held_slots import numbers_in
 from kvstore.node.views.node_status import MemberStatus, NodeStatus, name_order
 from kvstore.node.views.operator_status import ConfigStatus, MovesReport, total_moves
@@ -127,13 +127,15 @@ class SlotCounts(msgspec.Struct, frozen=True):
     """The numbers of slots that are unavailable, changing leader, under-replicated or moving.
 
     ``stopped`` slots cannot be used. ``changing`` ones are between two leaders for a moment. Those
-    in ``short`` can be used, but have fewer copies than they should.
+    in ``short`` can be used, but have fewer copies than they should. ``disconnected`` counts the
+    stopped slots that have enough live members, but too few connections between them.
     """
 
     stopped: int = 0
     changing: int = 0
     short: int = 0
     moving: int = 0
+    disconnected: int = 0
 
 
 class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -221,9 +223,13 @@ def combine(
     led, unserved = _leaders(topology, members, reports, leader_of)
     stopped: Counter[MemberSets] = Counter()
     changing: Counter[MemberSets] = Counter()
+    disconnected = 0
+    connected = connected_nodes(up, _unlinked(members, reports))
     for sets in _members_of(unserved, topology, reports):
-        if is_quorum(up, SlotConfig(sets)):
+        if can_be_served(SlotConfig(sets), connected):
             changing[sets] += 1
+        elif is_quorum(up, SlotConfig(sets)):
+            disconnected += 1
         else:
             stopped[sets] += 1
     census = _census(members, reports, changing)
@@ -251,7 +257,8 @@ def combine(
         # If a node does not answer, some slots have fewer counted replicas than others.
         keys_exact=all(one.keys_exact for one in figures) and held % topology.slot_count == 0,
         slots=SlotCounts(
-            stopped=stopped.total(),
+            stopped=stopped.total() + disconnected,
+            disconnected=disconnected,
             changing=changing.total(),
             short=sum(
                 report.slots.short for report in reports.values() if report.slots is not None
@@ -452,12 +459,20 @@ def _census(
     return take_census(
         configs,
         {ids[name] for name, report in reports.items() if name in ids and not report.is_full},
-        {
-            ids[name]: [ids[other] for other in report.unlinked if other in ids]
-            for name, report in reports.items()
-            if name in ids
-        },
+        _unlinked(members, reports),
     )
+
+
+def _unlinked(
+    members: Sequence[MemberStatus], reports: Mapping[str, NodeReport]
+) -> dict[NodeId, list[NodeId]]:
+    """Map each node that has reported to the nodes that it cannot connect to."""
+    ids = {member.name: member.id for member in members}
+    return {
+        ids[name]: [ids[other] for other in report.unlinked if other in ids]
+        for name, report in reports.items()
+        if name in ids
+    }
 
 
 def _slots_stopped_without(

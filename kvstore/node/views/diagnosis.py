@@ -443,7 +443,9 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
         needed = returns_needed(report.stopped, {node.name for node in missing})
         names = [node.name for node in missing]
         one = len(missing) == 1
-        if report.slots.stopped:
+        if report.slots.disconnected:
+            effect = f"{_unusable(report)}, because connections between other nodes are missing too"
+        elif report.slots.stopped:
             back = "it is back" if one else "they are back"
             if needed < len(missing):
                 back = "one of them is back" if needed == 1 else f"{needed} of them are back"
@@ -451,10 +453,10 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
         elif report.damaged:
             effect = "The other nodes serve the slots that have a good copy"
         else:
-            spare = any(node.stops_slots == 0 for node in report.nodes if node.state not in ABSENT)
+            spare = any(node.stops_slots == 0 for node in report.nodes if node.slots_held)
             effect = "The other nodes serve all keys" + ("" if spare else ", but none may fail now")
         disk = f" (disk lost? `{_replacement(missing[0], report)}`)" if one else ""
-        if report.slots.stopped:
+        if report.slots.stopped > report.slots.disconnected:
             disk = f" (lost for good? `kvstore accept-loss {' '.join(names)}`)"
         cause = _states(missing, report) + _or_cut_off(report)
         remedy = _start_remedy(missing, report) + disk
@@ -615,20 +617,26 @@ def _links(report: ClusterReport) -> list[Diagnosis]:
     """Report pairs of live nodes that have no connection to each other."""
     alive = {node.name: node for node in report.nodes if node.state == "alive"}
     cut: defaultdict[str, set[str]] = defaultdict(set)
+    kept_out: defaultdict[str, list[str]] = defaultdict(list)  # who cannot connect to each node
     for node in report.nodes:
         for other in alive.keys() & set(node.unlinked) - {node.name}:
             if node.name in alive:
                 cut[node.name].add(other)
                 cut[other].add(node.name)
+                kept_out[other].append(node.name)
     if not cut:
         return []
     pairs = [(alive[name], alive[other]) for name in cut for other in cut[name]]
     is_refused = all(_refuses(one, other) or _refuses(other, one) for one, other in pairs)
     outdated = _must_upgrade(report)
     names = sorted(cut, key=lambda name: (-len(cut[name]), name))
+    targets = sorted(kept_out, key=name_order)
+    where = f"in front of {join_names([alive[name].address for name in targets])}"
     if len(names) == 2:
         cause = f"{names[0]} and {names[1]} do not reach each other"
-        between = f"{alive[names[0]].address} and {alive[names[1]].address}"
+        where = f"between {alive[names[0]].address} and {alive[names[1]].address}"
+    elif not any(one.name in other.unlinked and other.name in one.unlinked for one, other in pairs):
+        cause = "; ".join(f"{join_names(kept_out[n])} cannot connect to {n}" for n in targets)
     else:
         parts = []
         for name in names:
@@ -637,24 +645,23 @@ def _links(report: ClusterReport) -> list[Diagnosis]:
             for other in others:
                 cut[other].discard(name)
         cause = ", and ".join(parts)
-        between = "them"
-    remedy = f"check the network and the firewalls between {between}; stop no node before that"
+    remedy = f"check the network and the firewalls {where}; stop no node before that"
     if is_refused:
         cause = f"{cause} because of certificates"
         remedy = SEE_CERTIFICATES
     elif all(one.name in outdated or other.name in outdated for one, other in pairs):
         cause = f"{cause} because of an earlier release"
         remedy = f"upgrade {join_names(sorted(outdated, key=name_order))}"
-    return [
-        Diagnosis(
-            "cut-links",
-            "warning",
-            cause,
-            "Requests take a longer way, and some writes wait",
-            remedy,
-            names,
-        )
-    ]
+    level = "problem" if report.slots.disconnected else "warning"
+    return [Diagnosis("cut-links", level, cause, _effect_of_cut_links(report), remedy, names)]
+
+
+def _effect_of_cut_links(report: ClusterReport) -> str:
+    if report.slots.disconnected:
+        return f"{_share_of_keys(report.slots.disconnected, report.slot_count)} cannot be used"
+    if report.moves.slots:
+        return "Slots do not move to a node until their other nodes can connect to it"
+    return "Requests take a longer way, and some writes wait"
 
 
 def _not_ready(report: ClusterReport) -> list[Diagnosis]:

@@ -1,0 +1,48 @@
+"""A new cluster in which a firewall hides the second process of one machine (rule 13)."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from scripts.common.cluster import running
+from scripts.common.earlier_release import RELEASE_0_6, running_from
+from scripts.common.network_namespaces import Namespaces, available
+from tests.support.cluster_processes import command_here, kill, make_cluster
+from tests.support.releases import source_of
+from tests.support.waiting import WAIT_S, wait_for
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(not available(), reason="needs namespaces")]
+
+
+@pytest.mark.parametrize("is_mixed", [False, pytest.param(True, marks=pytest.mark.longest)])
+def test_a_process_gets_no_copy_until_its_port_is_open(tmp_path, is_mixed) -> None:
+    cluster = make_cluster(tmp_path / "nodes", extra=["--slot-count", "32", "--insecure"])
+    n1, n2, n3 = cluster.nodes
+    old = running_from(source_of(RELEASE_0_6, tmp_path / "source")) if is_mixed else []
+
+    def status() -> str:
+        return " ".join(command_here("status", url=n1.url).stdout.split())
+
+    def held() -> int:
+        nodes = n1.fetch("/v1/cluster", WAIT_S)["nodes"]
+        return next(node["slots_held"] for node in nodes if node["name"] == "n1.1")
+
+    with Namespaces(3) as namespaces:
+        namespaces.place(cluster)
+        n1.prefix += ["env", "KVSTORE_PROCESSES=2"]
+        n3.prefix += old
+        firewall = f"to {n1.host} ipproto tcp dport {n1.port + 1} prohibit"
+        for number in (2, 3):
+            namespaces.run(f"ip rule add {firewall}", node=number)
+        with running(cluster), kvstore.connect(n2.url, timeout=WAIT_S) as db:
+            wait_for(lambda: f"{n1.host}:{n1.port + 1}; stop" in status(), "status names the port")
+            assert held() == 0
+            kill(n3)
+            db.put_many({f"k{number}": number for number in range(200)})
+
+            cluster.start_node(n3)
+            for number in (2, 3):
+                namespaces.run(f"ip rule del {firewall}", node=number)
+            wait_for(held, "the process gets copies")
+            assert command_here("rebalance", "--wait", url=n1.url).returncode == 0
