@@ -98,6 +98,18 @@ async def test_an_embedding_model_serves(tmp_path):
         assert (await ask("Hi", "embeddings"))[0] == 200
 
 
+async def test_a_cause_on_stdout_is_reported_and_both_streams_are_passed_on(tmp_path, capfd):
+    log = "WorkerProc failed to start.\nValueError: too large"
+    last = "RuntimeError: See root cause above."
+    program = f"print({log!r}, end=''); raise SystemExit({last!r})"
+    with pytest.raises(EngineFailed, match=r"status 1 \(ValueError: too large\)"):
+        async with running(tmp_path, command=[sys.executable, "-c", program]):
+            pass
+    out, err = capfd.readouterr()
+    assert log in out
+    assert last in err
+
+
 async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
     async with external(echo, name="gemma:2b") as (engine, ask):
         assert engine.names == ("gemma:2b", "qwen3:8b")

@@ -190,10 +190,8 @@ class Engine:
                     self.continues = await self.api.continues(self.name)
                 await self._refresh_names()
             if self._process and ended.done():
-                last_line = await self._process.last_line()
-                raise EngineFailed(
-                    f"{ended.result()} ({last_line})" if last_line else ended.result()
-                )
+                cause = await self._process.cause()
+                raise EngineFailed(f"{ended.result()} ({cause})" if cause else ended.result())
             self.seen_at = time.monotonic()
         except BaseException:
             stopping = asyncio.create_task(self.stop(0))

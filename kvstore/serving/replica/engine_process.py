@@ -18,6 +18,7 @@ import psutil
 from kvstore.client.lowlevel import parse_url
 from kvstore.errors import BadRequest
 from kvstore.serving.engine_guard import kill
+from kvstore.serving.replica.engine_output import OutputSummary, failure_cause
 from kvstore.system import KILL, OWN_GROUP, signal_group
 
 if TYPE_CHECKING:
@@ -28,7 +29,26 @@ HOST: Final = "127.0.0.1"
 _EXIT_TIMEOUT_S: Final = 10.0
 """Seconds that an engine gets to exit after SIGTERM, before it is killed."""
 
-_TAIL_BYTES: Final = 1_000
+
+class _OutputPipe:
+    """Copies one output stream of an engine to our file descriptor ``target``, and summarises it.
+
+    The caller gives ``write_end`` to the engine, and then closes it.
+    """
+
+    def __init__(self, target: int) -> None:
+        self.summary = OutputSummary()
+        read_end, self.write_end = os.pipe()
+        self.thread = threading.Thread(target=self._copy, args=(read_end, target), daemon=True)
+        self.thread.start()
+
+    def _copy(self, read_end: int, target: int) -> None:
+        with open(read_end, "rb", buffering=0) as file:
+            while piece := file.read(65_536):
+                self.summary.feed(piece)
+                with suppress(OSError):
+                    while piece:
+                        piece = piece[os.write(target, piece) :]
 
 
 class EngineProcess:
@@ -52,9 +72,10 @@ class EngineProcess:
         program = Path(command[0])
         if program.is_absolute():  # vLLM needs ninja from the same folder
             self._environment["PATH"] = os.pathsep.join([*os.get_exec_path(), str(program.parent)])
-        self._tail = b""
+        self._environment.setdefault("PYTHONUNBUFFERED", "1")  # its stdout is a pipe
         self._process: asyncio.subprocess.Process
-        self._stderr_thread: threading.Thread
+        self._stdout: _OutputPipe
+        self._stderr: _OutputPipe
 
     async def start(self) -> None:
         """Start the inference engine under a guard process, which kills it if this process dies.
@@ -62,45 +83,33 @@ class EngineProcess:
         The guard is `kvstore.serving.engine_guard`.
         """
         guard = [sys.executable, "-P", "-m", "kvstore.serving.engine_guard"]
-        errors, engine_stderr = os.pipe()
-        self._stderr_thread = threading.Thread(
-            target=self._copy_stderr, args=(errors,), daemon=True
-        )
-        self._stderr_thread.start()
+        self._stdout = _OutputPipe(target=1)
+        self._stderr = _OutputPipe(target=2)
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *guard,
                 *self._command,
                 stdin=asyncio.subprocess.PIPE,
-                stderr=engine_stderr,
+                stdout=self._stdout.write_end,
+                stderr=self._stderr.write_end,
                 env=self._environment,
                 **OWN_GROUP,
             )
         finally:
-            os.close(engine_stderr)
-
-    def _copy_stderr(self, errors: int) -> None:
-        """Copy the inference engine's stderr to ours, and keep its last bytes for error messages.
-
-        ``errors`` is the file descriptor of the pipe from the engine's stderr.
-        """
-        with open(errors, "rb", buffering=0) as file:
-            while piece := file.read(65_536):
-                self._tail = (self._tail + piece)[-_TAIL_BYTES:]
-                with suppress(OSError):
-                    while piece:
-                        piece = piece[os.write(2, piece) :]
+            os.close(self._stdout.write_end)
+            os.close(self._stderr.write_end)
 
     async def ended(self) -> str:
         """Wait until the process exits, and return a message with its exit status."""
         status = await self._process.wait()
         return f"the engine ended with status {status}"
 
-    async def last_line(self) -> str:
-        """Return the last line of the engine's stderr. Call this after it has exited."""
-        await asyncio.to_thread(self._stderr_thread.join, 1.0)
-        line = self._tail.decode(errors="replace").strip().rpartition("\n")[2]
-        return "".join(filter(str.isprintable, line))[-300:]
+    async def cause(self) -> str:
+        """Return why the engine has exited, according to its output. Call this after the exit."""
+        for pipe in (self._stdout, self._stderr):
+            await asyncio.to_thread(pipe.thread.join, 1.0)  # an orphan may keep the pipe open
+            pipe.summary.feed(b"\n")
+        return failure_cause(self._stdout.summary, self._stderr.summary)
 
     async def stop(self, *, at_once: bool) -> None:
         """Kill the engine and its descendants. Unless ``at_once``, try SIGTERM first."""
