@@ -161,6 +161,11 @@ def publish(
 @click.argument("name")
 @click.argument("revision", type=_NumberOrAlias())
 @click.option("--as", "alias", help="Give it this alias instead, such as canary.")
+@click.option(
+    "--allow-api-change",
+    is_flag=True,
+    help="Serve it even if it does not answer the served revision's endpoint, such as chat.",
+)
 @wait_options
 def promote(
     url: str,
@@ -168,6 +173,7 @@ def promote(
     name: str,
     revision: int | str,
     alias: str | None,
+    allow_api_change: bool,
     wait: bool,
     wait_timeout: float,
 ) -> None:
@@ -176,7 +182,9 @@ def promote(
     If the model's serving replicas refused this revision earlier, they try to load it again.
     """
     with promoting(url, timeout, name) as registry:
-        number = registry.promote(name, revision, alias=alias).number
+        number = registry.promote(
+            name, revision, alias=alias, allow_api_change=allow_api_change
+        ).number
     click.echo(f"revision {number} of {name} is {alias or 'current'}", err=True)
     if wait:
         wait_for_replicas(url, timeout, name, number, alias, wait_timeout)

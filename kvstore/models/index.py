@@ -90,6 +90,13 @@ class Index(msgspec.Struct, kw_only=True):
     """Revisions whose deletion is deferred until no replica serves them."""
     deleted_up_to: int = 0
     """The last revision number at the time when the whole model was last deleted."""
+    api_changes: dict[str, int] = {}
+    """For an alias, or "" for the current revision: the revision that may answer other endpoints
+    than its predecessor. Releases up to 0.6 drop this field when they change the index."""
+
+    def may_change_api(self, number: int, alias: str) -> bool:
+        """Whether a rollback, or a promotion with ``allow_api_change``, chose this revision."""
+        return self.api_changes.get(alias) == number
 
     def marked(self, alias: str | None) -> Revision | None:
         """Return the revision with ``alias``, or the current revision if ``alias`` is None.
@@ -179,13 +186,17 @@ class Index(msgspec.Struct, kw_only=True):
             self.keep(keep, spared)
         return revision
 
-    def promote(self, number: int | str | None, alias: str | None = None) -> Revision:
+    def promote(
+        self, number: int | str | None, alias: str | None = None, *, allow_api_change: bool = False
+    ) -> Revision:
         """Make the revision `number` current, and return it.
 
         If `alias` is given, point that alias at the revision instead of making it current.
         """
         revision = self.find(number)
         self._cancel_deletion(revision.number)
+        if allow_api_change:
+            self.api_changes = {**self.api_changes, plain_name(alias or ""): revision.number}
         if alias is not None:
             alias = plain_name(alias)
             check_alias(alias)
@@ -218,6 +229,7 @@ class Index(msgspec.Struct, kw_only=True):
             raise NoSuchRevision(f"no other revision that runs was current before this one{why}")
         self.current = earlier.pop()
         self.earlier = earlier
+        self.api_changes = {**self.api_changes, "": self.current}
         self._cancel_deletion(self.current)
         return self.find(None)
 
@@ -285,6 +297,7 @@ class Index(msgspec.Struct, kw_only=True):
         self.current = saved.current
         self.earlier = saved.earlier
         self.aliases = saved.aliases
+        self.api_changes = saved.api_changes
         self.deleted_up_to = saved.deleted_up_to
         self.revisions = saved.revisions
         self.garbage = [each for each in self.garbage if each not in self.live()]
@@ -297,6 +310,7 @@ class Index(msgspec.Struct, kw_only=True):
         self.revisions = [r for r in self.revisions if r.number not in numbers]
         self.earlier = [number for number in self.earlier if number not in numbers]
         self.deferred = [number for number in self.deferred if number not in numbers]
+        self.api_changes = {a: n for a, n in self.api_changes.items() if n not in numbers}
 
 
 def is_name(name: str) -> bool:

@@ -28,6 +28,7 @@ def main() -> None:
 
     The engine's command line is given as this program's arguments.
     """
+    os.environ.setdefault("PYTHONUNBUFFERED", "1")  # stdout is a pipe, which would delay the log
     try:
         engine = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL)
     except OSError as error:

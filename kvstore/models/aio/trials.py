@@ -4,6 +4,7 @@
 
     model-trial:{NAME}:REVISION            True if it has run; or, for a day, why it has failed
     model-trial:{NAME}:REVISION:refused    the last failure, until the revision is promoted again
+    model-trial:{NAME}:REVISION:probe:ALIAS    the probe that it has passed under this alias
 
 A revision is *refused* if it has failed and has never run anywhere. A revision with the alias
 `CANARY` is tried on a share of the conversations (`canary_key`).
@@ -71,6 +72,25 @@ class AsyncTrials:
         From then on, `refusals` no longer reports this revision, even if it fails elsewhere.
         """
         await self._client.put(trial_key(self._name, number), True)
+
+    async def record_probe(self, number: int, alias: str, probe: str) -> None:
+        """Record the endpoint at which a served revision has passed its probe.
+
+        ``alias`` is the alias that the replica follows; empty for the current revision.
+        """
+        await self._client.put(self._probe_key(number, alias), probe)
+
+    async def first_probe(self, numbers: Sequence[int], alias: str) -> str:
+        """Return the recorded probe of the first revision in ``numbers`` that has one.
+
+        Returns "" if none has, or if the client's access token may not read these records.
+        """
+        keys = [self._probe_key(number, alias) for number in dict.fromkeys(numbers)]
+        try:
+            found = await self._get_many(keys)
+        except AuthError:
+            return ""
+        return next((str(found[key]) for key in keys if found.get(key)), "")
 
     async def refuse(self, number: int, reason: str) -> None:
         """Record why model revision ``number`` failed to start on a replica.
@@ -152,6 +172,9 @@ class AsyncTrials:
         except PartialFailure as failure:
             errors = failure.errors.values()
             raise min(errors, key=lambda error: isinstance(error, AuthError)) from None
+
+    def _probe_key(self, number: int, alias: str) -> str:
+        return f"{trial_key(self._name, number)}:probe:{alias}"
 
     def _keys(self, number: int) -> tuple[str, str]:
         key = trial_key(self._name, number)

@@ -202,7 +202,14 @@ class Registry:
             served = self._served(name)
             self._records.change(name, lambda index: index.delete_deferred(served))
 
-    def promote(self, name: Name, number: int | str, *, alias: str | None = None) -> Revision:
+    def promote(
+        self,
+        name: Name,
+        number: int | str,
+        *,
+        alias: str | None = None,
+        allow_api_change: bool = False,
+    ) -> Revision:
         """Make a revision the current one. Every `watch` of the model sees the change at once.
 
         If inference replicas have failed to run the revision before, they try it again.
@@ -217,6 +224,8 @@ class Registry:
             number: The number of the revision, or an alias.
             alias: Give the revision this alias, such as "canary", instead of making it current.
                 Services that watch the alias get the revision.
+            allow_api_change: Let inference replicas serve the revision even if it does not answer
+                the endpoint (chat, completions, embeddings or rerank) that its predecessor did.
 
         Raises:
             NoSuchRevision: there is no such revision.
@@ -227,7 +236,9 @@ class Registry:
             Trials(self._client, name).forget_refusal(revision.number)
         if alias is None and revision.number != index.current:
             self._leave_current(name, index)
-        return self._records.change(name, lambda index: index.promote(number, alias))
+        return self._records.change(
+            name, lambda index: index.promote(number, alias, allow_api_change=allow_api_change)
+        )
 
     def demote(self, name: Name, alias: str) -> None:
         """Remove an alias. Services that watch the alias keep the revision that they have.

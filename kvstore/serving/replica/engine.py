@@ -24,7 +24,6 @@ from kvstore.models import HeldCopy
 from kvstore.models.checks import CHECKS_FILE, parse_checks
 from kvstore.serving.replica.engine_api import (
     BUSY,
-    GENERATING,
     PROBES,
     UNREACHABLE,
     Answer,
@@ -96,6 +95,7 @@ class Engine:
     Attributes:
         name: The engine's name for the model.
         names: Additional model names that the engine accepts, such as LoRA adapters.
+        probe: The first endpoint in `PROBES` that the engine answers; used for health checks.
         continues: Whether the engine can continue a partial chat answer (`EngineApi.continues`).
         failure: Why the engine counts as failed; empty while it works.
         seen_at: When the engine last produced output, on the monotonic clock.
@@ -127,18 +127,13 @@ class Engine:
             )
             url = self._process.url
         self.api = EngineApi(http, url, settings.key)
-        self._probe = ""
+        self.probe = ""
         self._open_requests: list[Callable[[], object]] = []
         """For each open request, a function that aborts it."""
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._is_suspect = asyncio.Event()
         self._watching: list[asyncio.Task[None]] = []
-
-    @property
-    def writes(self) -> bool:
-        """Whether the model generates text, as opposed to embeddings or rankings."""
-        return self._probe in GENERATING
 
     @contextmanager
     def answering(self, abort: Callable[[], object] = lambda: None) -> Iterator[None]:
@@ -159,23 +154,22 @@ class Engine:
         """Schedule an early health check of the inference engine, because a request has failed."""
         self._is_suspect.set()
 
-    async def start(self, *, must_generate: bool = False) -> None:
+    async def start(self, *, required_probe: Callable[[], str] = lambda: "") -> None:
         """Start the inference engine, and wait until it answers correctly.
 
         The engine must answer a test request, and pass the smoke tests that were published with the
         model.
 
         Args:
-            must_generate: Reject a model that cannot generate text, such as an embedding model.
+            required_probe: Returns the endpoint in `PROBES` that the engine must answer, or "" if
+                any will do. It is called once the model is loaded, which can take minutes.
 
         Raises:
             EngineFailed: the engine exited, timed out or gave a wrong answer. It has been stopped.
         """
         if self._process:
             await self._process.start()
-        trial = asyncio.create_task(
-            self._test_at_start(GENERATING if must_generate else tuple(PROBES))
-        )
+        trial = asyncio.create_task(self._test_at_start(required_probe))
         ended = asyncio.create_task(self._ended())
         try:
             self._copy = HeldCopy(self._folder) if self._folder else None
@@ -186,7 +180,7 @@ class Engine:
                     raise EngineFailed(f"the engine did not answer within {timeout_s:g} s")
                 trial.result()
                 # These calls have their own timeouts, and the engine can serve if they fail.
-                if self._probe == "chat/completions":
+                if self.probe == "chat/completions":
                     self.continues = await self.api.continues(self.name)
                 await self._refresh_names()
             if self._process and ended.done():
@@ -262,7 +256,7 @@ class Engine:
             answer = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(silence_s):
-                    answer = await self._probe_until_not_busy()
+                    answer = await self._probe_until_not_busy(self.probe)
             if answer is not None and answer.status == 200:
                 self.seen_at = time.monotonic()
             await asyncio.sleep(min(_PROBE_S, silence_s))
@@ -294,21 +288,29 @@ class Engine:
                 async with asyncio.timeout(left_s):
                     await self._is_suspect.wait()
 
-    async def _probe_until_not_busy(self) -> Answer:
+    async def _probe_until_not_busy(self, probe: str) -> Answer:
         while True:
-            answer = await self.api.ask(self._probe, PROBES[self._probe], self.name)
+            answer = await self.api.ask(probe, PROBES[probe], self.name)
             if answer.status not in BUSY:
                 return answer
             await asyncio.sleep(_PROBE_S)
 
-    async def _test_at_start(self, probes: Sequence[str]) -> None:
-        while not await self._find_probe(probes):  # noqa: ASYNC110 - an engine can only be polled
+    async def _test_at_start(self, required_probe: Callable[[], str]) -> None:
+        while not await self._find_probe():  # noqa: ASYNC110 - an engine can only be polled
             await asyncio.sleep(_LOADING_POLL_S)
+        required = required_probe()
+        if required and required != self.probe:
+            answer = await self._probe_until_not_busy(required)
+            if answer.status != 200:
+                raise EngineFailed(
+                    f"the engine answers no prompt at /v1/{required}, unlike the previous revision "
+                    f"(if that is intended, promote with --allow-api-change): {answer}"
+                )
         if self._folder is not None:
             await self._check(self._folder)
 
-    async def _find_probe(self, probes: Sequence[str]) -> bool:
-        """Find a model name and an API path (one of `probes`) to use for health checks.
+    async def _find_probe(self) -> bool:
+        """Find a model name and an API path (one of `PROBES`) to use for health checks.
 
         Store the first combination that the inference engine accepts, and return True. Return False
         if the engine is still loading the model.
@@ -320,11 +322,11 @@ class Engine:
         refusals: list[str] = []
         for name in self._candidate_names(listed):
             statuses = []
-            for path in probes:
-                answer = await self.api.ask(path, PROBES[path], name)
+            for path, body in PROBES.items():
+                answer = await self.api.ask(path, body, name)
                 if answer.status == 200:
                     self.name = name
-                    self._probe = path
+                    self.probe = path
                     return True
                 if answer.status in BUSY or (answer.status == UNREACHABLE and not refusals):
                     if self._folder is None:
@@ -336,7 +338,7 @@ class Engine:
                 break
         if not listed and await self.api.names():  # the engine began to listen during the probes
             return False
-        raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(probes) :]))
+        raise EngineFailed("the engine answers no prompt: " + "; ".join(refusals[-len(PROBES) :]))
 
     def _candidate_names(self, listed: list[str]) -> list[str]:
         """Return the model names to try in requests to the inference engine, most likely first.

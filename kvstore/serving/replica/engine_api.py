@@ -30,9 +30,6 @@ PROBES: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 """The cheapest request for each kind of model. An engine that answers one of them is healthy."""
 
-GENERATING: Final = ("chat/completions", "completions")
-"""The endpoints in `PROBES` that generate text."""
-
 _LIST_TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
 _CONTINUE_TIMEOUT: Final = aiohttp.ClientTimeout(total=30)
 

@@ -72,7 +72,6 @@ class EngineProcess:
         program = Path(command[0])
         if program.is_absolute():  # vLLM needs ninja from the same folder
             self._environment["PATH"] = os.pathsep.join([*os.get_exec_path(), str(program.parent)])
-        self._environment.setdefault("PYTHONUNBUFFERED", "1")  # its stdout is a pipe
         self._process: asyncio.subprocess.Process
         self._stdout: _OutputPipe
         self._stderr: _OutputPipe

@@ -19,7 +19,7 @@ from kvstore.errors import BadRequest, KVError, Unavailable
 from kvstore.log import get_logger
 from kvstore.models import AsyncRegistry
 from kvstore.models.aio.records import index_key
-from kvstore.models.aio.trials import AsyncTrials
+from kvstore.models.aio.trials import CANARY, AsyncTrials
 from kvstore.models.index import decode_index
 from kvstore.serving.ports import background
 from kvstore.serving.records import TTL_S, ReplicaRecord, read, replica_key, rollout_lock_key
@@ -106,7 +106,7 @@ class Replica:
         self._index: Index | None = None
         self._index_version = ""
         self._last_engine: Engine | None = None
-        """The engine that served last. If it generated text, its successor must do so too."""
+        """The engine that served last."""
         self._interrupt = asyncio.Event()
         """Set when another revision is wanted, or the engine has died."""
         self._record_changed = asyncio.Event()
@@ -364,25 +364,48 @@ class Replica:
 
     async def _start_engine(self, number: int, folder: Path | None) -> None:
         """Start an engine with a revision, and switch requests over to it once it is ready."""
+        probe = ""
         if folder is not None:
             await checks_of(folder)  # fail on malformed checks before stopping a working engine
+            probe = await self._probe_to_pass(number)
         if self._machine.needs_lock:
             self._stop_engine()
         await self._until_old_engines_ended()
-        must_generate = self._last_engine is not None and self._last_engine.writes
         engine = Engine(self._settings, self._http, self.model, number, folder)
-        await engine.start(must_generate=must_generate and folder is not None)
+        await engine.start(required_probe=lambda: "" if self._may_change_api(number) else probe)
 
         self._retire_engine()
         self.engine = engine
         self._last_engine = engine
         engine.watch(lambda: self._on_engine_changed(engine))
         if folder is not None:
-            _spawn(self._reports, self._note_success(number))
+            _spawn(self._reports, self._note_success(engine))
             if self._machine.may_fall_back:
                 self._copies.remember(folder)
         log.info("revision served", model=self.model, revision=number)
         self._machine.on_engine_started(number)
+
+    async def _probe_to_pass(self, number: int) -> str:
+        """Return the probe of the revision that ``number`` replaces; "" if ``number`` is not new.
+
+        A revision is new until a replica with this one's alias has served it.
+        """
+        alias = self._machine.alias
+        last = self._last_engine
+        if number == (last.revision if last else self._machine.last_served):
+            return ""  # a restart of the engine must not need the store
+        if await self._trials.first_probe([number], alias):
+            return ""
+        if last is not None:
+            return last.probe
+        if alias not in ("", CANARY):
+            return ""  # other aliases have no history
+        assert self._index is not None
+        history = [self._index.current or 0, *reversed(self._index.earlier)]
+        return await self._trials.first_probe(history, alias="")
+
+    def _may_change_api(self, number: int) -> bool:
+        return self._index is not None and self._index.may_change_api(number, self._machine.alias)
 
     def _stop_engine(self) -> None:
         if self.engine is not None:
@@ -423,9 +446,10 @@ class Replica:
     async def _note_failure(self, error: str) -> None:
         await self._trials.refuse(self._machine.wanted, f"{error}, on {self._name}")
 
-    async def _note_success(self, number: int) -> None:
+    async def _note_success(self, engine: Engine) -> None:
         with suppress(KVError):
-            await self._trials.accept(number)
+            await self._trials.accept(engine.revision)
+            await self._trials.record_probe(engine.revision, self._machine.alias, engine.probe)
 
     async def _read_peers(self) -> dict[str, ReplicaRecord]:
         """Return the records of the model's other replicas, keyed by replica name.

@@ -195,6 +195,48 @@ def test_an_embedding_model_does_not_replace_one_that_writes(service):
 
 
 @pytest.mark.long
+def test_a_revision_without_a_chat_template_is_served_only_on_request(service):
+    replica = service.services.replica(service.name)
+    service.add(template="missing")
+    for _ in range(2):  # having been current does not make it a rollback
+        assert service.run("promote", 1, "--wait").returncode == 0
+        done = service.run("promote", 2, "--wait")
+        assert done.returncode == 2
+        assert "chat template" in done.stderr
+        assert "--allow-api-change" in done.stderr
+    replica.end()
+    service.services.replica(service.name)
+    service.wait_until_it_serves(1, 2)
+    assert service.run("promote", 2, "--allow-api-change", "--wait").returncode == 0
+
+
+@pytest.mark.long
+def test_the_probe_of_the_served_revision_stops_no_rollback(service):
+    service.registry.promote(service.name, service.add(embeds=True))
+    service.registry.promote(service.name, service.add(template="missing"))
+    service.services.replica(service.name)
+    assert service.run("promote", service.add(), "--wait").returncode == 0
+    assert service.record().continues, "it is probed as a chat model from now on"
+    assert service.run("promote", 3, "--wait").returncode == 0
+    for number in (4, 3, 2):  # the last one has never been served
+        done = service.run("rollback", "--wait")
+        assert (done.returncode, done.stdout) == (0, f"{number}\n")
+    assert "at /v1/embeddings" in service.run("promote", service.add(), "--wait").stderr
+
+
+@pytest.mark.long
+def test_a_change_of_the_api_is_allowed_for_one_alias_at_a_time(service):
+    service.services.replica(service.name)
+    wait_for(lambda: Trials(service.db, service.name).first_probe([1], ""), "it records its probe")
+    service.registry.promote(service.name, service.add(template="missing"), alias="canary")
+    canary = service.services._start("serve", service.name, "--alias", "canary", "--", *ENGINE)
+    wait_for(lambda: service.registry.refusals(service.name), "the canary is refused")
+    service.registry.promote(service.name, 2, alias="canary", allow_api_change=True)
+    wait_for(lambda: canary.has_logged("revision served"), "the canary serves")
+    assert "chat template" in service.run("promote", 2, "--wait").stderr
+
+
+@pytest.mark.long
 def test_waiting_does_not_end_before_a_replica_has_heard_of_the_promotion(service):
     replica = psutil.Process(service.services.replica(service.name).process.pid)
     service.wait_until_it_serves(1, 1)

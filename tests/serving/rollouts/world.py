@@ -230,7 +230,7 @@ class Engine:
     name = MODEL
     names = ()
     continues = False
-    writes = True
+    probe = "chat/completions"
 
     def __init__(self, settings, machine, model, revision, folder):
         self.machine = machine
@@ -239,7 +239,7 @@ class Engine:
         self.folder = folder
         self.failure = ""
 
-    async def start(self, must_generate):
+    async def start(self, required_probe):
         machine = self.machine
         self.copy = HeldCopy(self.folder)
         machine.engines.append(self)

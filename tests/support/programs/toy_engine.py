@@ -17,7 +17,8 @@ the file are settings:
 ``fails``       every prompt but the replica's probe gets 500
 ``sigterm``     "abort": as vLLM does, it ends its open answers with status 200.
                 "linger": as llama.cpp does, it closes its port and leaves its open answers hanging
-``template``    "extra": the chat template adds a ``<think>`` block to a continued message
+``template``    "extra": the chat template adds a ``<think>`` block to a continued message.
+                "missing": chats get 400, and completions work
 
 These prompts are faults:
 
@@ -51,7 +52,8 @@ CONTINUES = FACTS.pop("continues", True)
 DATA = FACTS.pop("data", "data: ")
 FAILS = FACTS.pop("fails", False)
 SIGTERM = FACTS.pop("sigterm", None)
-TEMPLATE_TOKENS = 4 if FACTS.pop("template", None) == "extra" else 0
+TEMPLATE = FACTS.pop("template", None)
+TEMPLATE_TOKENS = 4 if TEMPLATE == "extra" else 0
 HAS_FAILED = threading.Event()
 IS_STOPPING = threading.Event()
 RESPONSES = set()
@@ -98,6 +100,8 @@ class Handler(BaseHTTPRequestHandler):
         self.events_sent = 0
         if answer is None:
             self.whole({"detail": "Not Found"}, 404)
+        elif messages and TEMPLATE == "missing":
+            self.whole(error(400, "you must provide a chat template"), 400)
         elif NAMES and body["model"] not in NAMES:
             self.refuse(404, f"The model `{body['model']}` does not exist.")
         elif HAS_FAILED.is_set():
