@@ -284,6 +284,16 @@ def test_a_node_that_is_refused_for_its_release_is_no_fault_of_the_network() -> 
     assert site.report.diagnosis[0].remedy == "upgrade n3"
 
 
+def test_a_closed_port_is_named_even_while_gossip_suspects_its_node() -> None:
+    site = Site(4)
+    del site.reports["n4"]
+    for name, unlinked in {"n1": ["n4"], "n2": ["n4"], "n3": []}.items():
+        site.reports[name] = replace(site.reports[name], unlinked=unlinked, down={"n4": "suspect"})
+    (problem,) = site.report.diagnosis
+    assert problem.cause == "n1 and n2 cannot connect to n4"
+    assert "firewalls in front of h:4;" in problem.remedy
+
+
 def test_each_cut_link_is_named() -> None:
     site = Site()
     unlink(site, ("n1", "n4"), ("n4", "n2"), ("n3", "n5"))

@@ -329,8 +329,12 @@ def _states(
 
 def _is_reached_only_by_others(name: str, asked: str, reports: Mapping[str, NodeReport]) -> bool:
     """Return whether node ``name`` is connected to some other node, but not to node ``asked``."""
+    # Gossip keeps suspecting a node behind a closed port. No other suspect is listed as unlinked.
+    live_states = (None, "suspect") if reports[asked].down.get(name) == "suspect" else (None,)
     return name in reports[asked].unlinked and any(
-        report.slots is not None and name not in report.unlinked and name not in report.down
+        report.slots is not None
+        and name not in report.unlinked
+        and report.down.get(name) in live_states
         for report in reports.values()
     )
 
