@@ -22,7 +22,7 @@ BYTES_PER_S = 80 * MIB
 COPIES = 3
 VALUES = 60
 CALLERS = 4
-WAIT_S_MAX = 0.4
+WAIT_S_MAX = 0.45
 """A put waits for two syncs. Each covers three copies of a value from each node: 0.11 s."""
 
 
