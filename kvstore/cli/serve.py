@@ -58,14 +58,22 @@ _settings_file_option: Final = click.option(
 @click.command()
 @_setting_options()
 @_settings_file_option
+@click.option("--check", is_flag=True, help="Validate the settings, without starting.")
 @click.pass_context
-def serve(ctx: click.Context, /, settings_file: Path | None, **options: Any) -> int:
+def serve(ctx: click.Context, /, settings_file: Path | None, check: bool, **options: Any) -> int:
     """Run one node, or with --processes several on this machine.
 
     Each option can also be set in the environment (--http-port as KVSTORE_HTTP_PORT) or in a
     settings file (as http_port). An option overrides the environment, and the environment overrides
     the file. Without any options, this creates a cluster of one node with its data in ./kvdata.
     """
+    if check:
+        from kvstore.supervisor.plan import check_settings, process_count
+
+        settings = _settings(ctx, settings_file, options)
+        check_settings(settings, process_count(settings))
+        click.echo("the settings are valid")
+        return 0
     return _run(ctx, settings_file, options)
 
 

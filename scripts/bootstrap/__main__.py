@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from scripts.bootstrap.bootstrap import Bootstrap, complain, own_kvstore
-from scripts.bootstrap.machines import MachineError
+from scripts.bootstrap.bootstrap import Bootstrap, own_kvstore
+from scripts.bootstrap.machines import MachineError, complain
 from scripts.bootstrap.options import HELP, UsageError, parse
 from scripts.bootstrap.remembered import recall
 

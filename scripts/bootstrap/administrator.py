@@ -73,6 +73,11 @@ class Administrator:
             else:
                 self.run(*command)
 
+    def discard_certificate(self, node: Node) -> None:
+        """Let `make_certificates` make a new certificate for a node's name."""
+        if self._certs is not None:
+            (self._certs / node.name / "node.crt").unlink(missing_ok=True)
+
     def make_token(self, url: str, name: str, *rights: str) -> str:
         """Make a token and return it; empty in a dry run, or if the cluster asks for none."""
         if self._certs is None or self._options.dry_run:

@@ -5,32 +5,34 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.administrator import Administrator
-from scripts.bootstrap.health import READY, Health
+from scripts.bootstrap.founding import Founding
+from scripts.bootstrap.health import NO_ANSWER, NOT_A_MEMBER, READY, Health
 from scripts.bootstrap.hosts import Hosts, given_hosts, saved_hosts, settle_hosts
-from scripts.bootstrap.machines import MachineError, Machines
+from scripts.bootstrap.machines import MachineError, Machines, complain
 from scripts.bootstrap.monitoring import write_configuration, write_token
-from scripts.bootstrap.options import Node, Options, UsageError, node_at, shown
+from scripts.bootstrap.options import Node, Options, Setup, UsageError, node_at, shown
 from scripts.bootstrap.process_counts import (
+    absent,
     check_none_dropped,
     check_ports_apart,
     founding_slot_count,
+    recorded,
     serving,
 )
 from scripts.bootstrap.processes import Processes
+from scripts.bootstrap.readiness import NodeEnded, Readiness
 from scripts.bootstrap.remembered import remember
 from scripts.bootstrap.services import BACKUP_FOLDER, Services
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
     from pathlib import Path
-
-NOT_A_MEMBER: Final = "not a member"
 
 WOULD_BE: Final = {
     "started": "would be started",
@@ -38,11 +40,6 @@ WOULD_BE: Final = {
     "running": "would be changed",
 }
 """What a dry run says of a node that is found, or ends, in a state."""
-
-
-def complain(text: str) -> None:
-    """Print a message about a failure."""
-    print(f"bootstrap_cluster: {text}", file=sys.stderr)
 
 
 class Bootstrap:
@@ -77,13 +74,19 @@ class Bootstrap:
         self._hosts = settle_hosts(saved, options.hosts, options.join, listed)
         self._nodes = self._hosts.nodes
         self._newcomers = [node for node in self._nodes if node.number in self._hosts.newcomers]
+        self._founding = Founding(options, self._nodes)
+        if self._members:
+            self._founding.finish()
+        self._abandoned = self._left_by_failed_run(Hosts(saved).nodes)
         self._processes = Processes(options, Machines(options))
         self._services = self._settle_services(Machines(options))
         self._runner = self._services or self._processes
+        self._readiness = Readiness(self._health, self._runner, options.timeout_s)
         self._defaults = {"processes": options.processes} if options.processes else {}
         """Options of `kvstore serve`, which those after ``--`` override."""
-        for name in filter(None, (options.leave, options.replace)):
-            self._node(name)
+        if options.leave:
+            self._node(options.leave)
+        self._replaced = self._process(options.replace) if options.replace else None
 
     @property
     def _addresses(self) -> str:
@@ -100,6 +103,13 @@ class Bootstrap:
         answers = self._health.ask(asked, "ready")
         ready = [node for node, answer in zip(asked, answers, strict=True) if answer == READY]
         return self._administrator.members(ready) if ready else {}
+
+    def _left_by_failed_run(self, saved: list[Node]) -> list[Node]:
+        """Return the nodes of a failed founding or join that this command corrects."""
+        if not self._members:
+            return saved if self._founding.is_corrected() else []
+        joining = {node.host for node in self._newcomers if node.name not in self._members}
+        return [old for old in self._hosts.gone if old.host in joining and old not in self._nodes]
 
     def _settle_security(self) -> Path | None:
         """Decide on TLS and tokens: as the options say, as in the last run, or by the hosts."""
@@ -120,7 +130,7 @@ class Bootstrap:
                 "--service puts one node on each machine: give the names or addresses at which the "
                 f"machines reach each other{'' if self._options.service else earlier}"
             )
-        return Services(self._options, machines)
+        return Services(self._options, machines, self._health, self._abandoned)
 
     def run(self) -> None:
         """Do what the options say.
@@ -142,6 +152,8 @@ class Bootstrap:
         if self._services is not None:
             print("Looking after the machines. A new one takes a minute.", flush=True)
             self._services.build()
+        self._check_settings()
+        self._undo_failed_run()
         self._make_room()
         self._administrator.make_certificates(self._nodes)
         if self._services is not None:
@@ -149,12 +161,14 @@ class Bootstrap:
         self._start_all()
         if not self._options.dry_run:
             self._wait_until_ready()
+            self._founding.finish()
             self._check_one_cluster()
             self._remember()
         if self._services is not None:
             self._add_backup(self._services)
             self._add_monitoring()
         if not self._options.dry_run:
+            self._show_processes()
             self._show_what_to_try()
 
     def _node(self, name: str) -> Node:
@@ -163,6 +177,16 @@ class Bootstrap:
                 return node
         names = " ".join(node.name for node in self._nodes)
         raise UsageError(f"there is no node {name}; the nodes are {names}")
+
+    def _process(self, name: str) -> Node:
+        """Return a node of the list, or one of its further processes, such as ``n2.1``."""
+        node = self._node(name.partition(".")[0])
+        if name == node.name:
+            return node
+        processes = {each.name: each for each in recorded(node, self._runner.process_record(node))}
+        if name not in processes:
+            raise UsageError(f"there is no node {name}; that machine has {' '.join(processes)}")
+        return processes[name]
 
     # Starting and stopping
 
@@ -195,11 +219,43 @@ class Bootstrap:
         if not self._members and (count := founding_slot_count(options, self._nodes)):
             self._defaults["slot-count"] = str(count)
 
-    def _serving(self, nodes: list[Node]) -> list[Node]:
-        """Return the nodes of all processes that should serve on the machines of these nodes."""
+    def _check_settings(self) -> None:
+        """Let each machine validate the settings that it would get, before any of them changes."""
+
+        def refusal(node: Node) -> str:
+            try:
+                return self._runner.refusal(node, self._setup(node))
+            except MachineError:  # `_start_all` reports this machine, and still starts the others
+                return ""
+
+        # A plain process that runs is left alone, unless this run has to stop it.
+        may_change_all = self._services is not None or self._abandoned or self._replaced
+        nodes = self._nodes if may_change_all else list(self._readiness.not_ready(self._nodes))
         with ThreadPoolExecutor(8) as pool:
-            records = pool.map(self._runner.process_record, nodes)
-        return [each for pair in zip(nodes, records, strict=True) for each in serving(*pair)]
+            refusals = dict(zip(nodes, pool.map(refusal, nodes), strict=True))
+        for node, text in refusals.items():
+            if text:
+                complain(f"{node.name} on {node.host} would refuse its settings: {text}")
+        if any(refusals.values()):
+            raise MachineError(
+                "no node was changed. Correct the option after --, or the line in that machine's "
+                "settings file, and run the command again"
+            )
+
+    def _undo_failed_run(self) -> None:
+        """Stop the nodes that a failed run has left, and record the command of a new cluster."""
+        for node in self._abandoned:
+            print(f"{node.name} on {node.address}: discard the settings of the earlier run")
+            if self._options.dry_run:
+                continue
+            try:
+                self._runner.abandon(node)
+            except MachineError as error:
+                complain(f"{node.name} on {node.address} may still be running: {error}")
+            if any(new.name == node.name and new.host != node.host for new in self._nodes):
+                self._administrator.discard_certificate(node)
+        if not self._members and (self._abandoned or not self._saved):
+            self._founding.begin()
 
     def _remember(self) -> None:
         """Let later runs use this run's options. Call this only once a machine depends on them."""
@@ -215,8 +271,8 @@ class Bootstrap:
             if options.replace:
                 print(f"{options.replace}: rename the data that remains")
             return
-        if options.replace:
-            self._runner.set_aside(self._node(options.replace))
+        if self._replaced is not None:
+            self._set_aside(self._replaced)
         answers = self._health.ask(self._newcomers, "ready")
         for newcomer, answer in zip(self._newcomers, answers, strict=True):
             is_removed = NOT_A_MEMBER in answer
@@ -226,6 +282,21 @@ class Bootstrap:
                     self._runner.stop(newcomer)
             elif is_removed or self._services.has_left(newcomer):
                 self._services.remove(newcomer)
+
+    def _set_aside(self, lost: Node) -> None:
+        """Set a lost node's data aside. For a further process, stop its machine first."""
+        if self._runner.runs(lost.first):
+            if not lost.process:
+                raise MachineError(
+                    f"{lost.name} is running: stop it first, or remove it with --leave"
+                )
+            (answer,) = self._health.ask([lost], "ready")
+            if not answer.startswith(NO_ANSWER) and NOT_A_MEMBER not in answer:
+                raise MachineError(f"{lost.name} is running, so it is not replaced")
+            with self._administrator.token(self._url):
+                self._wait_until_it_can_stop(lost.first)
+            self._runner.stop(lost.first)
+        self._runner.set_aside(lost)
 
     def _part_from_leavers(self) -> None:
         """Say which nodes are not looked after any more, and end their processes."""
@@ -330,34 +401,46 @@ class Bootstrap:
                     f"in {self._options.remote_dir}: give the --remote-dir that it was started with"
                 )
 
-    def _start(self, node: Node) -> str | MachineError:
+    def _setup(self, node: Node) -> Setup:
         options = self._options
         certs = self._certs / node.name if self._certs is not None else None
         entry = {"founders": self._addresses}
-        if node.name == options.replace:
-            entry = {"join": self._addresses, "replace": node.name}
+        if self._replaced is not None and self._replaced.first == node:
+            entry = {"join": self._addresses, "replace": options.replace}
         elif node in self._newcomers:
             entry = {"join": self._addresses}
             if self._services is None:
                 entry["rejoin"] = ""
         if options.zone and "join" in entry:
             entry["zone"] = options.zone
+        return Setup(entry, certs, self._defaults)
+
+    def _start(self, node: Node) -> str | MachineError:
         try:
-            return self._runner.start(node, entry, certs, self._defaults)
+            return self._runner.start(node, self._setup(node))
         except MachineError as error:
             return error
 
     def _restart(self, services: Services, nodes: list[Node]) -> None:
-        """Restart nodes one by one, so that clients notice nothing."""
+        """Restart nodes one by one, so that clients notice nothing.
+
+        A process that is down may need the restart. So its machine comes first, and the process
+        is waited for only afterwards.
+        """
         if not nodes:
             return
-        self._wait_until_ready()
+        down = set(self._readiness.not_ready(self._readiness.processes(nodes)))
+        if down.issuperset(self._nodes):  # `can-stop` needs a cluster that serves
+            down -= set(self._nodes)
+        self._wait_until_ready(excused=down)
+        damaged = {each.first for each in down}
         with self._administrator.token(self._url):
-            for node in nodes:
+            for node in sorted(nodes, key=lambda node: node not in damaged):
                 self._wait_until_it_can_stop(node)
-                services.restart(node)
+                services.restart(node, self._setup(node))
                 print(f"{node.name} restarted")
-                self._wait_until_ready()
+                down = {each for each in down if each.first != node}
+                self._wait_until_ready(excused=down)
 
     def _wait_until_it_can_stop(self, node: Node) -> None:
         deadline = time.monotonic() + self._options.timeout_s
@@ -369,7 +452,8 @@ class Bootstrap:
             except MachineError as error:
                 if time.monotonic() >= deadline:
                     raise MachineError(
-                        f"{node.name} was changed but not restarted: {error}. Run this again later"
+                        f"{node.name} was not restarted: {error}. Run the same command again "
+                        "later, or after --stop if the cluster may be down meanwhile"
                     ) from error
                 time.sleep(1)
             else:
@@ -379,37 +463,17 @@ class Bootstrap:
         """Return the members that ``--processes`` runs beside a node, by name."""
         return [name for name in self._members if re.fullmatch(rf"{node.name}\.[0-9]+", name)]
 
-    def _not_ready(self, nodes: list[Node]) -> dict[Node, str]:
-        answers = zip(nodes, self._health.ask(nodes, "ready"), strict=True)
-        return {node: answer for node, answer in answers if answer != READY}
-
-    def _wait_until_ready(self) -> None:
-        deadline = time.monotonic() + self._options.timeout_s
-        rounds = 0
-        while True:
-            missing = self._not_ready(self._nodes)
-            # Once its first process is ready, a machine has recorded how many it runs.
-            further = [] if missing else [n for n in self._serving(self._nodes) if n.process]
-            waiting = self._not_ready(further)
-            if not missing and not waiting:
-                return
-            rounds += 1
-            # A node that has ended will not become ready: do not wait for it until the time limit.
-            for node, answer in missing.items() if rounds % 4 == 0 else ():
-                if NOT_A_MEMBER in answer:  # it serves again only after --join
-                    deadline = 0
-                elif answer.startswith("no answer") and not self._runner.runs(node):
-                    missing[node] = "its process has ended"
-                    deadline = 0
-            if time.monotonic() >= deadline:
-                for node, answer in (missing | waiting).items():
-                    complain(
-                        f"{node.name} on {node.address} is not ready: {answer}. Its log ends with:"
-                    )
-                    for line in self._runner.log_tail(self._node(f"n{node.number}")).splitlines():
-                        print(f"    {line}", file=sys.stderr)
-                raise MachineError("")
-            time.sleep(0.5)
+    def _wait_until_ready(self, excused: Collection[Node] = ()) -> None:
+        """Wait for all processes but the `excused`. Roll back new settings that end a service."""
+        try:
+            self._readiness.wait(self._nodes, excused)
+        except NodeEnded as error:
+            for node in error.silent:
+                if self._services is not None and self._services.roll_back(node):
+                    complain(f"{node.name} did not start, and has its previous settings again")
+            raise
+        if self._services is not None:
+            self._services.accept_settings()
 
     def _stop_all(self) -> None:
         failed = False
@@ -496,7 +560,7 @@ class Bootstrap:
         """Write what Prometheus needs, and make its token once."""
         folder = self._options.dir / "prometheus"
         if not self._options.dry_run:
-            write_configuration(folder, self._serving(self._nodes), self._certs)
+            write_configuration(folder, self._readiness.processes(self._nodes), self._certs)
             token = folder / "ringkv.token"
             if self._certs is not None and not token.exists():
                 text = self._administrator.make_token(self._url, "prometheus", "--metrics")
@@ -505,13 +569,26 @@ class Bootstrap:
 
     # What comes next
 
-    def _show_what_to_try(self) -> None:
-        first, kvstore = self._nodes[0], shown(self._options.kvstore)
-        print(f"\nThe cluster '{self._options.cluster}' is ready:")
-        for node in self._serving(self._nodes):
+    def _show_processes(self) -> None:
+        """List the processes that serve, and those that are missing."""
+        ready: list[Node] = []
+        missing: dict[str, str] = {}
+        for node, record in self._readiness.records(self._nodes).items():
+            ready += serving(node, record)
+            missing |= absent(self._options, node, record, self._further(node) if record else [])
+        state = "is ready"
+        if missing:
+            state = f"serves with only {len(ready)} of {len(ready) + len(missing)} processes"
+        print(f"\nThe cluster '{self._options.cluster}' {state}:")
+        for node in ready:
             print(
                 f"  {node.name}  kv://{node.address}  {self._health.scheme}://{node.http_address}"
             )
+        for name, reason in missing.items():
+            print(f"  {name}  is missing: {reason}")
+
+    def _show_what_to_try(self) -> None:
+        first, kvstore = self._nodes[0], shown(self._options.kvstore)
         print()
         curl = "curl"
         if self._certs is None:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from scripts.bootstrap.options import Node
 
 READY: Final = "200"
+NO_ANSWER: Final = "no answer"
+NOT_A_MEMBER: Final = "not a member"
 
 
 class Health:
@@ -58,4 +60,4 @@ class Health:
             finally:
                 error.close()
         except OSError as error:
-            return f"no answer: {getattr(error, 'reason', error)}"
+            return f"{NO_ANSWER}: {getattr(error, 'reason', error)}"

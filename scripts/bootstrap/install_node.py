@@ -4,6 +4,9 @@ Each step first looks whether the machine already has what it should have. So th
 a machine up, repairs it, and brings it to a new release; with ``--dry-run`` it only prints its
 steps. It needs nothing but Python: the machine may have neither ringkv nor pip.
 
+With ``--check`` it prints why the node would refuse its new settings. That installs the new release
+beside the one in use, and changes nothing else.
+
 The folder has ``plan.json`` (see `Plan`), the certificate's files in ``certs``, the service files,
 and, unless the machine has this release, ``requirements.lock`` and ``packages``.
 """
@@ -18,16 +21,19 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 USER: Final = "ringkv"
 SETTINGS: Final = Path("/etc/ringkv")
+NODE_FILE: Final = SETTINGS / "node.toml"
+PREVIOUS_FILE: Final = SETTINGS / "node.toml.previous"
 PROGRAMS: Final = Path("/opt/ringkv")
 """A link to the release that is in use, such as ``/opt/ringkv-0.5.0``."""
 DATA: Final = Path("/var/lib/ringkv")
@@ -42,6 +48,11 @@ class Plan(TypedDict):
     """For ``node.toml``, if there is none."""
     changes: dict[str, Any]
     """For a ``node.toml`` that exists: its other lines are the operator's. None removes a line."""
+    afresh: bool
+    """Whether to ignore an existing ``node.toml``, because a failed run has left it."""
+    if_running: Literal["write", "defer", "restart"]
+    """What to do with new settings if the service runs: write them, leave them for a later plan,
+    or write them and restart the service."""
     backup: dict[str, str] | None
     """Variables for the backup service. With them, the plan is about nothing else."""
 
@@ -53,6 +64,31 @@ class Steps:
         self._folder = folder
         self._dry_run = dry_run
         self._plan: Plan = json.loads((folder / "plan.json").read_text())
+        self._home = Path(f"{PROGRAMS}-{self._plan['release']}")
+
+    def check(self) -> None:
+        """Print why the new release would refuse the new settings; nothing if they are valid."""
+        try:
+            text = self._new_settings()
+        except (tomllib.TOMLDecodeError, SystemExit) as error:
+            print(f"{NODE_FILE} cannot be changed: {error}")
+            return
+        if not (self._home / "complete").exists():
+            if self._dry_run:
+                return
+            self._install(self._home)
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
+            file.write(text.encode())
+            serve = [str(self._home / "bin" / "kvstore"), "--config", os.devnull, "serve"]
+            done = subprocess.run(
+                [*serve, "--check", "--settings-file", file.name],
+                env=_service_environment(),
+                capture_output=True,
+                text=True,
+                check=False,
+            )
+        if done.returncode:
+            print(done.stderr.replace(file.name, str(NODE_FILE)))
 
     def all(self) -> None:
         """Print the steps, and at last the node's state: started, running or outdated."""
@@ -61,14 +97,26 @@ class Steps:
             return
         self._make_user()
         self._install_release()
-        self._write_settings()
+        is_running = _is_active("ringkv")
+        is_changed = NODE_FILE.exists() and self._new_settings() != _old_settings()
+        is_deferred = is_changed and is_running and self._plan["if_running"] == "defer"
+        if self._dry_run or not is_deferred:
+            if is_changed:
+                self._run("cp", "-p", str(NODE_FILE), str(PREVIOUS_FILE))
+            self._write(NODE_FILE, self._new_settings().encode())
         self._write_certificates()
         self._write_units("ringkv.service")
-        if not _is_active("ringkv"):
+        self._allow_linked_data()
+        if not is_running:
+            if is_changed:  # systemd may be retrying with the old settings
+                self._run("systemctl", "stop", "ringkv")
             self._run("systemctl", "enable", "--now", "ringkv")
             print("started")
+        elif self._plan["if_running"] == "restart":
+            self._run("systemctl", "restart", "ringkv")
+            print("started")
         else:
-            print("outdated" if _is_outdated() else "running")
+            print("outdated" if is_changed or _is_outdated() else "running")
 
     def _step(self, text: str, action: Callable[[], object]) -> None:
         print(f"- {text}", flush=True)
@@ -86,7 +134,7 @@ class Steps:
             self._run("useradd", "--system", "--user-group", *home, USER)
 
     def _install_release(self) -> None:
-        home = Path(f"{PROGRAMS}-{self._plan['release']}")
+        home = self._home
         if not (home / "complete").exists():
             self._step(f"install {home} by the lock file", lambda: self._install(home))
         if PROGRAMS.resolve() != home:
@@ -104,11 +152,9 @@ class Steps:
         _output(*install, str(wheel), str(pip))
         (home / "complete").touch()
 
-    def _write_settings(self) -> None:
-        file = SETTINGS / "node.toml"
-        old = file.read_text() if file.exists() else ""
-        text = with_settings(old, self._plan["changes"] if old else self._plan["settings"])
-        self._write(file, text.encode())
+    def _new_settings(self) -> str:
+        old = "" if self._plan["afresh"] else _old_settings()
+        return with_settings(old, self._plan["changes"] if old else self._plan["settings"])
 
     def _write_certificates(self) -> None:
         for source in sorted((self._folder / "certs").glob("*")):
@@ -120,6 +166,19 @@ class Steps:
             for name in names
         ]
         if any(changed):
+            self._run("systemctl", "daemon-reload")
+
+    def _allow_linked_data(self) -> None:
+        """Do the work of ``StateDirectory`` if the data is behind a symlink: systemd refuses it."""
+        drop_in = UNITS / "ringkv.service.d" / "linked-data.conf"
+        if DATA.is_symlink():
+            if DATA.exists() and not self._dry_run and not _belongs_to_user(DATA):
+                self._run("chown", "-R", f"{USER}:", str(DATA.resolve()))
+            text = f"[Service]\nStateDirectory=\nReadWritePaths={DATA}\n"
+            if self._write(drop_in, text.encode(), group="root", mode=0o644):
+                self._run("systemctl", "daemon-reload")
+        elif drop_in.exists():
+            self._run("rm", str(drop_in))
             self._run("systemctl", "daemon-reload")
 
     def _write_backup(self, changes: dict[str, str]) -> None:
@@ -158,6 +217,26 @@ class Steps:
         lines = content.decode().splitlines() if self._dry_run and not is_secret else []
         self._step("\n    ".join([f"write {file}", *lines]), write)
         return True
+
+
+def _belongs_to_user(path: Path) -> bool:
+    return path.stat().st_uid == pwd.getpwnam(USER).pw_uid
+
+
+def _old_settings() -> str:
+    return NODE_FILE.read_text() if NODE_FILE.exists() else ""
+
+
+def _service_environment() -> dict[str, str]:
+    """Return the variables of the service, in which the operator may have given settings too."""
+    variables = {"PATH": os.environ["PATH"]}
+    shown = _output("systemctl", "show", "--property=Environment,EnvironmentFiles", "ringkv")
+    for assignments in re.findall(r"(?m)^Environment=(.*)", shown):
+        variables |= dict(word.split("=", 1) for word in shlex.split(assignments))
+    for pattern in re.findall(r"(?m)^EnvironmentFiles=/(.*) \(ignore_errors", shown):
+        for file in sorted(Path("/").glob(pattern)):
+            variables |= read_environment(file.read_text())
+    return variables
 
 
 def with_settings(text: str, changes: dict[str, Any]) -> str:
@@ -217,7 +296,7 @@ def _is_outdated() -> bool:
     """Whether the node runs since before its release, settings or service file were changed."""
     shown = _output("systemctl", "show", "--property=ExecMainStartTimestampMonotonic", "ringkv")
     seconds_ago = time.monotonic() - int(shown.partition("=")[2]) / 1e6
-    files = (PROGRAMS, SETTINGS / "node.toml", UNITS / "ringkv.service")
+    files = (PROGRAMS, NODE_FILE, UNITS / "ringkv.service")
     return any(time.time() - file.lstat().st_mtime < seconds_ago for file in files)
 
 
@@ -236,7 +315,11 @@ def _output(*command: str) -> str:
 def main() -> None:
     os.umask(0o022)
     os.environ["PATH"] += ":/usr/sbin:/sbin"  # sudo may have kept the user's, which lacks them
-    Steps(Path(__file__).parent, dry_run="--dry-run" in sys.argv).all()
+    steps = Steps(Path(__file__).parent, dry_run="--dry-run" in sys.argv)
+    if "--check" in sys.argv:
+        steps.check()
+    else:
+        steps.all()
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import subprocess
+import sys
 import textwrap
 from typing import TYPE_CHECKING, Final
 
@@ -50,6 +51,11 @@ _COMMAND_ADVICE: Final = {
     r"bash: (command )?not found": "it has no bash. Install bash there",
     r"(?m)^mkdir: ": "a folder cannot be made there. Name a writable one with --remote-dir",
 }
+
+
+def complain(text: str) -> None:
+    """Print a message about a failure."""
+    print(f"bootstrap_cluster: {text}", file=sys.stderr)
 
 
 class MachineError(Exception):

@@ -44,7 +44,8 @@ quote words as in a shell.
   --join HOST:PORT[:HTTP_PORT]
                         start another node, which joins the cluster and receives its share
   --leave NODE          move a node's data to the others, remove the node and stop it
-  --replace NODE        start a node again that has lost its disk; remaining data is renamed
+  --replace NODE        start a node again that has lost its disk; remaining data is set aside.
+                        NODE may be one process of a machine, such as n2.1
   --zone ZONE           with --join or --replace: the zone of that node, such as its rack. Without
                         it, a node that replaces another has the zone and weight of the old one
   --cluster NAME        name of the cluster [ringkv]
@@ -254,6 +255,11 @@ class Node:
         return Node(self.number, self.host, self.port + process, self.http_port + process, process)
 
     @property
+    def first(self) -> Node:
+        """The node of the list that this process belongs to."""
+        return Node(self.number, self.host, self.port - self.process, self.http_port - self.process)
+
+    @property
     def name(self) -> str:
         return f"n{self.number}.{self.process}" if self.process else f"n{self.number}"
 
@@ -272,6 +278,17 @@ class Node:
     @property
     def _url_host(self) -> str:
         return f"[{self.host}]" if ":" in self.host else self.host
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What a node is started with, beside its addresses and the options after ``--``."""
+
+    entry: dict[str, str] = field(default_factory=dict)
+    """The options of `kvstore serve` by which it enters its cluster, such as ``join``."""
+    certs: Path | None = None
+    defaults: dict[str, str] = field(default_factory=dict)
+    """Options of `kvstore serve` that do not change an existing ``node.toml``."""
 
 
 def node_at(host: str, number: int = 0) -> Node:

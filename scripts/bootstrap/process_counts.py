@@ -23,11 +23,37 @@ SLOT_COUNTS: Final = (256, 1_024, 4_096, 16_384)
 SLOTS_PER_NODE_MIN: Final = 10
 
 
-def serving(node: Node, record: str) -> list[Node]:
+def recorded(node: Node, record: str) -> list[Node]:
     """Return a node with its further processes, by the file ``PROCESSES`` of its data directory."""
-    processes = json.loads(record or '{"count": 1, "left": []}')
-    further = [number for number in range(1, processes["count"]) if number not in processes["left"]]
-    return [node, *map(node.with_process, further)]
+    count = json.loads(record)["count"] if record else 1
+    return [node.with_process(number) for number in range(count)]
+
+
+def serving(node: Node, record: str) -> list[Node]:
+    """Like `recorded`, but without the further processes that have left the cluster."""
+    left = json.loads(record)["left"] if record else []
+    return [each for each in recorded(node, record) if each == node or each.process not in left]
+
+
+def absent(options: Options, node: Node, record: str, members: Sequence[str]) -> dict[str, str]:
+    """Return the processes that a ready machine lacks: for each name, why, and what to do.
+
+    ``members`` has the names of the machine's further processes that the cluster lists.
+    """
+    reasons = {}
+    for name in members:
+        reasons[name] = f"it is still a member. Raise --processes, or run `kvstore leave {name}`"
+    given = serve_option(options.serve_options, "--processes")
+    for each in map(node.with_process, range(int(given) if given.isdecimal() else 0)):
+        reasons[each.name] = (
+            f"{node.name} was already running with fewer processes. Stop it, or all nodes with "
+            "--stop, and run this again"
+        )
+    for each in recorded(node, record):
+        reasons[each.name] = f"it has left the cluster. To bring it back: --replace {each.name}"
+    for each in serving(node, record):
+        del reasons[each.name]
+    return reasons
 
 
 def founding_slot_count(options: Options, nodes: Sequence[Node]) -> int | None:

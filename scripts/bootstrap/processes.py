@@ -10,13 +10,14 @@ import base64
 import shlex
 from typing import TYPE_CHECKING, Final
 
+from scripts.bootstrap.lost_data import SET_ASIDE
 from scripts.bootstrap.options import command_readings, shown
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from scripts.bootstrap.machines import Machines
-    from scripts.bootstrap.options import Node, Options
+    from scripts.bootstrap.options import Node, Options, Setup
 
 RUNS: Final = """
 # Is the process in the pid file still this node? Process ids are reused, so the command line must
@@ -71,17 +72,20 @@ rm -f -- "$name.pid"
 echo stopped
 """
 
-SET_ASIDE: Final = """
-if runs "$name"; then
-    echo "$name is running: stop it first, or remove it with --leave" >&2
-    exit 1
-fi
-[ ! -e "$name" ] || mv -- "$name" "$name.lost.$(date +%s)"
+CHECK: Final = """
+shift
+need_program
+serve() { "${program[@]}" serve "$@" 2>&1 </dev/null; }
+if refusal=$(serve --check --name "$name" --data-dir "$PWD/$name" "$@"); then exit; fi
+# Releases up to 0.6 have no --check. They refuse a wrong setting when they start.
+case $(serve --help) in *--check*) echo "$refusal" ;; esac
 """
 
 
 class Processes:
     """Starts and stops the nodes."""
+
+    SETTINGS_ADVICE: Final = "A running node keeps its settings: to change them, first use --stop"
 
     def __init__(self, options: Options, machines: Machines) -> None:
         self._options = options
@@ -104,31 +108,40 @@ class Processes:
         lines += [shlex.join(["try", *words]) for words in readings]
         return FIND + "\n".join(lines) + "\n"
 
-    def start(
-        self, node: Node, entry: dict[str, str], certs: Path | None, defaults: dict[str, str]
-    ) -> str:
-        """Start a node unless its process exists; return "started" or "running".
-
-        In a dry run, the command comes before that.
-        """
+    def _serve_options(self, node: Node, setup: Setup) -> list[str]:
         settings = {
             "host": node.host,
             "port": str(node.port),
             "http-port": str(node.http_port),
             "cluster": self._options.cluster,
-            **defaults,
-            **entry,
+            **setup.defaults,
+            **setup.entry,
         }
-        if certs is not None:
+        if setup.certs is not None:
             settings["certs"] = f"{node.name}.certs"
-        serve = [
+        return [
             part for name, value in settings.items() for part in (f"--{name}", value) if part
         ] + self._options.all_serve_options
+
+    def refusal(self, node: Node, setup: Setup) -> str:
+        """Return why a node would refuse the settings that `start` gives it; empty if valid."""
+        has_settings = self._options.serve_options or "--cluster" in self._options.given
+        if self._options.dry_run or not has_settings:
+            return ""
+        serve = self._serve_options(node, setup)
+        return self._machines.bash(node, RUNS + self._find_program(node) + CHECK, node.name, *serve)
+
+    def start(self, node: Node, setup: Setup) -> str:
+        """Start a node unless its process exists; return "started" or "running".
+
+        In a dry run, the command comes before that.
+        """
+        serve = self._serve_options(node, setup)
         if self._options.dry_run:
             command = [*self._readings(node)[-1], "serve", "--name", node.name, *serve]
             return f"- {shown(command)}\nstarted"
-        if certs is not None:
-            self.give_certificates(node, certs)
+        if setup.certs is not None:
+            self.give_certificates(node, setup.certs)
         return self._machines.bash(node, RUNS + self._find_program(node) + START, node.name, *serve)
 
     def give_certificates(self, node: Node, certs: Path) -> bool:
@@ -150,6 +163,14 @@ class Processes:
         answer = self._machines.bash(node, RUNS + 'if runs "$name"; then echo yes; fi', node.name)
         return answer == "yes"
 
+    def has_ended(self, node: Node) -> bool:
+        """Whether it is pointless to wait for a node."""
+        return not self.runs(node)
+
+    def abandon(self, node: Node) -> None:
+        """Stop a node that a failed run has started."""
+        self.stop(node)
+
     def process_record(self, node: Node) -> str:
         """Return the file in which `serve --processes` lists its processes; empty without one."""
         if not self._options.processes:
@@ -160,11 +181,9 @@ class Processes:
         return self._machines.bash(node, 'tail -n 20 -- "$1.log" 2>/dev/null || true', node.name)
 
     def set_aside(self, node: Node) -> None:
-        """Rename what remains of a lost disk.
-
-        A node must not use it again, because it may lack promises that the node has made.
-        """
-        self._machines.bash(node, RUNS + SET_ASIDE, node.name)
+        """Set aside the data of a stopped node, or of one of its further processes."""
+        folder = f"{node.first.name}/{node.process}" if node.process else node.name
+        self._machines.bash(node, SET_ASIDE + 'set_aside "$PWD/$1"', folder)
 
 
 def _certificates_writer(certs: Path) -> str:

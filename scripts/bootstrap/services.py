@@ -2,6 +2,10 @@
 
 `install_node` does the work on the machine. It arrives through ssh in one archive with everything
 that it needs. Keys and tokens are in the archive too: others on the machine can see arguments.
+
+A running node gets new settings only when it is restarted. They are on trial until the node is
+ready, and are rolled back if it ends before that. So a wrong setting reaches one running machine at
+most, and does not stay there.
 """
 
 from __future__ import annotations
@@ -12,12 +16,17 @@ import shlex
 import tempfile
 import zipfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
-from scripts.bootstrap.machines import MachineError
+from scripts.bootstrap.health import READY, Health
+from scripts.bootstrap.install_node import DATA, NODE_FILE, PREVIOUS_FILE, Plan
+from scripts.bootstrap.lost_data import SET_ASIDE
+from scripts.bootstrap.options import Setup, UsageError
 from scripts.bootstrap.packages import LOCK, ROOT, Kind, Packages
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from scripts.bootstrap.machines import Machines
     from scripts.bootstrap.options import Node, Options
 
@@ -26,9 +35,6 @@ BACKUP_FOLDER: Final = "/var/backups/ringkv"
 _AS_ROOT: Final = """
 root=; [ "$(id -u)" = 0 ] || root="sudo -n"
 """
-_SET_ASIDE: Final = (
-    "[ ! -e /var/lib/ringkv ] || mv /var/lib/ringkv /var/lib/ringkv.lost.$(date +%s)"
-)
 _CHECK_ROOM: Final = """
 if [ -e /var/lib/ringkv ]; then
     echo "$folder and /var/lib/ringkv both have data: move the one away that is not in use" >&2
@@ -73,7 +79,19 @@ with tempfile.TemporaryDirectory() as folder:
 class Services:
     """Installs, starts and stops the nodes."""
 
-    def __init__(self, options: Options, machines: Machines) -> None:
+    SETTINGS_ADVICE: Final = (
+        f"A machine keeps its settings in {NODE_FILE}: correct a wrong line there, or remove the "
+        "file to have it written anew"
+    )
+
+    def __init__(
+        self, options: Options, machines: Machines, health: Health, abandoned: Collection[Node]
+    ) -> None:
+        self._health = health
+        self._abandoned = abandoned
+        self._given = _settings(options.all_serve_options)
+        self._on_trial: dict[Node, Literal["restart", "stop"]] = {}
+        """The nodes with untried settings, and the command that restores each one's old state."""
         self._options = options
         self._machines = machines
         self._packages: Packages | None = None
@@ -99,24 +117,55 @@ class Services:
                 if self._packages.release not in releases:
                     self._packages.collect(kind)
 
-    def start(
-        self, node: Node, entry: dict[str, str], certs: Path | None, defaults: dict[str, str]
-    ) -> str:
-        """Bring a node's machine into order; return its steps, and how the node was found.
+    def refusal(self, node: Node, setup: Setup) -> str:
+        """Return why a node would refuse the settings that `start` gives it; empty if valid."""
+        return self._install(node, self._plan(node, setup), None, "--check")
 
-        The ``defaults`` are options of `kvstore serve` that only a new ``node.toml`` gets.
-        """
-        return self._install(node, entry, certs, None, defaults)
+    def start(self, node: Node, setup: Setup) -> str:
+        """Bring a node's machine into order; return its steps, and how the node was found."""
+        plan = self._plan(node, setup)
+        if self._health.ask([node], "live") == [READY]:
+            plan["if_running"] = "defer"
+        steps = self._install(node, plan, setup.certs)
+        if _begins_trial(steps):
+            self._on_trial[node] = "stop"
+        return steps
+
+    def restart(self, node: Node, setup: Setup) -> None:
+        """Write the settings that `start` has deferred, and restart the node."""
+        plan = self._plan(node, setup)
+        plan["if_running"] = "restart"
+        if _begins_trial(self._install(node, plan, setup.certs)):
+            self._on_trial[node] = "restart"
+
+    def accept_settings(self) -> None:
+        """End the trial of all new settings, because their nodes are ready."""
+        self._on_trial.clear()
+
+    def roll_back(self, node: Node) -> bool:
+        """Restore a node's previous settings if the new ones are on trial; return whether so."""
+        command = self._on_trial.pop(node, None)
+        if command is not None:
+            self._as_root(node, f"mv {PREVIOUS_FILE} {NODE_FILE} && systemctl {command} ringkv")
+        return command is not None
+
+    def abandon(self, node: Node) -> None:
+        """Stop a node that a failed run has started, and set its settings aside."""
+        self.stop(node)
+        self._as_root(
+            node,
+            "systemctl disable --quiet ringkv 2>/dev/null;"
+            f"[ ! -e {NODE_FILE} ] || mv {NODE_FILE} {PREVIOUS_FILE}",
+        )
 
     def set_backup(self, node: Node, environment: dict[str, str]) -> str:
         """Let a node's machine save a backup each night, with these variables changed."""
-        return self._install(node, {}, None, environment, {})
+        plan = self._plan(node, Setup())
+        plan["backup"] = environment
+        return self._install(node, plan, None)
 
     def has_backup(self, node: Node) -> bool:
         return bool(self._as_root(node, "ls /etc/ringkv/backup.env 2>/dev/null || true"))
-
-    def restart(self, node: Node) -> None:
-        self._as_root(node, "systemctl restart ringkv")
 
     def stop(self, node: Node) -> str:
         """Stop a node until its machine starts again."""
@@ -131,8 +180,9 @@ class Services:
             node,
             "systemctl disable --quiet --now ringkv 2>/dev/null || true;"
             "systemctl disable --quiet --now ringkv-backup.timer 2>/dev/null || true;"
-            "rm -f /etc/ringkv/node.toml /etc/ringkv/backup.env;" + _SET_ASIDE,
+            "rm -f /etc/ringkv/node.toml /etc/ringkv/backup.env",
         )
+        self.set_aside(node)
 
     def check_room(self, node: Node, folder: str) -> None:
         """Check that a node's data in `folder` can become that of the service in one step.
@@ -151,8 +201,14 @@ class Services:
         return self._as_root(node, "systemctl show --property=ExecMainStatus ringkv").endswith("=6")
 
     def runs(self, node: Node) -> bool:
-        state = self._as_root(node, "systemctl is-active ringkv || true")
-        return state in ("active", "activating", "deactivating", "reloading")
+        return self._state(node) in ("active", "activating", "deactivating", "reloading")
+
+    def has_ended(self, node: Node) -> bool:
+        """Whether it is pointless to wait for a node. Settings on trial get no second start."""
+        return self._state(node) != "active" if node in self._on_trial else not self.runs(node)
+
+    def _state(self, node: Node) -> str:
+        return self._as_root(node, "systemctl is-active ringkv || true")
 
     def process_record(self, node: Node) -> str:
         """Return the file in which `serve --processes` lists its processes; empty without one."""
@@ -162,32 +218,30 @@ class Services:
         return self._as_root(node, "journalctl --unit ringkv --lines 20 --output cat --no-pager")
 
     def set_aside(self, node: Node) -> None:
-        """Rename what remains of a lost disk, as the node must not use it again."""
-        if self.runs(node):
-            raise MachineError(f"{node.name} is running: stop it first, or remove it with --leave")
-        self._as_root(node, _SET_ASIDE)
+        """Set aside the data of a stopped node, or of one of its further processes."""
+        folder = DATA / str(node.process) if node.process else DATA
+        self._as_root(node, f"{SET_ASIDE}set_aside {folder}")
 
     def _as_root(self, node: Node, command: str) -> str:
         return self._machines.ssh(node, f"{_AS_ROOT}$root sh -c {shlex.quote(command)}")
 
-    def _install(
-        self,
-        node: Node,
-        entry: dict[str, str],
-        certs: Path | None,
-        backup: dict[str, str] | None,
-        defaults: dict[str, str],
-    ) -> str:
+    def _plan(self, node: Node, setup: Setup) -> Plan:
+        assert self._packages is not None
+        defaults = [word for name, value in setup.defaults.items() for word in (f"--{name}", value)]
+        initial = self._settings(node, setup.certs) | _settings(defaults)
+        return Plan(
+            release=self._packages.release,
+            settings=initial | _entry(setup.entry) | self._given,
+            changes=(_entry(setup.entry) if "join" in setup.entry else {}) | self._given,
+            afresh=any(node.host == old.host for old in self._abandoned),
+            if_running="write",
+            backup=None,
+        )
+
+    def _install(self, node: Node, plan: Plan, certs: Path | None, *flags: str) -> str:
+        """Run `install_node` on a node's machine, and return what it prints."""
         assert self._packages is not None
         kind, releases = self._look(node)
-        given = _settings(self._options.all_serve_options)
-        initial = _settings([word for name in defaults for word in (f"--{name}", defaults[name])])
-        plan = {
-            "release": self._packages.release,
-            "settings": self._settings(node, certs) | initial | _entry(entry) | given,
-            "changes": (_entry(entry) if "join" in entry else {}) | given,
-            "backup": backup,
-        }
         files = [Path(__file__).with_name("install_node.py"), *(ROOT / "deploy/systemd").iterdir()]
         archive = io.BytesIO()
         with zipfile.ZipFile(archive, "w") as bundle:
@@ -202,7 +256,7 @@ class Services:
                 bundle.write(LOCK, LOCK.name)
                 for wheel in self._packages.collect(kind):
                     bundle.write(wheel, f"packages/{wheel.name}")
-        run = _WITH_PYTHON + shlex.quote(_UNPACK_AND_RUN)
+        run = _WITH_PYTHON + shlex.join([_UNPACK_AND_RUN, *flags])
         run += " --dry-run" if self._options.dry_run else ""
         return self._machines.ssh(node, run, archive.getvalue())
 
@@ -224,6 +278,11 @@ class Services:
         }
 
 
+def _begins_trial(steps: str) -> bool:
+    """Whether `install_node` reports that it has changed ``node.toml`` and started the node."""
+    return str(PREVIOUS_FILE) in steps and steps.endswith("started")
+
+
 def _entry(entry: dict[str, str]) -> dict[str, Any]:
     """Return how a node enters its cluster, without what an earlier way has left."""
     addresses = {"founders", "join"}
@@ -243,6 +302,8 @@ def _settings(options: list[str]) -> dict[str, Any]:
             name, equals, value = option.removeprefix("--").partition("=")
             name = name.replace("-", "_")
             settings[name] = value if equals else True
+        elif not name:
+            raise UsageError(f"{option!r} is not an option of `kvstore serve`: these begin with --")
         else:
             settings[name] = int(option) if option.isdigit() else option
     return settings

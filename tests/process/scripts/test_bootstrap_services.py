@@ -33,12 +33,12 @@ class Operator:
         self.folder = folder
         self._command = [SCRIPT, "--dir", folder, "--ssh", machines.ssh, "--timeout", "200"]
 
-    def run(self, *arguments: str) -> str:
+    def run(self, *arguments: str, status: int = 0) -> str:
         environment = {name: v for name, v in os.environ.items() if not name.startswith("KVSTORE_")}
         command = [*self._command, *arguments]
         done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        assert done.returncode == status, done.stdout + done.stderr
+        return done.stderr if status else done.stdout
 
     def members(self, url: str) -> list[str]:
         command = [sys.executable, "-m", "kvstore", "members", "--url", url, "--output", "name"]
@@ -101,6 +101,43 @@ def test_machines_are_set_up_restarted_repaired_added_and_replaced(tmp_path):
             assert db.get("greeting") == "hello"
             assert machines.run(first, "ls /var/log/ringkv") == "audit.log\n"
             assert "would be" not in operator.run("--dry-run")
+
+
+def test_mistakes_are_corrected_and_data_stays_on_its_disk(tmp_path):
+    with SystemdMachines(tmp_path, 3) as machines:
+        operator = Operator(tmp_path / "admin", machines)
+        first, second, third = machines.hosts
+
+        def settings():
+            return [machines.run(host, "cat /etc/ringkv/node.toml") for host in machines.hosts]
+
+        # A service may not listen on port 80. The corrected list also has another order.
+        small = ("--", "--slot-count", "64")
+        wrong = ("--service", "--timeout", "5", second, first, f"{third}:80")
+        assert "n3 on" in operator.run(*wrong, *small, status=1)
+        operator.run("--service", first, second, third, *small)
+
+        before = settings()
+        assert "did you mean processes?" in operator.run("--", "--process", "4", status=1)
+        assert settings() == before
+        failed = operator.run("--", "--audit-log", "/usr/audit.log", status=1)
+        assert "n1 did not start, and has its previous settings again" in failed
+        assert settings() == before
+
+        for host, attach in (
+            (second, "mkdir /var/lib/ringkv; mount --bind /disk /var/lib/ringkv"),
+            (third, "chown root /disk; ln -s /disk /var/lib/ringkv"),
+        ):
+            operator.run()
+            machines.run(host, f"systemctl stop ringkv; mv /var/lib/ringkv /disk; {attach}")
+            identity = machines.run(host, "cat /disk/IDENTITY")
+            operator.run("--replace", f"n{machines.hosts.index(host) + 1}")
+            assert machines.run(host, "cat /disk/IDENTITY") != identity
+            assert machines.run(host, "cat /disk/lost+found/*/IDENTITY") == identity
+
+        operator.run("--", "--processes", "2")
+        machines.run(second, "kill -9 $(cat /disk/1/PID); rm -r /disk/1/db")
+        assert "n2.1  kv://" in operator.run("--replace", "n2.1")
 
 
 def test_processes_get_new_certificates_and_become_services(tmp_path):

@@ -1,0 +1,45 @@
+"""Remember the command that began a new cluster, until that cluster has been ready once.
+
+Founders wait for all addresses of the list with which they were started, so a corrected command
+cannot leave them running. While DIR/founding.json exists, a command with other hosts or settings
+therefore starts all nodes afresh. Their data directories stay as they are.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from scripts.bootstrap.options import Node, Options
+
+
+class Founding:
+    """The record of an unfinished founding, and this run's command for comparison."""
+
+    def __init__(self, options: Options, nodes: Sequence[Node]) -> None:
+        self._options = options
+        self._file = options.dir / "founding.json"
+        self._command = json.dumps(
+            {
+                "nodes": {node.name: f"{node.address}:{node.http_port}" for node in nodes},
+                "cluster": options.cluster,
+                "serve_options": options.all_serve_options,
+            }
+        )
+
+    def is_corrected(self) -> bool:
+        """Whether the founding is unfinished, and this run names other hosts or settings."""
+        if not self._file.exists() or not (self._options.hosts or self._options.serve_options):
+            return False
+        return self._file.read_text() != self._command
+
+    def begin(self) -> None:
+        if not self._options.dry_run:
+            self._file.write_text(self._command)
+
+    def finish(self) -> None:
+        if not self._options.dry_run:
+            self._file.unlink(missing_ok=True)
