@@ -61,6 +61,10 @@ spec:
             - sh
             - -c
             - |
+              if [ -n "$DOMAIN" ]; then
+                export KVSTORE_ADVERTISED_ADDRESS="$KVSTORE_NAME.$DOMAIN:7401"
+                FIRST_NODES="ringkv-0.$DOMAIN:7401,ringkv-1.$DOMAIN:7401,ringkv-2.$DOMAIN:7401"
+              fi
               case $KVSTORE_NAME in
                 "$LOST_NODE") export KVSTORE_JOIN="$FIRST_NODES" KVSTORE_REPLACE="$LOST_NODE" ;;
                 *-[012]) export KVSTORE_FOUNDERS="$FIRST_NODES" ;;
@@ -75,6 +79,9 @@ spec:
               value: $(KVSTORE_NAME).ringkv:7401
             - name: FIRST_NODES
               value: ringkv-0.ringkv:7401,ringkv-1.ringkv:7401,ringkv-2.ringkv:7401
+            - name: DOMAIN  # ringkv.NAMESPACE.svc gives names that other namespaces resolve too
+              valueFrom:
+                configMapKeyRef: {name: ringkv-names, key: domain, optional: true}
             - name: LOST_NODE  # the one whose volume is lost; an empty volume takes its place
               valueFrom:
                 configMapKeyRef: {name: ringkv-lost, key: node, optional: true}
@@ -104,7 +111,10 @@ spec:
                 command:
                   - sh
                   - -c
-                  - until kvstore can-stop --machine "${KVSTORE_ADVERTISED_ADDRESS%:*}" || [ $? != 1 ]; do sleep 2; done
+                  - |
+                    machine=${KVSTORE_ADVERTISED_ADDRESS%:*}
+                    if [ -n "$DOMAIN" ]; then machine=$KVSTORE_NAME.$DOMAIN; fi
+                    until kvstore can-stop --machine "$machine" || [ $? != 1 ]; do sleep 2; done
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}

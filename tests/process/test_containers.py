@@ -169,3 +169,74 @@ def test_the_containers_become_a_cluster(containers, tmp_path):
             url = "kv://n1,n2,n3"
             assert run(2, "kvstore", "put", "greeting", "hello", "--url", url).returncode == 0
             assert run(3, "kvstore", "get", "greeting", "--url", url).stdout == "hello\n"
+
+
+@pytest.mark.longest
+@pytest.mark.timeout(600)
+def test_a_running_cluster_gets_names_for_other_namespaces(tmp_path):
+    pods = list(in_kubernetes(tmp_path))[:3]
+    section = PAGE.partition("### Callers in other namespaces")[2]
+    domain = re.search(r"domain=(\S+)", section)[1]
+    network, same, other = Namespaces(4), tmp_path / "same", tmp_path / "other"
+    short = hosts_file(network, [name for name, *_ in pods])
+    other.write_text(short.replace("ringkv\n", f"{domain}\n"))
+    same.write_text(short + other.read_text())
+    caller = {
+        "PATH": pods[0][2]["PATH"],
+        "KVSTORE_CERTS": tmp_path / "certs",
+        "KVSTORE_URL": f"kv://{domain}",
+    }
+
+    def inside(number):
+        """The fourth container is in another namespace, where the short names are unknown."""
+        with_names = ["unshare", "--mount", "sh", "-ec", IN_CONTAINER, "container"]
+        return [*network.prefix(number), *with_names, other if number == 4 else same]
+
+    def run(number, command, environment):
+        command = [*inside(number), *command]
+        return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True)
+
+    def shell(line):
+        return run(4, ["bash", "-c", line], caller)
+
+    def start(number):
+        _, command, environment = pods[number - 1]
+        environment["KVSTORE_SLOT_COUNT"] = "64"
+        process = stack.enter_context(
+            subprocess.Popen([*inside(number), *command], env=environment)
+        )
+        stack.callback(process.terminate)
+        return process
+
+    def wait_until_it_can_stop(number):
+        environment = pods[number - 1][2] | {"KVSTORE_TOKEN": caller["KVSTORE_TOKEN"]}
+        hook = pod()["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+        assert "yes: " in run(number, hook, environment).stdout
+
+    def wait_healthy(number):
+        healthy = [sys.executable, DEPLOY / "healthy.py"]
+        wait_for(lambda: not run(number, healthy, pods[number - 1][2]).returncode, "it is healthy")
+
+    with network, ExitStack() as stack:
+        shell(re.search(r"kvstore certs node.*", section)[0]).check_returncode()
+        processes = {number: start(number) for number in (1, 2, 3)}
+        for number in processes:
+            wait_healthy(number)
+        made = run(1, ["kvstore", "tokens", "create", "a", "--admin"], caller)
+        caller["KVSTORE_TOKEN"] = made.stdout.strip()
+        run(1, ["kvstore", "put", "greeting", "hello"], caller).check_returncode()
+        for number in (3, 2, 1):
+            wait_until_it_can_stop(number)
+            processes[number].terminate()
+            processes[number].wait()
+            pods[number - 1][2]["DOMAIN"] = domain
+            start(number)
+            wait_healthy(number)
+        alive = rf"alive .*\.{domain}:"
+        wait_for(
+            lambda: len(re.findall(alive, shell("kvstore status").stdout)) == 4,
+            "all processes have their new names",
+        )
+        assert shell("kvstore get greeting").stdout == "hello\n"
+        shell(f"kvstore backup {tmp_path}/backups").check_returncode()
+        wait_until_it_can_stop(2)
