@@ -6,7 +6,12 @@ groups:
   - name: ringkv
     rules:
       - alert: RingkvAllNodesDown
-        expr: max by (job) (up{job=~"ringkv.*"}) == 0
+        # If service discovery finds no node, there is no `up`. The second line finds a job that had
+        # targets within a day, and the third a Prometheus that had none at all.
+        expr: >-
+          max by (job) (up{job=~"ringkv.*"}) == 0
+          or (max by (job) (max_over_time(up{job=~"ringkv.*"}[1d])) unless on (job) up)
+          or absent_over_time(up{job=~"ringkv.*"}[1d])
         for: 1m
         labels: {severity: page}
       - alert: RingkvNotServing

@@ -96,6 +96,15 @@ def test_each_alert_comes_for_its_fault_and_no_other(tmp_path):
     assert_pass(tests, tmp_path)
 
 
+@pytest.mark.long
+def test_a_cluster_without_targets_raises_an_alert(tmp_path):
+    lost = case(3, GONE | {"up": "1x10 stale"}, "RingkvAllNodesDown")
+    never_found = case(0, {}, "RingkvAllNodesDown") | {"input_series": []}
+    (expected,) = never_found["promql_expr_test"][0]["exp_samples"]
+    expected["labels"] = '{alertname="RingkvAllNodesDown"}'
+    assert_pass([lost, never_found], tmp_path)
+
+
 def assert_pass(tests, folder):
     if shutil.which("promtool") is None:
         pytest.skip("needs promtool")
