@@ -92,6 +92,7 @@ def test_the_reference_has_every_name_that_releases_must_keep():
         "kvstore.__main__.main",
         "kvstore.mlflow_artifacts.KVArtifactRepository",
         "kvstore.torch.rendezvous.handler",
+        "kvstore.tracing.RingkvInstrumentor",
     }
 
 
