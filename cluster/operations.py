@@ -222,6 +222,9 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
         stop: Only keys below this one are returned; empty for no upper bound.
         reverse: Whether to return the keys in descending order. The page then continues below
             ``after``.
+        sizes: If set instead of ``values``, each record is replaced by the size of its key and
+            value, as a big-endian integer. A large value counts in full. Releases up to 0.6 return
+            only the keys.
     """
 
     slot: int
@@ -235,6 +238,7 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
     start: bytes = b""
     stop: bytes = b""
     reverse: bool = False
+    sizes: bool = False
 
     @property
     def keys_max(self) -> int:
@@ -332,7 +336,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
     Attributes:
         keys: The keys.
-        records: The record of each key, if the scan asked for values.
+        records: The record of each key, if the scan asked for values; or its size (`Scan.sizes`).
         more: Whether the scan must continue.
     """
 

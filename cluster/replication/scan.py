@@ -12,11 +12,22 @@ such *mass delete* in flight at a time. Until it commits, other pages end after 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from kvstore.cluster.large_values import decode_manifest
 from kvstore.cluster.limits import EXPIRY_TICK_KEYS_MAX, SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.operations import Page
-from kvstore.cluster.records import FLAGS_AT, HEAD_BYTES_MAX, are_intact, is_expired
+from kvstore.cluster.records import (
+    FLAGS_AT,
+    HEAD_BYTES_MAX,
+    RECORD_HEAD_BYTES,
+    RecordError,
+    are_intact,
+    is_expired,
+    is_manifest,
+    value_at,
+)
 from kvstore.cluster.replication.store import check_intact, scanned_bytes
 from kvstore.cluster.replication.writes import delete_expired
 
@@ -90,6 +101,8 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
         if op.values:
             end = HEAD_BYTES_MAX if op.heads else None
             records += [record[:end] for _, record in rows]
+        elif op.sizes:
+            records += [_size_of(key, record).to_bytes(6) for key, record in rows]
     if expired:
         delete_expired(slot, primary, expired, ctx)
         if len(expired) > FEW_EXPIRED_KEYS:
@@ -97,6 +110,19 @@ def read_page(slot: Slot, primary: Primary, op: Scan, ctx: Context) -> Page:
     unreturned_bytes = SCAN_PAGE_BYTES_MAX - room - sum(map(len, records))
     ctx.scan_work_bytes += unreturned_bytes + DELETE_WORK_BYTES * len(expired)
     return Page(keys[:limit], records[:limit], more)
+
+
+def _size_of(key: bytes, record: bytes) -> int:
+    """Return the bytes of a key and its value. A large value counts in full."""
+    size = len(record) - RECORD_HEAD_BYTES
+    if size > 0 and not record[FLAGS_AT] and not is_manifest(record):
+        return len(key) + size  # the content does not matter, so its checksum is not computed
+    check_intact(key, record)
+    begin = value_at(record)
+    if is_manifest(record):
+        with suppress(RecordError):  # a manifest that cannot be decoded refers to nothing
+            return len(key) + decode_manifest(record[begin:]).size
+    return len(key) + len(record) - begin
 
 
 def _is_mass_delete_in_flight(ctx: Context) -> bool:

@@ -59,6 +59,8 @@ COMMAND_GROUPS: Final = {
         "status": ("kvstore.cli.cluster", "show the cluster on one screen"),
         "members": ("kvstore.cli.cluster", "list the nodes and their states"),
         "slots": ("kvstore.cli.cluster", "show which nodes store a key"),
+        "top": ("kvstore.cli.usage", "show the busiest keys, prefixes and clients"),
+        "du": ("kvstore.cli.usage", "show which prefixes and keys take the most space"),
         "doctor": ("kvstore.cli.doctor", "find problems, and say how to solve them"),
         "can-stop": ("kvstore.cli.membership", "check whether a node can be stopped now"),
     },

@@ -272,6 +272,11 @@ class RoutingTable:
         self._wrong_hints = 0
         self._latencies.clear()
 
+    def name_of(self, address: str) -> str:
+        """Return the name of the node at an address, for messages."""
+        node = self._nodes.get(address)
+        return node.name if node else str(address) or "an unknown node"
+
     def learn_leads(self, leads: dict[int, int]) -> None:
         """Update the routing table from a reply's hints, which map a slot to its primary's id."""
         for slot, node in leads.items():

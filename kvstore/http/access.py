@@ -66,7 +66,7 @@ def identify(request: web.BaseRequest, needs: str, security: NodeSecurity) -> Ac
     return admitted
 
 
-def watchable_prefix(prefix: bytes) -> bytes:
+def watchable_prefix(prefix: bytes, security: NodeSecurity) -> bytes:
     """Return the prefix to watch: `prefix`, narrowed to the keys that the HTTP caller may read.
 
     Raises:
@@ -77,6 +77,7 @@ def watchable_prefix(prefix: bytes) -> bytes:
     readable = visible(caller, prefix)
     if len(readable) == 1:
         return readable[0]
+    security.audit.refused_keys(caller)
     names = ", ".join(repr(one.decode("utf-8", "replace")) for one in readable[:5])
     possible = f"watch one of {names}" if readable else "none of these keys"
     raise ProblemError("forbidden", f"{caller.name!r} may not watch this prefix: {possible}.")

@@ -16,7 +16,9 @@ from http import HTTPStatus
 from itertools import chain, count
 from typing import TYPE_CHECKING, Final
 
-from kvstore.http import admin, batch, dashboard, keys, listing, openapi, topology, watching
+from msgspec.structs import replace
+
+from kvstore.http import admin, batch, dashboard, keys, listing, openapi, topology, usage, watching
 from kvstore.http.access import CALLER, CORS, check_site, identify
 from kvstore.http.cluster_client import ClusterClient
 from kvstore.http.conditions import refuse_unsupported
@@ -50,6 +52,7 @@ _ROUTES: Final = (
     *admin.ROUTES,
     *dashboard.ROUTES,
     *topology.ROUTES,
+    *usage.ROUTES,
     *openapi.ROUTES,
 )
 
@@ -259,9 +262,10 @@ class App:
         ):
             check_site(request, settings.cors_origins, self.context.members)
         skips_authentication = self.security.guard.is_open and "Authorization" not in headers
-        CALLER.set(
+        access = (
             EVERYTHING if skips_authentication else identify(request, route.needs, self.security)
         )
+        CALLER.set(replace(access, address=request.remote or "?"))
         if route.method != "GET":
             refuse_unsupported(headers, route.conditions)
 

@@ -73,6 +73,8 @@ class AppContext:
     bodies: dict[int, int] = field(default_factory=dict)
     """The sizes of large bodies that are in memory or arriving, by the ``id`` of their request."""
     watches: list[SharedWatch] = field(default_factory=list)
+    measuring: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Lets one report on sizes run at a time, which bounds their memory and load."""
 
     @property
     def members(self) -> Sequence[Member]:

@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore.client.usage.load import LoadReport
+from kvstore.client.usage.sizes import SizeReport
 from kvstore.http.context import Call, Route
 from kvstore.http.forms import JSON
 from kvstore.http.messages import Answer
@@ -32,11 +34,13 @@ _REF: Final = "#/components/schemas/"
 
 _STRUCTS: Final[dict[str, Any]] = {
     "ClusterReport": ClusterReport,
+    "LoadReport": LoadReport,
     "MovesStatus": MovesStatus,
     "Node": NodeStatus,
     "PlanStatus": PlanStatus,
     "PlannedChange": PlannedChange,
     "QuorumsStatus": QuorumsStatus,
+    "SizeReport": SizeReport,
     "Slot": SlotStatus,
     "TopologyChange": OperatorChange,
     "TopologyStatus": TopologyStatus,

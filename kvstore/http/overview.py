@@ -17,6 +17,7 @@ import msgspec
 
 from kvstore.client.exchange import Send
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.client.usage.load import ROUND_TIMEOUT_S, sample_in, sample_query
 from kvstore.node.views.cluster_report import ClusterReport, combine
 from kvstore.node.views.diagnosis import diagnosed
 from kvstore.node.views.events import EVENTS_MAX, merge_events
@@ -25,6 +26,7 @@ from kvstore.node.views.report import NodeReport
 from kvstore.wire.protocol import Report, ReportQuery
 
 if TYPE_CHECKING:
+    from kvstore.client.usage.load import Round
     from kvstore.node.node import Node
 
 INTERVAL_S: Final = 1.0
@@ -43,7 +45,9 @@ class Overview:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._transport: StreamTransport | None = None
+        self._transport = StreamTransport(
+            connect_timeout=REPORT_TIMEOUT_S, dial=node.dialler.connect
+        )
         self._ids = count(1)
         self._report: ClusterReport | None = None
         self._last_reports: dict[str, NodeReport] = {}
@@ -88,10 +92,21 @@ class Overview:
             ),
         }
 
+    async def samples(self) -> Round:
+        """Let all nodes sample their operations for a second, and return the samples."""
+        node = self._node
+        others = [other for other in node.topology.nodes if other.id != node.id]
+        sends = [Send(other.address, sample_query(next(self._ids))) for other in others]
+        deadline = time.monotonic() + ROUND_TIMEOUT_S
+        own, replies = await asyncio.gather(
+            node.sampler.take(), self._transport.exchange(sends, deadline)
+        )
+        theirs = zip(others, replies, strict=True)
+        return {node.name: own, **{other.name: sample_in(reply) for other, reply in theirs}}
+
     async def close(self) -> None:
         """Close the connections to other nodes."""
-        if self._transport is not None:
-            await self._transport.close()
+        await self._transport.close()
 
     async def _build_report(self) -> ClusterReport:
         node = self._node
@@ -105,10 +120,6 @@ class Overview:
         node = self._node
         topology = self._node.topology
         others = [n for n in topology.nodes if n.id != node.id]
-        if self._transport is None:
-            self._transport = StreamTransport(
-                connect_timeout=REPORT_TIMEOUT_S, dial=node.dialler.connect
-            )
         now_s = int(time.time()) - 1  # ask for this second again: it is not over
         names = [node.name, *(other.name for other in others)]
         fetched_until_s = {name: self._fetched_until_s.get(name, 0) for name in names}
@@ -140,7 +151,6 @@ class Overview:
         estimate, which assumes that the node read its clock halfway through the round trip. Either
         result is None if it could not be obtained.
         """
-        assert self._transport is not None
         begin = time.monotonic()
         begin_ms = self._node.history.unix_ms()
         query = Send(address, ReportQuery(next(self._ids), since_s))

@@ -61,7 +61,7 @@ def head_of_stream() -> Answer:
 
 async def watch(call: Call) -> Answer | web.StreamResponse:
     """Handle `GET /v1/watch`: stream the changes under a prefix as server-sent events."""
-    prefix = watchable_prefix(prefix_of(call.query))
+    prefix = watchable_prefix(prefix_of(call.query), call.context.node.security)
     resume = single_header(call.request, "Last-Event-ID") or None
     if call.request.method == "HEAD":
         return head_of_stream()

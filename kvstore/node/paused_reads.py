@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.transactions.transactions import Transactions
     from kvstore.node.routing.pending_request import Caller
     from kvstore.node.tasks import Tasks
+    from kvstore.security.audit import AuditLog
     from kvstore.wire.protocol import PausedRead
 
 READS_MAX: Final = 64
@@ -72,6 +73,7 @@ class PausedReads:
         wake: Schedules a step of the node's replication loop. Called when writers are paused or
             resumed, because that step sends the resulting messages to the other nodes.
         rng: Randomness for the id and the jitter of the internal client that sends the reads.
+        audit: Records the callers who are refused a key.
     """
 
     def __init__(
@@ -82,12 +84,14 @@ class PausedReads:
         tasks: Tasks,
         wake: Callable[[], None],
         rng: Random,
+        audit: AuditLog,
     ) -> None:
         self._transactions = transactions
         self._enable = enable
         self._tasks = tasks
         self._wake = wake
         self._rng = rng
+        self._audit = audit
         self._now = asyncio.get_running_loop().time
         self._transport = _LimitedTransport(node)
         self._driver: AsyncDriver | None = None
@@ -105,6 +109,8 @@ class PausedReads:
         if failed is None and self._reads >= READS_MAX:
             failed = _TOO_MANY
         if failed is not None:
+            if failed.code is Code.FORBIDDEN:
+                self._audit.refused_keys(caller.access)
             caller.answer([Response(question.id, [failed], {})])
             return
         self._reads += 1

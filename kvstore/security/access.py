@@ -70,6 +70,8 @@ class Access(msgspec.Struct, frozen=True):
     token: Token | None = None
     """The token that the caller showed, which may be revoked; None if the caller showed a
     certificate, or if the node lets everybody in."""
+    address: str = ""
+    """A client's address, without the port. Empty for the requests of nodes themselves."""
 
     @property
     def is_unlimited(self) -> bool:

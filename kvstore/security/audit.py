@@ -28,6 +28,8 @@ from kvstore.system import HAS_OWNERS
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from kvstore.security.access import Access
+
 
 log = get_logger(__name__)
 
@@ -77,6 +79,10 @@ class AuditLog:
                 self._logger.info("%s", msgspec.json.encode(line).decode())
             except OSError as error:  # the node keeps running without its audit log, and logs that
                 log.error("the audit log cannot be written", reason=error.strerror, missing=line)
+
+    def refused_keys(self, caller: Access) -> None:
+        """Log that a caller asked for keys outside its prefixes. The keys may be secrets."""
+        self.write("refused", by=caller.name, why="outside its prefixes", address=caller.address)
 
     def _should_log_refusal(self, by: str, why: str) -> bool:
         """Return whether to log a refused request, and remember the refusal if so.

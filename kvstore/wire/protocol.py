@@ -197,14 +197,18 @@ class ReportQuery(msgspec.Struct, frozen=True, array_like=True, tag=74):
     """A request for a node's statistics, which the node answers with a `Report`.
 
     The report includes the node's history since the Unix time ``since_s``, at most the last hour.
+
+    With ``sample``, an administrator asks for a sample of operations instead (`wire.samples`).
+    Releases up to 0.6 ignore that field.
     """
 
     id: int
     since_s: int = 0
+    sample: bool = False
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=75):
-    """The answer to a `ReportQuery`: a `views.report.NodeReport` as JSON."""
+    """The answer to a `ReportQuery`: a `views.report.NodeReport` as JSON, or a sample."""
 
     id: int
     document: bytes

@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 import kvstore
 from scripts.common.browser import CHROMIUM, running_browser
 from tests.support.local_up import up
+from tests.support.waiting import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -106,6 +107,21 @@ def test_the_first_keys_are_there_at_once_with_type_size_and_expiry(page: Page, 
     expect(row).to_contain_text("11 B")
     expect(row).to_contain_text('{"a":[1,2]}')
     expect(row).to_contain_text(re.compile("in (9|10) minutes"))
+
+
+def test_load_and_sizes_are_shown_as_bars_on_request(page: Page, local: Up) -> None:
+    key = f"bars:{EVIL}"
+    put(local, key, 1)
+    put(local, b"bars:\xff", 1)
+    page.get_by_placeholder("any prefix").fill("bars:")
+    expect(page.locator("#usage progress")).to_have_count(0)
+    page.get_by_role("button", name="Measure sizes").click()
+    expect(page.locator("#sizes code")).to_contain_text([key, r"bars:\xff"])
+    page.get_by_role("button", name="Show load").click()
+    wait_for(lambda: stored(local, key) and key in page.locator("#load").inner_text(), "a bar")
+    page.get_by_role("button", name="Stop sampling").click()
+    expect(page.get_by_role("button", name="Show load")).to_be_visible()
+    expect(page.locator("#usage img")).to_have_count(0)
 
 
 def test_advice_is_shown_under_a_healthy_headline(page: Page, local: Up) -> None:

@@ -7,6 +7,7 @@ a real cluster. Set `fail` to inject faults.
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -27,6 +28,7 @@ from kvstore.cluster.topology.document import Topology
 from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.clock import SystemClock
 from kvstore.node.dialling import Dialler
+from kvstore.node.ports.sampler import Sampler
 from kvstore.node.views.held_slots import HeldSlots, slot_bits
 from kvstore.node.views.history import History
 from kvstore.node.views.node_status import MemberStatus, NodeStatus, SlotStatus
@@ -122,6 +124,7 @@ class FakeNode(DictStore):
         self.room_bytes: int | None = None
         self.watching: Watching = FakeWatching(None, slot_count, now_ms, lambda: None)
         self.traffic = Traffic()
+        self.sampler = Sampler(Random(0))
         self.operator_ = FakeOperator(lambda op: self.fail(op))
 
     @property

@@ -2,7 +2,7 @@
 // the list, or on a telephone right below its key.
 
 import { entriesOf, entryOf } from "./api.js";
-import { $, bytes, element, expiry } from "./text.js";
+import { $, bytes, element, expiry, keyText } from "./text.js";
 import { closeValue, createValue, mayLeave, openValue } from "./value.js";
 
 const TYPING_MS = 250;
@@ -139,11 +139,9 @@ function empty() {
   return element("li", { class: "quiet empty" }, prefix ? "No keys begin with this." : "There are no keys yet. Type a name and choose “New key”.");
 }
 
-// A key that is not UTF-8 arrives as {"$bytes": base64}.
 function item(about) {
   if (typeof about.key === "string") return element("li", { "data-name": about.key, about }, cells(about));
-  const shown = atob(about.key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`);
-  return element("li", { class: "quiet", about }, `${shown} (not UTF-8, so it cannot be opened here)`);
+  return element("li", { class: "quiet", about }, `${keyText(about.key)} (not UTF-8, so it cannot be opened here)`);
 }
 
 function cells(about) {

@@ -9,6 +9,7 @@ import { groupByMachine, showNodes } from "./nodes.js";
 import { showRing } from "./ring.js";
 import { showServices } from "./services.js";
 import { $, duration, element, show } from "./text.js";
+import "./usage.js";
 
 const RETRY_MS = 1000;
 

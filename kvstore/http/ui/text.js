@@ -44,6 +44,10 @@ function match(old, made) {
   }
 }
 
+// A key that is not UTF-8 arrives as {"$bytes": base64}.
+export const keyText = (key) => (typeof key === "string" ? key
+  : atob(key.$bytes).replace(/[^ -~]/g, (byte) => `\\x${byte.charCodeAt(0).toString(16).padStart(2, "0")}`));
+
 export const count = (number) => Math.round(number).toLocaleString("en");
 
 export function plural(number, one, many = `${one}s`) {

@@ -20,7 +20,7 @@ from kvstore.node.ports.checks import are_valid, check_request, faults_of
 from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.request_metrics import OPERATIONS, outcome_of
 from kvstore.node.routing.pending_request import PendingRequest
-from kvstore.security.access import EVERYTHING, Gate
+from kvstore.security.access import Gate
 from kvstore.wire.protocol import Response
 
 if TYPE_CHECKING:
@@ -31,8 +31,11 @@ if TYPE_CHECKING:
     from kvstore.node.membership.membership import Membership
     from kvstore.node.neighbours import Neighbours
     from kvstore.node.ports.gets import Asked, Gets
+    from kvstore.node.ports.sampler import Sampler
+    from kvstore.node.ports.slow_calls import SlowCalls
     from kvstore.node.routing.admission import Admission
     from kvstore.node.routing.pending_request import Caller, LocalCall
+    from kvstore.security.audit import AuditLog
     from kvstore.traffic import Traffic
     from kvstore.wire.protocol import Request
 
@@ -54,6 +57,9 @@ class Dispatcher:
         traffic: Counts requests.
         slot_count: The number of slots for user keys.
         on_refusal: Called for each refusal, with its label for the metrics.
+        audit: Records the callers who are refused a key.
+        sampler: Samples operations for `kvstore top`.
+        slow_calls: Logs slow calls.
     """
 
     def __init__(
@@ -65,6 +71,9 @@ class Dispatcher:
         traffic: Traffic,
         slot_count: int,
         on_refusal: Callable[[str], None],
+        audit: AuditLog,
+        sampler: Sampler,
+        slow_calls: SlowCalls,
     ) -> None:
         self._core = core
         self._admission = admission
@@ -73,6 +82,9 @@ class Dispatcher:
         self._tallies = traffic.tallies
         self._slot_count = slot_count
         self._on_refusal = on_refusal
+        self._audit = audit
+        self._sampler = sampler
+        self._slow_calls = slow_calls
         self.gets: Gets
         """Answers the gets that need no router, and passes all other gets back to `carry_out`."""
         self._loop = asyncio.get_running_loop()
@@ -147,7 +159,7 @@ class Dispatcher:
         accepted: list[PendingRequest],
     ) -> None:
         """Append the valid, admitted requests to ``accepted``, and answer the others at once."""
-        is_limited = not (caller.access is EVERYTHING or caller.access.is_unlimited)
+        is_limited = not caller.access.is_unlimited
         begun = perf_counter()
         caller.expect(len(requests))
         if (
@@ -187,9 +199,8 @@ class Dispatcher:
             faults = faults_of(request, self._slot_count)
             if faults or is_limited:
                 gate = Gate(caller.access, request, faults)
-                for why in gate.refusals:
-                    kind = "forbidden" if why.code is Code.FORBIDDEN else "operation"
-                    self._count_refusal(caller, kind)
+                if gate.refusals:
+                    self._record_refusals(caller, gate.refusals)
                 request = gate.admitted
             count = len(request.ops)
             pending = PendingRequest(request, caller, begun, [None] * count, count, gate)
@@ -199,6 +210,14 @@ class Dispatcher:
         if complete:
             self.answer(complete)
 
+    def _record_refusals(self, caller: Caller, refusals: list[Failed]) -> None:
+        """Count the refused operations of one request, and audit it if any was forbidden."""
+        kinds = ["forbidden" if why.code is Code.FORBIDDEN else "operation" for why in refusals]
+        for kind in kinds:
+            self._count_refusal(caller, kind)
+        if "forbidden" in kinds:
+            self._audit.refused_keys(caller.access)
+
     def _count_refusal(self, caller: Caller, kind: str) -> None:
         if caller.entry_point:
             self._on_refusal(kind)
@@ -207,12 +226,16 @@ class Dispatcher:
         """Send the responses of completed requests, grouped by caller, and record metrics."""
         answers: dict[Caller, list[Response]] = {}
         counts: dict[tuple[str, str, str, float], int] = {}
+        is_sampling = self._sampler.is_on
+        slow_before = perf_counter() - self._slow_calls.threshold_s
         for pending in done:
             request = pending.request
             caller = pending.caller
             gate = pending.gate
             response = Response(request.id, pending.results, pending.leads)  # type: ignore[arg-type]
             ops = request.ops
+            if is_sampling or pending.begun < slow_before:
+                self._observe(pending, response.results)
             if gate is not None:
                 response = gate.answer(response)
                 ops = gate.asked
@@ -229,3 +252,16 @@ class Dispatcher:
         now = perf_counter()
         for (entry_point, operation, outcome, begun), count in counts.items():
             self._tallies[entry_point, operation].add(outcome, now - begun, count)
+
+    def _observe(self, pending: PendingRequest, results: list[Result]) -> None:
+        """Show a client's completed request to the sampler and to the log of slow calls."""
+        access = pending.caller.access
+        request = pending.request
+        was_carried_out = request.ops and self._neighbours.is_member
+        if not access.address or request.system or not was_carried_out:
+            return
+        if self._sampler.is_on:
+            self._sampler.add(access, request.ops, results)
+        seconds = perf_counter() - pending.begun
+        if seconds > self._slow_calls.threshold_s:
+            self._slow_calls.add(access, request.ops, results, seconds)

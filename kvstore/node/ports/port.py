@@ -12,6 +12,8 @@ import asyncio
 from errno import EADDRINUSE
 from typing import TYPE_CHECKING, Final, Protocol
 
+from msgspec.structs import replace
+
 from kvstore.errors import SetupError, system_reason
 from kvstore.listening import open_sockets
 from kvstore.log import get_logger
@@ -29,6 +31,7 @@ from kvstore.wire.protocol import (
     Hello,
     LossQuery,
     Refused,
+    ReportQuery,
     SnapshotQuery,
     TopologyQuery,
 )
@@ -314,13 +317,14 @@ class Port:
         admitted = guard.admit(hello.token, connection.certificate, address)
         if isinstance(admitted, Refusal):
             return admitted
-        connection.access = admitted
+        connection.access = replace(admitted, address=address or "local")  # a Unix socket has none
         return None
 
     def permits(self, connection: Connection, frame: Frame) -> bool:
         """Return whether the caller may send this type of frame; if not, refuse the connection."""
         access = connection.access
-        if isinstance(frame, FOR_ADMINISTRATORS) and not access.admin:
+        shows_keys = isinstance(frame, ReportQuery) and frame.sample
+        if (shows_keys or isinstance(frame, FOR_ADMINISTRATORS)) and not access.admin:
             self._security.audit.write("refused", by=access.name, why="no administrator")
             connection.refuse("forbidden", f"{access.name!r} is no administrator")
         elif isinstance(frame, SnapshotQuery) and not access.backup:

@@ -1,4 +1,4 @@
-"""Metric labels for the operations and outcomes of requests; HTTP uses the same labels.
+"""Describes requests for the metrics, for `kvstore top` and for the log of slow calls.
 
 Labels are chosen once per request, not once per key: choosing, timing and counting take 0.7 µs, and
 the cheapest request costs a node 35 µs. Looking for a failure among many results takes 0.013 µs for
@@ -16,8 +16,10 @@ from kvstore.cluster.operations import (
     Conflict,
     Delete,
     Failed,
+    Found,
     Get,
     Incr,
+    Page,
     Put,
     Scan,
     Stale,
@@ -28,7 +30,9 @@ from kvstore.node.routing.pending_request import NO_ROOM
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from kvstore.cluster.operations import Result
+    from kvstore.cluster.operations import Check, Operation, Result
+
+    KeyOperation = Check | Delete | Get | Incr | Put | Scan | Touch
 
 OPERATIONS: Final[Mapping[type, str]] = {
     Atomic: "atomic",
@@ -66,3 +70,31 @@ def outcome_of(results: Sequence[Result]) -> str:
         return "ok"
     failures = (result for result in results if type(result) is Failed and result != NO_ROOM)
     return next((_FAILURES[failure.code] for failure in failures), "ok")
+
+
+def by_key(
+    ops: Sequence[Operation], results: Sequence[Result]
+) -> list[tuple[KeyOperation, Result]]:
+    """Pair operations with their results; each key of an atomic batch gets the batch's result."""
+    return [
+        (part, result)
+        for op, result in zip(ops, results, strict=True)
+        for part in (op.writes if isinstance(op, Atomic) else [op])
+    ]
+
+
+def key_of(op: KeyOperation) -> bytes:
+    """Return the key of an operation, or the prefix of a scan."""
+    return op.prefix if isinstance(op, Scan) else op.key
+
+
+def size_of(op: KeyOperation, result: Result) -> int:
+    """Return the bytes of the keys, values and records in an operation and its result."""
+    size = len(key_of(op))
+    if isinstance(op, Put):
+        size += len(op.value)
+    elif type(result) is Found:
+        size += len(result.record)
+    elif type(result) is Page:
+        size += sum(map(len, result.keys)) + sum(map(len, result.records))
+    return size

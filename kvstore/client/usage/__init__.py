@@ -1,0 +1,1 @@
+"""What causes load (`load`) and what takes space (`sizes`), for the commands and the dashboard."""

@@ -1,0 +1,206 @@
+"""The number and size of keys, by the next part of the key, and the largest keys and slots.
+
+This is a scan that asks for sizes instead of values (`Scan.sizes`). So it has the guarantees of a
+scan: each key that exists throughout counts once, and a token sees only the keys that it may read.
+Order does not matter here, so several slots are read side by side, and no page is read twice.
+
+Totals are always exact. Beyond `GROUPS_MAX` groups the smaller ones are dropped, so that a large
+group is still found among millions of small ones. A dropped group begins at zero if it comes again,
+and the report says that its groups are then lower bounds.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from heapq import nlargest
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvstore.client.outcomes import text_key
+from kvstore.client.scanning import Walk
+from kvstore.client.usage.reports import GROUPS_MAX, ROWS_MAX, MissingNode, Name, group_of
+from kvstore.cluster.operations import Page, Scan
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from kvstore.client.core import ClientCore
+    from kvstore.client.exchange import Flow
+
+WINDOW_SLOTS: Final = 16
+PAGE_KEYS: Final = 1_024
+"""One step reads this many keys from each of `WINDOW_SLOTS` slots: milliseconds of work."""
+
+
+class Size(msgspec.Struct, kw_only=True, gc=False):
+    """A number of keys, and the bytes of these keys and their values: one copy, uncompressed."""
+
+    keys: int = 0
+    bytes: int = 0
+
+
+class KeySize(Size):
+    """The size of a key, or of all keys with a prefix."""
+
+    name: Name
+
+
+class SlotSize(Size):
+    """The size of the keys in a slot."""
+
+    slot: int
+
+
+class SizeReport(msgspec.Struct, frozen=True):
+    """The sizes under a prefix, largest first. ``groups`` and ``other`` add up to ``total``."""
+
+    total: Size
+    groups: list[KeySize]
+    other: Size
+    groups_are_exact: bool
+    largest_keys: list[KeySize]
+    largest_slots: list[SlotSize]
+    missing: list[MissingNode]
+
+
+class Sizes:
+    """Adds up the pages of a scan, in bounded memory.
+
+    Args:
+        prefix: The prefix of all keys. They are grouped by their next part.
+        rows: The maximum length of each list in the report.
+    """
+
+    def __init__(self, prefix: bytes, rows: int) -> None:
+        self._prefix = prefix
+        self._rows = rows
+        self._slots: dict[int, SlotSize] = {}
+        self._group_bytes: dict[bytes, int] = {}
+        self._group_keys: dict[bytes, int] = {}
+        self._are_groups_exact = True
+        self._largest: list[tuple[int, bytes]] = []
+        self._largest_ungrouped: list[tuple[int, bytes]] = []
+        """The largest keys without a further separator. Each is shown as a group of its own."""
+
+    def add(self, slot: int, keys: list[bytes], sizes: list[int]) -> None:
+        """Add the sorted keys of one page, with their sizes."""
+        if not keys:
+            return
+        of_slot = self._slots.setdefault(slot, SlotSize(slot))
+        of_slot.keys += len(keys)
+        of_slot.bytes += sum(sizes)
+        ungrouped = []
+        begin = 0
+        while begin < len(keys):
+            end = begin + 1
+            if group := group_of(keys[begin], self._prefix):
+                if end < len(keys) and keys[end].startswith(group):
+                    end = bisect_left(keys, group[:-1] + bytes([group[-1] + 1]), end)
+                self._group_keys[group] = self._group_keys.get(group, 0) + end - begin
+                self._group_bytes[group] = self._group_bytes.get(group, 0) + sum(sizes[begin:end])
+            else:
+                ungrouped.append((sizes[begin], keys[begin]))
+            begin = end
+        self._largest = self._merged(self._largest, zip(sizes, keys, strict=True))
+        self._largest_ungrouped = self._merged(self._largest_ungrouped, ungrouped)
+        if len(self._group_bytes) > GROUPS_MAX:
+            kept = self._largest_groups(ROWS_MAX)
+            self._group_bytes = {group: self._group_bytes[group] for group in kept}
+            self._group_keys = {group: self._group_keys[group] for group in kept}
+            self._are_groups_exact = False
+
+    def _merged(
+        self, largest: list[tuple[int, bytes]], more: Iterable[tuple[int, bytes]]
+    ) -> list[tuple[int, bytes]]:
+        """Return the largest pairs of size and key among the sorted ``largest`` and ``more``."""
+        to_beat = largest[-1][0] if len(largest) == self._rows else 0
+        return nlargest(self._rows, largest + [pair for pair in more if pair[0] > to_beat])
+
+    def _largest_groups(self, count: int) -> list[bytes]:
+        return sorted(self._group_bytes, key=self._group_bytes.__getitem__, reverse=True)[:count]
+
+    def report(self, missing: list[MissingNode]) -> SizeReport:
+        """Return the report on all pages so far."""
+        groups = [
+            KeySize(text_key(group), keys=self._group_keys[group], bytes=self._group_bytes[group])
+            for group in self._largest_groups(self._rows)
+        ]
+        groups += _key_sizes(self._largest_ungrouped)
+        groups = nlargest(self._rows, groups, key=lambda size: size.bytes)
+        total = _sum(self._slots.values())
+        listed = _sum(groups)
+        return SizeReport(
+            total=total,
+            groups=groups,
+            other=Size(keys=total.keys - listed.keys, bytes=total.bytes - listed.bytes),
+            groups_are_exact=self._are_groups_exact,
+            largest_keys=_key_sizes(self._largest),
+            largest_slots=nlargest(self._rows, self._slots.values(), key=lambda size: size.bytes),
+            missing=missing,
+        )
+
+
+def _key_sizes(pairs: list[tuple[int, bytes]]) -> list[KeySize]:
+    return [KeySize(text_key(key), keys=1, bytes=size) for size, key in pairs]
+
+
+def _sum(sizes: Iterable[Size]) -> Size:
+    total = Size()
+    for size in sizes:
+        total.keys += size.keys
+        total.bytes += size.bytes
+    return total
+
+
+def measure(
+    core: ClientCore,
+    deadline: float,
+    prefix: bytes,
+    rows: int,
+    on_progress: Callable[[int, float], None] = lambda _keys, _done: None,
+) -> Flow[SizeReport]:
+    """Measure the keys under a prefix.
+
+    Args:
+        core: Executes the requests.
+        deadline: The deadline of the first step. Each further step gets the same time.
+        prefix: The prefix; empty for all keys.
+        rows: The maximum length of each list in the report.
+        on_progress: Called for each page with its number of keys, and the share of finished slots.
+
+    Raises:
+        AuthError: the caller may read no key under the prefix.
+        Unavailable: a slot does not answer.
+    """
+    timeout_s = deadline - core.now()
+    walk = Walk(core, prefix, values=False)
+    slots = yield from walk.search(deadline)
+    waiting = deque(Scan(slot, prefix, b"", PAGE_KEYS, values=False, sizes=True) for slot in slots)
+    sizes = Sizes(prefix, rows)
+    finished = 0
+    without_sizes: list[int] = []
+    while waiting:
+        scans = [waiting.popleft() for _ in range(min(WINDOW_SLOTS, len(waiting)))]
+        asked = [scan.slot for scan in scans]
+        pages = yield from core.execute([*scans], asked, core.now() + timeout_s)
+        if Page not in map(type, pages):
+            raise walk.error(asked[0], pages[0])
+        for scan, page in zip(scans, pages, strict=True):
+            if type(page) is not Page:  # the other pages may have used up the time or the frame
+                waiting.appendleft(scan)
+            elif len(page.records) < len(page.keys):
+                without_sizes.append(scan.slot)
+                finished += 1
+            else:
+                sizes.add(scan.slot, page.keys, [*map(int.from_bytes, page.records)])
+                if page.more:
+                    after = page.keys[-1] if page.keys else scan.after
+                    waiting.appendleft(msgspec.structs.replace(scan, after=after))
+                else:
+                    finished += 1
+                on_progress(len(page.keys), finished / len(slots))
+    nodes = sorted({core.table.name_of(core.table.primaries[slot]) for slot in without_sizes})
+    reason = "release 0.6 or earlier answered for its slots"
+    return sizes.report([MissingNode(node, reason) for node in nodes])

@@ -1,0 +1,101 @@
+"""What `top` and `du` show to a token with few prefixes, and what the audit log says about it."""
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import aiohttp
+import pytest
+
+from kvstore.client.lowlevel import async_run_flow
+from kvstore.client.usage.load import sample_nodes
+from kvstore.client.usage.reports import report_json
+from kvstore.client.usage.sizes import Size, measure
+from kvstore.errors import AuthError
+from kvstore.http import App, HttpSettings, start_http
+from kvstore.security.access import Access
+from kvstore.security.node_security import NodeSecurity
+from kvstore.security.tls import client_context
+from kvstore.traffic import Metrics
+from tests.support.certificates import administration, client, make_token
+from tests.support.cluster_harness import running_cluster
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+
+@asynccontextmanager
+async def shop_and_admin(certs, folder):
+    """Yield a node, clients with a limited and an administrator's token, and HTTP for the first."""
+    secure = lambda: NodeSecurity(certs / "node", audit_log=folder / "audit")  # noqa: E731
+    async with running_cluster(folder, "", security=secure) as cluster:
+        (site,) = cluster.sites
+        async with administration(site, certs) as record:
+            admin = await make_token(record, "admin", admin=True)
+            shop = await make_token(record, "shop", read=[b"shop:", b"shop:a", b"cart:"])
+        guard = site.node.security.guard
+        await until(lambda: isinstance(guard.admit(shop, "", "test"), Access), "tokens known")
+        runner = await start_http(App(site.node, Metrics(), HttpSettings()), "127.0.0.1", 0)
+        http = aiohttp.ClientSession(
+            f"https://127.0.0.1:{runner.port}",
+            headers={"Authorization": f"Bearer {shop}"},
+            connector=aiohttp.TCPConnector(ssl=client_context(certs / "client")),
+        )
+        try:
+            async with http, client(site, certs, shop) as db, client(site, certs, admin) as root:
+                yield site.node, db, root, http
+        finally:
+            await runner.cleanup()
+
+
+async def test_du_counts_only_readable_keys(certs, tmp_path):
+    async with shop_and_admin(certs, tmp_path) as (_, shop, admin, http):
+        await admin.put_many({"shop:a": 1, "cart:a": 1, "pay:1": bytes(1_000)})
+        report = await async_run_flow(shop, measure, b"", 10)
+        assert report.total == Size(keys=2, bytes=14)
+        async with http.get("/v1/cluster/du") as answer:
+            assert await answer.read() == report_json(report)
+        with pytest.raises(AuthError):
+            await async_run_flow(shop, measure, b"pay:", 10)
+
+
+async def test_top_needs_an_administrator_and_names_tokens(certs, tmp_path):
+    async with shop_and_admin(certs, tmp_path) as (node, shop, admin, http):
+        with pytest.raises(AuthError, match="--admin"):
+            await async_run_flow(shop, sample_nodes)
+        async with http.get("/v1/cluster/top") as answer:
+            assert answer.status == 403
+        assert not node.sampler.is_on
+        taking = asyncio.ensure_future(async_run_flow(admin, sample_nodes))
+        await until(lambda: node.sampler.is_on, "sampling")
+        await shop.get("shop:a")
+        async with http.get("/v1/kv/shop:a"):
+            sampled = (await taking)["n1"].operations
+        assert [(op.token, op.address) for op in sampled] == [("shop", "127.0.0.1")] * 2
+
+
+def paused_read(core, deadline):
+    return core.ask_paused_read([b"pay:1"], 0, deadline)
+
+
+REFUSED = {
+    "get": lambda db, _: db.get("pay:1"),
+    "batch": lambda db, _: db.batch({"pay:1": 0}),
+    "scan": lambda db, _: db.scan_page("pay:"),
+    "watch": lambda db, _: db.watch("pay:").__aenter__(),
+    "paused read": lambda db, _: async_run_flow(db, paused_read),
+    "HTTP get": lambda _, http: http.head("/v1/kv/pay:1"),
+    "HTTP watch": lambda _, http: http.head("/v1/watch?prefix=pay:"),
+}
+
+
+@pytest.mark.parametrize("call", REFUSED.values(), ids=REFUSED)
+async def test_refusals_by_prefix_get_one_audit_line_without_the_key(certs, tmp_path, call):
+    async with shop_and_admin(certs, tmp_path) as (_, shop, _, http):
+        await shop.scan_page("")
+        assert "prefixes" not in (tmp_path / "audit").read_text()
+        await asyncio.gather(*(call(shop, http) for _ in range(3)), return_exceptions=True)
+    text = (tmp_path / "audit").read_text()
+    (line,) = (json.loads(line) for line in text.splitlines() if "outside its prefixes" in line)
+    assert (line["event"], line["by"], line["address"]) == ("refused", "shop", "127.0.0.1")
+    assert "pay" not in text
