@@ -36,8 +36,10 @@ from kvstore.shared_directory import (
     CONNECT,
     DURABILITIES,
     LOG,
+    OWNER_NAME,
     READY,
     REFUSED,
+    is_socket,
     peer_user,
     socket_path,
 )
@@ -73,6 +75,8 @@ def main(mode: str, path: str, durability: str, reserve: str) -> None:
             durability = "disk"  # the last owner was killed, and its clients may rely on this
     if os.fork():  # only the child goes on, so the program has no child process to wait for
         os._exit(0)
+    with suppress(OSError):  # a program that adopts this process reaps it by this name
+        Path("/proc/self/comm").write_text(OWNER_NAME)
 
     from kvstore.embedded import EmbeddedTransport
     from kvstore.errors import KVError, SetupError
@@ -106,7 +110,7 @@ def _other_machine_hint(path: str, error: Exception) -> str:
     then suggests a process on another machine. Return "" if there is no such file, or if ``error``
     is a different error.
     """
-    has_socket = any(os.path.exists(socket_path(path, each)) for each in DURABILITIES)
+    has_socket = any(is_socket(socket_path(path, each)) for each in DURABILITIES)
     if not has_socket or "is in use" not in str(error):
         return ""
     return (
@@ -152,7 +156,7 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
             # Closing would write files by their paths, where there may be a new store by now.
             log.warning("owner ends: its directory or socket was moved, replaced or deleted")
             os._exit(1)
-    if not signals and not store.failure:  # else the socket tells the next owner the durability
+    if not signals and not store.failure:  # else its name tells the next owner the durability
         os.unlink(name)
     listener.close()
     store.close()

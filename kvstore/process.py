@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import shutil
 import sys
 from contextlib import suppress
 from functools import partial
@@ -34,7 +33,7 @@ from kvstore.node.startup import Startup
 from kvstore.node.tasks import background, fatal_error_of, report_fault
 from kvstore.security.node_security import NodeSecurity
 from kvstore.setting_values import is_loopback, split_address
-from kvstore.settings import CONTROL_VARIABLE, NotGiven
+from kvstore.settings import CONTROL_VARIABLE, NotGiven, default_name
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.disk_space import DiskSpace
 from kvstore.storage.engine import EngineError, EngineSyncError, TableDamage
@@ -155,7 +154,7 @@ async def _delete_damaged_stores(directory: DataDir, node: Node) -> None:
         await asyncio.sleep(REPAIR_POLL_S)
     for store in stores:
         with suppress(FileNotFoundError):  # an operator has moved it away to make room
-            await asyncio.to_thread(shutil.rmtree, store)
+            await asyncio.to_thread(directory.delete_damaged_store, store)
             log.info("deleted the damaged store: all its slots have good copies", path=str(store))
 
 
@@ -350,6 +349,7 @@ def _startup(settings: NodeSettings, directory: DataDir, store: Store, metrics: 
             replaces=settings.replace,
             rejoin=settings.rejoin,
             restored=settings.restored,
+            is_name_given=settings.name != default_name(settings.port),
         ),
         store.engine,
         store.commit,

@@ -107,6 +107,11 @@ class _Option(NamedTuple):
     """The help text, with the default in brackets."""
 
 
+def default_name(port: int) -> str:
+    """Return the name of a node that was given none."""
+    return f"node-{port}"
+
+
 class NotGiven(int):
     """An integer that is a setting's default, as opposed to a value that the user gave.
 
@@ -430,7 +435,7 @@ def _complete(values: dict[str, Any], sources: Mapping[str, str]) -> NodeSetting
     port = values.get("port", PORT_DEFAULT)
     http_host = values.setdefault("http_host", host)
     http_port = values.get("http_port", HTTP_PORT_DEFAULT)
-    values.setdefault("name", f"node-{port}")
+    values.setdefault("name", default_name(port))
     if not values.get("insecure", False) and "certs" not in values:
         _check_loopback("host", host, sources)
         _check_loopback("http_host", http_host, sources)

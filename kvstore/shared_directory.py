@@ -7,7 +7,7 @@ tries again, so a killed owner looks like a failover: calls are repeated under t
 ::
 
     the directory   locked with flock by the owner, from before its imports until it has ended
-    SOCKET-disk     the socket of an owner with durability "disk"
+    SOCKET-disk     the socket of an owner with durability "disk", or an empty file in its place
     SOCKET-os       the socket of an owner with durability "os"
     OWNER.log       the owner's log
 
@@ -21,8 +21,10 @@ never change. This module imports little, because the owner needs it to take the
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
+import stat
 import struct
 import subprocess
 import sys
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
 
 SCHEME: Final = "kv+file://"
 LOG: Final = "OWNER.log"
+OWNER_NAME: Final = "ringkv-owner"
+"""The process name of an owner on Linux."""
 DURABILITIES: Final = ("disk", "os")
 SOCKET_PATH_BYTES_MAX: Final = 103
 """Maximum length of a Unix socket's path, in bytes, on macOS. Linux allows 107."""
@@ -229,9 +233,8 @@ def spawn_owner(
     python = sys.executable
     if not os.path.basename(python or "").lower().startswith("python"):  # as in uWSGI
         python = os.path.join(sys.exec_prefix, "bin", "python{}.{}".format(*sys.version_info))
-    folders = [os.fspath(folder) for folder in sys.path if os.path.isabs(folder)]
-    folders.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(folders), "PYTHONOPTIMIZE": ""}
+    _reap_owners()
+    environment = {**os.environ, "PYTHONPATH": _owner_import_path(), "PYTHONOPTIMIZE": ""}
     reserve = "" if disk_reserve_bytes is None else str(disk_reserve_bytes)
     try:
         return subprocess.Popen(
@@ -245,6 +248,33 @@ def spawn_owner(
         )
     except (FileNotFoundError, PermissionError) as error:
         raise CannotShare(f"cannot run {python} for the store's owner: {error.strerror}") from None
+
+
+def _owner_import_path() -> str:
+    """Return this program's import path as a ``PYTHONPATH``, with the standard library first.
+
+    A project's own ``types.py`` does not affect a program that has already imported the standard
+    module, but it would stop a new interpreter.
+    """
+    folders = [os.fspath(folder) for folder in sys.path if os.path.isabs(folder)]
+    standard = os.path.dirname(subprocess.__file__)
+    extensions = [folder for folder in folders if os.path.basename(folder) == "lib-dynload"]
+    own = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    return os.pathsep.join(dict.fromkeys([standard, *extensions, *folders, own]))
+
+
+def _reap_owners() -> None:
+    """Reap the ended owners that this process has adopted, as process 1 of a container does."""
+    if sys.platform == "linux":
+        with suppress(ChildProcessError, FileNotFoundError):  # no children, or no /proc
+            if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+                return
+            import psutil  # slow to import, and few programs have ended children
+
+            with suppress(psutil.Error):
+                for child in psutil.Process().children():
+                    if child.name() == OWNER_NAME:
+                        os.waitpid(child.pid, os.WNOHANG)
 
 
 def lock_directory(path: str) -> bool:
@@ -296,6 +326,28 @@ def socket_path(path: str, durability: str) -> str:
     return os.path.join(path, f"SOCKET-{durability}")
 
 
+def remove_sockets(path: str) -> None:
+    """Remove the sockets of ended owners, which cannot be copied. The caller has the store locked.
+
+    An empty file replaces ``SOCKET-disk``, because that name tells the next owner of any release to
+    keep the durability.
+    """
+    with suppress(FileNotFoundError):
+        os.unlink(socket_path(path, "os"))
+    name = socket_path(path, "disk")
+    if is_socket(name):
+        os.close(os.open(f"{name}.new", os.O_WRONLY | os.O_CREAT, 0o600))
+        os.replace(f"{name}.new", name)
+
+
+def is_socket(name: str) -> bool:
+    """Return whether there is a Unix socket at this path."""
+    try:
+        return stat.S_ISSOCK(os.stat(name).st_mode)
+    except FileNotFoundError:
+        return False
+
+
 @contextmanager
 def short_path(path: str) -> Iterator[str]:
     """Yield a socket path within the length limit, using a temporary symlink if needed."""
@@ -322,9 +374,11 @@ def connect_to_owner(path: str, durability: str) -> socket.socket | None:
             sock.connect(name)
         if (user := peer_user(sock)) != os.geteuid():
             raise CannotShare(_other_user_message(path, user))
-    except (FileNotFoundError, ConnectionRefusedError):
+    except OSError as error:
         sock.close()
-        return None
+        if error.errno in (errno.ENOENT, errno.ECONNREFUSED, errno.ENOTSOCK):
+            return None
+        raise
     except BaseException:
         sock.close()
         raise
@@ -342,7 +396,13 @@ def peer_user(sock: socket.socket) -> int:
 
 
 def _other_user_message(path: str, user: int) -> str:
+    advice = f"Run this as that user (sudo -u '#{user}')"
+    if user == 0:
+        advice = (
+            "On a mounted volume, use a subdirectory that this user creates, such as "
+            f"{os.path.join(path, 'store')}"
+        )
     return (
         f"the store in {path} belongs to user {user}, and this is user {os.geteuid()}: only "
-        f"processes of one user share a store. Run this as that user (sudo -u '#{user}')"
+        f"processes of one user share a store. {advice}"
     )

@@ -452,3 +452,59 @@ def test_a_network_file_system_gets_a_warning(folder, monkeypatch, caplog):
     with shared(folder) as db:
         assert db.incr("visits") == 1
     assert "is on a network file system (nfs4)" in caplog.text
+
+
+def test_a_volume_of_root_gets_the_advice_to_use_a_subdirectory(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    message = shared_directory._other_user_message("/volume", user=0)
+    assert "/volume/store" in message
+    assert "sudo" not in message
+
+
+@pytest.mark.long
+def test_a_stopped_store_can_be_copied_and_keeps_its_durability(folder, tmp_path):
+    with shared(folder) as safe:
+        safe.put("a", 1)
+        end_owner(folder)
+        shutil.copytree(folder, tmp_path / "copy")
+        with shared(folder, durability="os"):
+            assert safe.get("a") == 1
+            kill_owner(folder)
+    wait_until_free(folder)
+    kvstore.open(folder).close()
+    assert (folder / "SOCKET-disk").is_file()
+
+
+@pytest.mark.long
+def test_a_store_opens_beside_the_files_of_a_project(folder, tmp_path, monkeypatch):
+    (tmp_path / "types.py").write_text("UserId = int")
+    monkeypatch.syspath_prepend(tmp_path)
+    folder.mkdir()
+    files = [folder / name for name in (".gitkeep", ".gitignore", ".DS_Store")]
+    for file in files:
+        file.touch()
+    shared(folder).close()
+    assert all(file.exists() for file in files)
+
+
+ADOPTING = """
+import ctypes, os, pathlib, signal, subprocess, sys
+import kvstore
+
+PR_SET_CHILD_SUBREAPER = 36
+ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+other_child = subprocess.Popen(["sh", "-c", "exit 7"])
+db = kvstore.open(sys.argv[1], shared=True, timeout=100)
+db.incr("n")
+owner = int(pathlib.Path(sys.argv[1], "PID").read_text())
+os.kill(owner, signal.SIGKILL)
+os.waitid(os.P_PID, owner, os.WEXITED | os.WNOWAIT)
+db.incr("n")
+print(os.path.exists(f"/proc/{owner}"), other_child.wait())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper")
+def test_a_program_that_adopts_owners_reaps_them_and_no_other_child(folder):
+    assert python(ADOPTING, folder) == "False 7\n"

@@ -45,6 +45,7 @@ import msgspec
 from kvstore.cluster.limits import NODE_ID_BITS
 from kvstore.errors import SetupError
 from kvstore.log import get_logger
+from kvstore.shared_directory import remove_sockets
 from kvstore.storage.engine import salvage_advice
 from kvstore.storage.pinned_directory import PinnedDirectory
 from kvstore.storage.synced_mark import MARK_NAME
@@ -88,6 +89,9 @@ _DAMAGED = "damaged-"
 _BEFORE_IDENTITY = {_LOCK, _PID, _IDENTITY_NEW, _PROBE, "lost+found"}
 """Files that may exist before there is an identity: from an interrupted start, or on a new file
 system."""
+
+_IGNORED = {".gitkeep", ".gitignore", ".DS_Store"}
+"""Files of Git and macOS. A directory that has only these counts as empty."""
 
 
 class DataDirError(SetupError):
@@ -238,6 +242,14 @@ class DataDir:
             if path.name.removeprefix(_DAMAGED).isdecimal()
         )
 
+    def delete_damaged_store(self, store: Path) -> None:
+        """Delete one of the `damaged_stores`, but never in a directory that has replaced this one.
+
+        Raises:
+            FileNotFoundError: the store is gone, or this directory cannot be reached any more.
+        """
+        shutil.rmtree(self._own_path() / store.name)
+
     def forget_member(self) -> None:
         """Switch to a new, temporary member id, for a node that keeps its data only in memory.
 
@@ -266,6 +278,8 @@ class DataDir:
     def close(self) -> None:
         """Unlock the directory, if it is still locked."""
         if self._lock.is_locked:
+            with suppress(OSError):
+                remove_sockets(str(self._own_path()))
             with suppress(OSError):
                 (self._own_path() / _PID).unlink()
             self._pinned.close()
@@ -370,7 +384,7 @@ def _identity_or_none(path: Path) -> Identity | None:
     """
     names = {each.name for each in path.iterdir()}
     if _IDENTITY not in names:
-        foreign = sorted(names - _BEFORE_IDENTITY)
+        foreign = sorted(names - _BEFORE_IDENTITY - _IGNORED)
         if (path / _DATABASE / MARK_NAME).exists():
             raise DataDirError(
                 f"{path} has a store, but its file {_IDENTITY} is missing. {salvage_advice(path)}"

@@ -104,11 +104,13 @@ class Arrival:
         """Return the startup options that have no effect, because the cluster has other values.
 
         Name, zone and weight are applied only when a node first joins. After that the values in
-        ``listed``, this node's entry in the topology, are used. A zone or weight that was left at
-        its default is not included.
+        ``listed``, this node's entry in the topology, are used. A setting that was left at its
+        default is not included.
         """
         given = {"name": self._me.name, "zone": self._me.zone, "weight": self._me.weight}
         defaults = {"zone": "", "weight": NODE_WEIGHT_DEFAULT}
+        if not self._entry.is_name_given:
+            del given["name"]
         return {
             setting: value
             for setting, value in given.items()

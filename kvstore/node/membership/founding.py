@@ -63,6 +63,8 @@ class ClusterEntry(NamedTuple):
 
     The node's data is then accepted even if it is outdated (`topology.starts`).
     """
+    is_name_given: bool = True
+    """False if the node has its default name."""
 
 
 class NoMember(SetupError):
