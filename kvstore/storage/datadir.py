@@ -265,7 +265,7 @@ class DataDir:
                 " ignore. Nothing was changed. Start it without --engine memory, or choose"
                 " another --data-dir"
             )
-        self.identity = msgspec.structs.replace(self.identity, member=_random_member_id())
+        self.identity = msgspec.structs.replace(self.identity, member=random_member_id())
 
     def mark_lost(self, reason: str) -> None:
         """Write a marker file that says that the disk has failed, so that no node uses it again.
@@ -480,7 +480,8 @@ def _check_writable(path: Path) -> None:
     probe.unlink()
 
 
-def _random_member_id() -> NodeId:
+def random_member_id() -> NodeId:
+    """Draw the id of a new member."""
     member = 0
     while member == 0:  # 0 comes before every ballot, so it is not an id
         member = secrets.randbits(NODE_ID_BITS)
@@ -489,7 +490,7 @@ def _random_member_id() -> NodeId:
 
 def _format(path: Path) -> Identity:
     created = datetime.now(UTC).isoformat(timespec="seconds")
-    identity = Identity(FORMAT_WITHOUT_TRANSACTIONS, _random_member_id(), created, formatted=False)
+    identity = Identity(FORMAT_WITHOUT_TRANSACTIONS, random_member_id(), created, formatted=False)
     _write_identity(path, identity)
     return identity
 

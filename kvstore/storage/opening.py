@@ -72,19 +72,22 @@ def open_store(
     Raises:
         SetupError: the files cannot be used; the message says why.
     """
+    if engine == "memory":
+        directory.forget_member()  # R12
+        return memory_store(loop, on_disk_lost)
     try:
-        opened: Engine
-        if engine == "memory":
-            directory.forget_member()  # R12
-            opened = MemoryEngine()
-        else:
-            opened = _open_on_disk(directory, cache_bytes)
+        opened = _open_on_disk(directory, cache_bytes)
     except EngineError as error:
         raise SetupError(f"cannot open the store in {directory.path}: {error}") from error
-    if engine == "memory" or durability == "os":
-        synced = engine == "memory"
-        return Store(opened, ImmediateCommit(opened, loop, on_disk_lost, synced=synced))
+    if durability == "os":
+        return Store(opened, ImmediateCommit(opened, loop, on_disk_lost, synced=False))
     return Store(opened, GroupCommit(opened, loop, on_disk_lost))
+
+
+def memory_store(loop: asyncio.AbstractEventLoop, on_error: Callable[[Exception], None]) -> Store:
+    """Create an empty store in memory."""
+    engine = MemoryEngine()
+    return Store(engine, ImmediateCommit(engine, loop, on_error, synced=True))
 
 
 def _open_on_disk(directory: DataDir, cache_bytes: int) -> Engine:
