@@ -127,6 +127,7 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
     """
     from kvstore.log import get_logger
 
+    store.is_shared = True
     name = socket_path(os.curdir, durability)
     try:
         listener = _listen(os.curdir, name)
@@ -159,7 +160,7 @@ def _serve_shared(store: EmbeddedTransport, path: str, durability: str) -> None:
     if not signals and not store.failure:  # else its name tells the next owner the durability
         os.unlink(name)
     listener.close()
-    store.close()
+    store.close(collects=store.connections == 0)
     usual_reason = "a signal" if signals else "no clients"
     log.info("owner ended", reason=store.failure or usual_reason)
 

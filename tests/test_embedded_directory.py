@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import subprocess
 import sys
@@ -14,8 +13,8 @@ import pytest
 import kvstore
 from kvstore.node import garbage_collection
 from kvstore.storage.datadir import DataDir
-from tests.support.owners import end_owner, wait_until_free
-from tests.support.waiting import WAIT_S, wait_for
+from tests.support.owners import end_owner
+from tests.support.waiting import WAIT_S
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="it needs Linux or macOS")
 
@@ -59,3 +58,76 @@ def test_an_existing_folder_named_memory_opens_with_a_warning(tmp_path, monkeypa
     with kvstore.open(":memory:", timeout=WAIT_S) as db:
         assert db.get("a") == 1
     assert "not in memory" in caplog.text
+
+
+MIB = 1 << 20
+
+
+def mib_in(directory):
+    return sum(file.stat().st_size for file in directory.rglob("*")) // MIB
+
+
+@pytest.fixture
+def no_time_limit(monkeypatch):
+    monkeypatch.setattr(garbage_collection, "CLOSE_S", WAIT_S)
+
+
+def reopen(directory, *, later_s=0):
+    """Open and close the store, while the wall clock is ahead by `later_s`."""
+    time_ns = time.time_ns
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: time_ns() + later_s * 10**9)
+        patch.setattr(time, "time", lambda: time.time_ns() / 10**9)
+        kvstore.open(directory).close()
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("no_time_limit")
+@pytest.mark.parametrize("durability", ["disk", "os"])
+def test_short_runs_free_replaced_deleted_and_expired_values(tmp_path, durability):
+    for run in range(4):
+        value = os.urandom(2 * MIB)
+        with kvstore.open(tmp_path, durability=durability, timeout=WAIT_S) as db:
+            db.put("replaced", value)
+            db.put(f"expired:{run}", value, ttl=1_000)
+            db.put("deleted", value)
+            db.delete("deleted")
+    reopen(tmp_path, later_s=2_000)
+    assert mib_in(tmp_path) <= 3
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        assert db.get("replaced") == value
+
+
+@pytest.mark.long
+def test_a_close_that_runs_out_of_time_is_continued_by_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr(garbage_collection, "CLOSE_S", 0)
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        for _ in range(2):
+            db.put("a", os.urandom(2 * MIB))
+    assert mib_in(tmp_path) == 4
+    for _ in range(4):  # each close checks at least one part
+        reopen(tmp_path)
+    assert mib_in(tmp_path) == 2
+
+
+@posix_only
+@pytest.mark.long
+@pytest.mark.usefixtures("no_time_limit")
+def test_readers_and_uploads_that_outlive_an_owner_keep_their_grace_periods(tmp_path):
+    value = os.urandom(2 * MIB)
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        db.put("a", value)
+    with kvstore.open(tmp_path, shared=True, timeout=WAIT_S) as db:
+        with db.open("a") as reader, db.open("b", "wb") as writer:
+            for _ in range(10):
+                writer.write(value)
+            db.delete("a")
+            end_owner(tmp_path)
+            reopen(tmp_path)
+            assert reader.read() == value
+            end_owner(tmp_path)
+            reopen(tmp_path)
+            reopen(tmp_path, later_s=60)
+        assert db.get("b") == 10 * value
+    end_owner(tmp_path)
+    assert mib_in(tmp_path) == 20

@@ -14,6 +14,10 @@ Every replica reclaims the disk space of deleted parts by itself. A file with th
 part (`storage.content_files`) is deleted at once, and files left over by a crash are deleted when
 the node starts. Space in the engine's own files is reclaimed once enough parts were deleted, or
 after a delay (`Engine.reclaim`).
+
+An embedded store may never be open for a whole round. So it also collects when it closes, and
+stores its progress for the next run (`collect_at_close`). Only that collection uses the stored
+grace periods: a client that outlives a process gets a whole new period from the next one.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ import math
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -33,21 +38,25 @@ from kvstore.client.large_values.removal import delete_orphans, delete_upload
 from kvstore.client.transport.in_process import IN_PROCESS, InProcessTransport
 from kvstore.cluster.large_values import (
     PARTS,
+    READERS_MS,
     UPLOADS,
+    State,
     decode_upload,
     is_garbage,
     is_hidden,
     manifest_of,
+    upload_key,
     upload_of,
 )
 from kvstore.cluster.limits import KEY_BYTES_MAX
-from kvstore.cluster.records import RecordError, decode_record, record_version
+from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.records import RecordError, decode_record, is_expired, record_version
 from kvstore.cluster.replication.store import Damage
 from kvstore.errors import KVError
 from kvstore.log import get_logger
 from kvstore.node.tasks import logging_errors
 from kvstore.storage.engine import EngineError, Table
-from kvstore.storage.keyspace import PART_ROW, prefix_end
+from kvstore.storage.keyspace import COLLECTION, PART_ROW, prefix_end
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -93,6 +102,36 @@ A scan takes about a millisecond, so a million files take six seconds.
 RECLAIM_PARTS: Final = 256
 RECLAIM_AFTER_S: Final = 60.0
 """Disk space is reclaimed after `RECLAIM_PARTS` deleted parts, or after this many seconds."""
+
+CLOSE_S: Final = 0.5
+"""Time limit for the search for garbage when a store closes, and again for reclaiming its space."""
+
+CLOSE_UPLOADS: Final = 16
+CLOSE_PARTS: Final = 256
+"""Number of records that a closing store handles between two checks of its time limit."""
+
+STORED_UNUSED_MAX: Final = 2_000
+"""Limit on the stored grace periods. Those of further uploads begin at a later close."""
+
+
+class _Progress(msgspec.Struct):
+    """What the collection at a store's close leaves for the next one. Times are in Unix ms.
+
+    Attributes:
+        step: Where the round continues. It has a step for the upload records of each slot, and
+            then a step for the parts of each slot.
+        after: The last key that was checked in that step.
+        unused: Upload id -> its record's version, and the time since which it is unused.
+        ballots: The ballot round of each slot. Every start of a node raises it, so the next run can
+            tell whether another one came in between.
+        shared_until_ms: No other process has been a client of the store after this time.
+    """
+
+    step: int = 0
+    after: bytes = b""
+    unused: dict[bytes, tuple[bytes, int]] = {}
+    ballots: list[int] = []
+    shared_until_ms: int = 0
 
 
 class _PartsCheck(NamedTuple):
@@ -142,6 +181,9 @@ class GarbageCollection:
         self._offload = deps.offload
         self._is_backup_running = is_backup_running
         self._now = now
+        self._unix_ms = deps.clock.unix_ms
+        self._had_content = deps.store.has_content
+        self._may_have_readers = True
         self._core = ClientCore([IN_PROCESS], token_aware=False, now=now, chance=deps.rng)
         self._core.client_id = deps.rng.getrandbits(64)
         self._driver = AsyncDriver(self._core, InProcessTransport(node), TIMEOUT_S)
@@ -191,6 +233,88 @@ class GarbageCollection:
             recheck_interval_s = max(EXISTENCE_CACHE_S, parts / IDLE_PARTS_PER_S)
             if self._now() - self._recheck_before >= recheck_interval_s:
                 self._recheck_before = self._now()
+
+    async def collect_at_close(self, *, is_shared: bool) -> None:
+        """Continue the round of the last close, for a limited time, instead of calling `run`.
+
+        The node must be the only one of its cluster, and have no clients any more.
+
+        Args:
+            is_shared: Whether other processes could connect in this run, and so may come back.
+        """
+        if not self._store.has_content or self._is_backup_running():
+            return
+        slots = [slot for slot in self._table.slots[:-1] if slot is not None]
+        with suppress(KVError, Damage):  # the next close retries
+            progress = self._load_progress(slots)
+            self._note_readers(progress, slots, is_shared=is_shared)
+            await self._continue_round(progress, slots)
+            self._store_progress(progress)
+        if self._store.parts_removed_total:
+            with suppress(EngineError, TimeoutError):  # closing the engine stops its work
+                await asyncio.wait_for(self._offload(self._engine.reclaim), CLOSE_S)
+
+    def _load_progress(self, slots: list[Slot]) -> _Progress:
+        """Read the stored progress, and resume the grace periods of uploads that still exist."""
+        try:
+            row = self._engine.get(Table.META, COLLECTION) or b""
+            progress = msgspec.msgpack.decode(row, type=_Progress)
+        except (EngineError, msgspec.DecodeError):  # starting again is always safe
+            return _Progress()
+        for upload, (version, since_ms) in progress.unused.items():
+            key = upload_key(upload)
+            if self._store.read(slots[slot_of(key, len(slots))].prefix + key) is not None:
+                unused_s = max(0, self._unix_ms() - since_ms) / 1_000
+                self._unused_since[upload] = version, self._now() - unused_s
+        return progress
+
+    def _store_progress(self, progress: _Progress) -> None:
+        progress.unused = {
+            upload: (version, self._unix_ms() - int(1_000 * (self._now() - since)))
+            for upload, (version, since) in islice(self._unused_since.items(), STORED_UNUSED_MAX)
+        }
+        batch = self._engine.batch()
+        batch.put(Table.META, COLLECTION, msgspec.msgpack.encode(progress))
+        self._commit.write(batch, lambda: None)
+
+    def _note_readers(self, progress: _Progress, slots: list[Slot], *, is_shared: bool) -> None:
+        """Decide whether a reader in another process may still be within its grace period."""
+        ballots = [slot.promised.round for slot in slots]
+        follows_last_close = ballots == [each + 1 for each in progress.ballots]
+        # An unrecorded run may have had clients: a killed owner, a server, or an earlier release.
+        if is_shared or (self._had_content and not follows_last_close):
+            progress.shared_until_ms = self._unix_ms()
+        progress.ballots = ballots
+        self._may_have_readers = self._unix_ms() - progress.shared_until_ms < READERS_MS
+
+    async def _continue_round(self, progress: _Progress, slots: list[Slot]) -> None:
+        """Check records from where `progress` points, for one round or `CLOSE_S` seconds."""
+        deadline = self._now() + CLOSE_S
+        steps = 2 * len(slots)
+        for _ in range(steps):
+            slot = slots[progress.step % len(slots)]
+            check_page = self._upload_page if progress.step < len(slots) else self._part_page
+            with suppress(Damage):  # it must not keep the round from the other slots
+                while last := await check_page(slot, progress.after):
+                    progress.after = last
+                    if self._now() >= deadline:
+                        return
+            progress.step = (progress.step + 1) % steps
+            progress.after = b""
+
+    async def _upload_page(self, slot: Slot, after: bytes) -> bytes:
+        """Collect garbage among the next upload records. Return the last key; b"" at the end."""
+        begin = max(UPLOADS, after + b"\0")
+        rows = self._store.scan(slot.prefix, begin, CLOSE_UPLOADS, within=UPLOADS, hidden=True)
+        await self._delete_garbage(slot, rows)
+        return rows[-1][0] if rows else b""
+
+    async def _part_page(self, slot: Slot, after: bytes) -> bytes:
+        """Delete the orphans among the next parts. Return the last key; b"" at the end."""
+        keys = self._store.part_keys(slot.prefix, after, CLOSE_PARTS)
+        await self._delete_orphans(keys)
+        await self._remove_files()
+        return keys[-1] if keys else b""
 
     async def _check_slot(self, number: int) -> None:
         slot = self._table.slots[number]
@@ -281,7 +405,9 @@ class GarbageCollection:
                 upload = decode_upload(decode_record(record).value)
                 if is_hidden(upload.key) or not 0 < len(upload.key) <= KEY_BYTES_MAX:
                     raise RecordError(f"an upload for {upload.key[:40]!r}, which no user may have")
-                manifest = manifest_of(self._store.read(slot.prefix + upload.key))
+                current = self._store.read(slot.prefix + upload.key)
+                has_expired = current is not None and is_expired(current, self._unix_ms())
+                manifest = None if has_expired else manifest_of(current)
             except _UNREADABLE as error:
                 self._log_unreadable(key, error)
                 continue
@@ -294,7 +420,9 @@ class GarbageCollection:
             if known != version:
                 since = now
             self._unused_since[upload_id] = version, since
-            if is_garbage(upload, refers=False, unchanged_ms=int(1_000 * (now - since))):
+            is_unreachable = upload.state is State.PUBLISHED and not self._may_have_readers
+            unchanged_ms = int(1_000 * (now - since))
+            if is_unreachable or is_garbage(upload, refers=False, unchanged_ms=unchanged_ms):
                 del self._unused_since[upload_id]
                 found.append((key, upload, version))
         return found

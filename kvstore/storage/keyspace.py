@@ -140,6 +140,8 @@ BACKUP = meta_node_key("backup")
 this row."""
 INDEXED_UP_TO = meta_node_key("indexed up to")
 """The records below this key are in the index of expiry times; `ABOVE_ALL` once it is complete."""
+COLLECTION = meta_node_key("collection")
+"""The progress of garbage collection in an embedded store. Earlier releases ignore this row."""
 STARTS = meta_node_key("starts")
 OTHERS_STARTS = meta_node_key("others' starts")
 OLD_COPY = meta_node_key("old copy")
