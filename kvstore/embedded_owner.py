@@ -2,7 +2,7 @@
 
 ::
 
-    python -m kvstore.embedded_owner shared|private DIRECTORY DURABILITY DISK_RESERVE_BYTES
+    python -m kvstore.embedded_owner shared|private DIRECTORY DURABILITY RESERVE_BYTES [existing]
 
 A *shared* owner serves all processes of its user (`kvstore.shared_directory`), and ends soon after
 the last of them has left. It is a separate process, because a user's program may be suspended, hold
@@ -35,6 +35,7 @@ from kvstore.shared_directory import (
     CLOSE,
     CONNECT,
     DURABILITIES,
+    EXISTING,
     LOG,
     OWNER_NAME,
     READY,
@@ -59,15 +60,15 @@ LOG_BYTES_MAX: Final = 1_048_576
 assert LINGER_S < shared_directory.OWNER_EXIT_TIMEOUT_S
 
 
-def main(mode: str, path: str, durability: str, reserve: str) -> None:
+def main(mode: str, path: str, durability: str, reserve: str, only: str = "") -> None:
     """Open the store in `path`, and serve it to other processes over Unix sockets.
 
     If `mode` is "shared", any process of the same user may connect. If it is "private", only the
     process that started this one may connect. `reserve` is the disk space to keep free, in bytes;
-    an empty string means the default.
+    an empty string means the default. If `only` is "existing", a missing store is not created.
     """
     os.chdir(path)
-    had_store = os.path.exists("IDENTITY")
+    had_store = only == EXISTING or os.path.exists("IDENTITY")
     if mode == "shared":
         if not shared_directory.lock_directory(os.curdir):
             return
@@ -240,4 +241,4 @@ def _redirect_log() -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:5])
+    main(*sys.argv[1:6])

@@ -32,7 +32,7 @@ from kvstore.shared_directory import (
     last_line,
     spawn_owner,
 )
-from kvstore.storage.datadir import make_directory
+from kvstore.system import make_directory
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -23,7 +23,7 @@ from kvstore.shared_directory import (
     has_owner,
     why_no_owners,
 )
-from kvstore.storage.datadir import make_directory
+from kvstore.system import make_directory
 
 log = logging.getLogger(__name__)
 
@@ -84,7 +84,7 @@ def _wait_for_owner(address: SharedAddress) -> None:
     began = time.monotonic()
     while time.monotonic() - began < START_TIMEOUT_S:
         try:
-            address.connect(creates=True).close()
+            address.connect_to_any_store(creates=True).close()
         except CannotShare:
             raise
         except WeakerOwner:

@@ -15,6 +15,10 @@ Only the lock says whether there is an owner. A socket that does not answer prov
 clients never remove one. The durability is part of the socket's name, so a client cannot reach an
 owner that promises too little, not even after a restart.
 
+An address belongs to the first store that it reaches. If another one takes its path, even a copy,
+the address never connects again, so no retry, transaction or watch can span two stores. The client
+makes its later calls through a new address (`ClientCore.current`).
+
 Programs of different releases share a directory, so these names, the lock and the owner's arguments
 never change. This module imports little, because the owner needs it to take the lock.
 """
@@ -22,14 +26,17 @@ never change. This module imports little, because the owner needs it to take the
 from __future__ import annotations
 
 import errno
+import json
 import os
 import socket
 import stat
 import struct
 import subprocess
 import sys
+import weakref
 from abc import ABC, abstractmethod
 from contextlib import contextmanager, suppress
+from itertools import count
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
@@ -58,6 +65,13 @@ CONNECT: Final = b"c"
 CLOSE: Final = b"q"
 """Control messages between a private owner process and the worker that started it. `CONNECT`
 carries a socket."""
+
+EXISTING: Final = "existing"
+"""The last argument of an owner that must not create a store."""
+
+REPLACED: Final = "the store in this directory was replaced by another one"
+
+_successor_numbers: Final = count(2)
 
 _MAC_SOL_LOCAL: Final = 0
 _MAC_LOCAL_PEERCRED: Final = 1
@@ -95,6 +109,52 @@ class LocalAddress(str, ABC):
         """
 
 
+class _KnownStore:
+    """The identity of the store that is in a directory now: its member id, and its folder ``db``.
+
+    A copy has the same id, but another folder. The folder is kept open until `release`, so that the
+    file system cannot reuse its inode number.
+
+    Raises:
+        FileNotFoundError: the directory has no store yet.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._folder = os.path.join(path, "db")
+        self._descriptor = os.open(self._folder, os.O_RDONLY)
+        self.release = weakref.finalize(self, os.close, self._descriptor)
+        self.release.atexit = False  # exit functions may still use the store
+        self._inode = os.fstat(self._descriptor)
+        self._member = self._read_member()
+        self._is_replaced = False
+
+    def is_replaced(self) -> bool:
+        """Return whether another store has taken the path. This costs one system call."""
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            found = os.stat(self._folder)
+            if not os.path.samestat(found, self._inode):
+                if self.release.alive:  # an overlay file system may change the inode number
+                    self._inode = os.fstat(self._descriptor)
+                if not os.path.samestat(found, self._inode):
+                    self._is_replaced = True
+        return self._is_replaced
+
+    def check(self) -> None:
+        """Raise `CannotShare` if the store was replaced, or overwritten with another's files."""
+        if self._read_member() != self._member:
+            self._is_replaced = True
+        if self.is_replaced():
+            raise CannotShare(REPLACED)
+
+    def _read_member(self) -> object:
+        with open(os.path.join(self._path, "IDENTITY"), "rb") as file:
+            try:
+                return json.load(file)["member"]
+            except (ValueError, TypeError, KeyError):  # the owner reports the damage
+                return None
+
+
 class SharedAddress(LocalAddress):
     """The address of an embedded store that several processes share.
 
@@ -106,26 +166,83 @@ class SharedAddress(LocalAddress):
         durability: The minimum durability that the client accepts. With None, any is accepted, and
             a new owner is started with "disk".
         disk_reserve_bytes: The disk space to keep free; see `kvstore.open`.
+        suffix: Added to the string value, under which transports keep their connections.
     """
 
     path: str
     durability: str | None
     disk_reserve_bytes: int | None
+    creates = False
+    """Whether to create a missing store. This ends once the address has found a store."""
+    _store: _KnownStore | None = None
 
     def __new__(
-        cls, path: str, durability: str | None = None, disk_reserve_bytes: int | None = None
+        cls,
+        path: str,
+        durability: str | None = None,
+        disk_reserve_bytes: int | None = None,
+        suffix: str = "",
     ) -> Self:
         """Create the address. Its string value is the store's ``kv+file://`` URL."""
-        self = super().__new__(cls, SCHEME + quote(os.fsencode(path)))
+        self = super().__new__(cls, SCHEME + quote(os.fsencode(path)) + suffix)
         self.path = path
         self.durability = durability
         self.disk_reserve_bytes = disk_reserve_bytes
         return self
 
-    def __reduce__(self) -> tuple[type[Self], tuple[str, str | None, int | None]]:
-        return type(self), (self.path, self.durability, self.disk_reserve_bytes)
+    def __reduce__(self) -> tuple[object, ...]:
+        settings = (self.path, self.durability, self.disk_reserve_bytes)
+        return type(self), settings, {"creates": self.creates}
 
-    def connect(self, *, creates: bool = False) -> socket.socket:
+    def is_replaced(self) -> bool:
+        """Return whether the directory has another store than the one that this address reached."""
+        return self._store is not None and self._store.is_replaced()
+
+    def successor(self) -> Self:
+        """Return an address for the directory's next store, with connections of its own."""
+        suffix = f" (store {next(_successor_numbers)})"
+        return type(self)(self.path, self.durability, self.disk_reserve_bytes, suffix)
+
+    def release(self) -> None:
+        """Close the file descriptor that this address holds in the directory."""
+        if self._store is not None:
+            self._store.release()
+
+    def connect(self) -> socket.socket:
+        """Connect like `connect_to_any_store`, but only to the first store that was found."""
+        if self.creates and not why_no_owners():
+            self._make_directory()
+        self._check_directory(creates=self.creates)
+        if self._store is None:
+            with suppress(FileNotFoundError):
+                vars(self).setdefault("_store", _KnownStore(self.path))  # one thread wins
+                self.creates = False
+        store = self._store
+        if store is not None:
+            store.check()
+        sock = self.connect_to_any_store(creates=self.creates)
+        try:
+            if store is None:
+                raise NoOwner("its owner process is starting")
+            store.check()  # it may have been replaced meanwhile
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    def _make_directory(self) -> None:
+        from pathlib import Path
+
+        from kvstore.system import make_directory
+
+        try:
+            make_directory(Path(self.path))
+        except OSError as error:
+            if error.errno is None:  # a timeout raised by a signal handler
+                raise
+            raise CannotShare(f"{self.path} cannot be created: {error.strerror}") from None
+
+    def connect_to_any_store(self, *, creates: bool) -> socket.socket:
         """Connect to the owner: the helper process that serves the store in this directory.
 
         If no owner is running, start one and raise `NoOwner` without waiting for it to listen. The
@@ -143,7 +260,7 @@ class SharedAddress(LocalAddress):
         if not has_owner(self.path):
             if failure := _pop_owner_error(self.path):
                 raise CannotShare(failure)
-            self._start_owner()
+            self._start_owner(creates=creates)
         elif self.durability == "disk" and os.path.exists(socket_path(self.path, "os")):
             raise WeakerOwner(
                 f'{self.path} is open with durability="os", and this client asks for "disk": give '
@@ -160,19 +277,22 @@ class SharedAddress(LocalAddress):
                 os.stat(os.path.join(self.path, "IDENTITY"))
         except (FileNotFoundError, NotADirectoryError):
             raise CannotShare(
-                f"there is no store in {self.path}: only kvstore.open creates one"
+                f"there is no store in {self.path}: kvstore.open creates one, and so does a new "
+                "client with ?create=true in its address"
             ) from None
         except PermissionError as error:
             raise CannotShare(f"{self.path} cannot be read: {error.strerror}") from None
         if user != os.geteuid():
             raise CannotShare(_other_user_message(self.path, user))
 
-    def _start_owner(self) -> None:
+    def _start_owner(self, *, creates: bool) -> None:
         """Spawn the helper process that serves the store.
 
         Wait until it has locked the store's directory, or has found that another process did.
         """
-        owner = spawn_owner("shared", self.path, self.durability or "disk", self.disk_reserve_bytes)
+        owner = spawn_owner(
+            "shared", self.path, self.durability or "disk", self.disk_reserve_bytes, creates=creates
+        )
         assert owner.stdout is not None
         with owner:
             output = os.dup(owner.stdout.fileno())
@@ -224,6 +344,8 @@ def spawn_owner(
     durability: str,
     disk_reserve_bytes: int | None,
     stdin: int = subprocess.DEVNULL,
+    *,
+    creates: bool = True,
 ) -> subprocess.Popen[bytes]:
     """Start the helper process that serves an embedded store (`kvstore.embedded_owner`).
 
@@ -236,9 +358,10 @@ def spawn_owner(
     _reap_owners()
     environment = {**os.environ, "PYTHONPATH": _owner_import_path(), "PYTHONOPTIMIZE": ""}
     reserve = "" if disk_reserve_bytes is None else str(disk_reserve_bytes)
+    arguments = [mode, path, durability, reserve, "" if creates else EXISTING]
     try:
         return subprocess.Popen(
-            [python, "-P", "-m", "kvstore.embedded_owner", mode, path, durability, reserve],
+            [python, "-P", "-m", "kvstore.embedded_owner", *arguments],
             stdin=stdin,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -169,6 +169,14 @@ def flush_drive(descriptor: int) -> None:
                 raise  # otherwise the file system, such as one on a network, knows no drive
 
 
+def make_directory(path: Path) -> None:
+    """Make the directory and its parents, durably."""
+    missing = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(parents=True, exist_ok=True, mode=0o700)
+    for made in missing:
+        sync_folder(made.parent)
+
+
 def sync_folder(path: str | Path) -> None:
     """Fsync a directory, to make its entries durable. Windows neither needs nor allows this."""
     if hasattr(os, "O_DIRECTORY"):

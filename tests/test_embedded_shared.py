@@ -18,7 +18,8 @@ import pytest
 import kvstore
 from kvstore import embedded_owner, shared_directory
 from kvstore.client.address import parse_url
-from kvstore.recipes import Lock, Queue
+from kvstore.client.exchange import Broken
+from kvstore.recipes import LiveCopy, Lock, Queue
 from kvstore.shared_directory import has_owner
 from tests.support.cluster_processes import command_here
 from tests.support.owners import end_owner, kill_owner, owner_of, wait_until_free
@@ -508,3 +509,84 @@ print(os.path.exists(f"/proc/{owner}"), other_child.wait())
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs a subreaper")
 def test_a_program_that_adopts_owners_reaps_them_and_no_other_child(folder):
     assert python(ADOPTING, folder) == "False 7\n"
+
+
+def test_the_error_for_a_path_shows_its_address(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(kvstore.BadRequest) as refused:
+        kvstore.connect("./data")
+    assert f"kv+file://{tmp_path.resolve()}/data?create=true" in str(refused.value)
+
+
+@pytest.mark.long
+def test_an_address_with_create_makes_the_store_only_once(folder):
+    address = f"{address_of(folder)}&create=true"
+    with kvstore.connect(address) as db:
+        assert db.incr("n") == 1
+        with kvstore.connect(address) as unused, pickle.loads(pickle.dumps(db)) as copy:
+            end_owner(folder)
+            shutil.rmtree(folder)
+            for client in (db, unused, copy):
+                with pytest.raises(kvstore.Unavailable):
+                    client.get("n", timeout=0.2)
+    assert not folder.exists()
+
+
+@pytest.mark.long
+def test_an_owner_does_not_recreate_a_store_that_was_deleted_while_it_started(tmp_path):
+    with shared_directory.spawn_owner("shared", str(tmp_path), "os", None, creates=False) as owner:
+        assert b"was removed" in owner.stdout.read()
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_copy", [False, True])
+async def test_only_new_calls_reach_a_store_that_replaces_the_old_one(folder, tmp_path, is_copy):
+    with kvstore.open(tmp_path / "next", timeout=WAIT_S) as db:
+        db.put("key:new", 1)
+    if is_copy:
+        shutil.copytree(tmp_path / "next", folder)
+
+    def replace_after_reading(tx):
+        tx.get("absent")
+        end_owner(folder)
+        shutil.rmtree(folder)
+        shutil.copytree(tmp_path / "next", folder)
+        assert dict(db.scan("key:")) == {"key:new": 1}
+        tx.put("absent", 1)
+
+    with shared(folder) as db, Lock(db, "lock", ttl=10 * WAIT_S) as lock:
+        async with kvstore.connect_async(address_of(folder)) as adb:
+            await adb.put("key:old", 1)
+            with db.watch("key:") as watch:
+                with pytest.raises(kvstore.Unavailable, match="was replaced"):
+                    db.transact(replace_after_reading)
+                with pytest.raises(kvstore.Unavailable, match="was replaced"):
+                    next(watch)
+            assert not lock.is_held
+            assert await adb.incr("absent") == 1
+
+
+@pytest.mark.long
+def test_a_write_in_progress_is_not_repeated_in_a_new_store(folder, tmp_path, monkeypatch):
+    with kvstore.open(tmp_path / "next", timeout=WAIT_S) as db:
+        db.put("key:new", 1)
+    with shared(folder) as db, LiveCopy(db, "key:") as live:
+        db.put("key:old", 1)
+        wait_for(lambda: "key:old" in live, "the live copy has the key")
+        ask = db._driver._ask
+
+        def lose_reply(*request):
+            monkeypatch.undo()
+            ask(*request)
+            moved = folder.rename(tmp_path / "moved")
+            wait_until_free(moved)
+            (tmp_path / "next").rename(folder)
+            return Broken("closed by the node")
+
+        monkeypatch.setattr(db._driver, "_ask", lose_reply)
+        monkeypatch.setattr(db._core.table, "refresh_at", float("inf"))
+        with pytest.raises(kvstore.OutcomeUnknown, match="was replaced"):
+            db.put("a", 1)
+        assert db.get("a") is None
+        wait_for(lambda: list(live) == ["key:new"], "the live copy follows the new store")

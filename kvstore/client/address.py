@@ -73,7 +73,7 @@ def parse_url(
     if isinstance(url, str) and url.startswith(DIRECTORY_SCHEME):
         return _parse_directory(url, timeout, connect_timeout)
     if not isinstance(url, str) or not url.startswith(_SCHEME):
-        raise BadRequest(f"{url!r} is not an address: write kv://host:port,host:port")
+        raise BadRequest(f"{url!r} is not an address: write {_suggested_address(url)}")
     rest, _, query = url[len(_SCHEME) :].partition("?")
     hosts, _, path = rest.partition("/")
     if path:
@@ -110,6 +110,16 @@ def parse_url(
     )
 
 
+def _suggested_address(given: object) -> str:
+    """Return what to write instead of an invalid address, which may be a path."""
+    cluster = "kv://host:port,host:port"
+    path = os.fspath(given) if isinstance(given, os.PathLike) else given
+    if not isinstance(path, str) or not path or not path.isprintable() or ":" in path:
+        return cluster
+    directory = SharedAddress(os.path.abspath(os.path.expanduser(path)))
+    return f"{cluster} for a cluster, or {directory}?create=true for this directory"
+
+
 def _parse_directory(url: str, timeout: float | None, connect_timeout: float | None) -> Target:
     """Parse a ``kv+file://`` URL, which names the directory of a store on this machine.
 
@@ -121,16 +131,21 @@ def _parse_directory(url: str, timeout: float | None, connect_timeout: float | N
         raise BadRequest(f"{url!r} names no directory: write {DIRECTORY_SCHEME}/path/of/the/store")
     settings = {"timeout": timeout, "connect_timeout": connect_timeout}
     durability = None
+    creates = False
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name == "durability" and text in DURABILITIES:
             durability = text
+        elif name == "create" and text.lower() in ("true", "false"):
+            creates = text.lower() == "true"
         elif name not in settings:
-            known = ", ".join((*settings, "durability (disk or os)"))
+            known = ", ".join((*settings, "durability (disk or os)", "create (true or false)"))
             raise BadRequest(f"{url!r} sets {name}={text!r}; it can set only {known}")
         elif settings[name] is None:
             settings[name] = _number(text, name)
+    address = SharedAddress(os.path.realpath(user_path(path)), durability)
+    address.creates = creates and not os.path.exists(os.path.join(address.path, "IDENTITY"))
     return Target(
-        [SharedAddress(os.path.realpath(user_path(path)), durability)],
+        [address],
         check_seconds(settings["timeout"], TIMEOUT_SECONDS_DEFAULT, "timeout"),
         check_seconds(settings["connect_timeout"], CONNECT_S, "connect_timeout"),
     )

@@ -91,8 +91,14 @@ class AsyncClient:
     """
 
     def __init__(self, core: ClientCore, transport: AsyncTransport, *, timeout: float) -> None:
-        self._core = core
         self._driver = AsyncDriver(core, transport, timeout)
+
+    @property
+    def _core(self) -> ClientCore:
+        driver = self._driver
+        if driver.core.follows_directory:
+            driver.core = driver.core.current()
+        return driver.core
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the address and the settings; the copy makes connections of its own."""

@@ -70,6 +70,8 @@ from kvstore.cluster.operations import (
     Stale,
 )
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.forks import in_child
+from kvstore.shared_directory import REPLACED, SharedAddress
 from kvstore.wire.protocol import PausedRead, Request, Response, Routes
 
 if TYPE_CHECKING:
@@ -159,7 +161,30 @@ class ClientCore:
         self._retries_overload = retries_overload
         self._budget = RetryBudget(now())
         self._frame_ids = count(1)
+        self.directory: SharedAddress | None = next(
+            (seed for seed in seeds if isinstance(seed, SharedAddress)), None
+        )
+        """The address of the shared directory, if this is the client of one."""
+        self.follows_directory: bool = self.directory is not None
+        """Whether new calls go to a store that has replaced this one."""
         self.renew_identity()
+
+    def is_store_replaced(self) -> bool:
+        """Return whether another store has replaced this core's store in its shared directory."""
+        return self.directory is not None and self.directory.is_replaced()
+
+    def current(self) -> ClientCore:
+        """Return the core for a new call: this one, or a new one if its store was replaced.
+
+        Calls, transactions and watches in progress keep this core, and never reach the new store.
+        """
+        if self.directory is None or not self.follows_directory or not self.is_store_replaced():
+            return self
+        self.directory.release()
+        core = ClientCore([self.directory.successor()])
+        core.running = self.running  # a nested transaction must still find its outer one
+        in_child(core.renew_identity)
+        return core
 
     def renew_identity(self) -> None:
         """Generate a new client id, and reset the state that belongs to this process.
@@ -585,14 +610,21 @@ class ClientCore:
         elif isinstance(reply, Answer):
             reply = Broken(f"{address} answered another question")
         if isinstance(reply, NotSent) and reply.is_denied:
-            for offset, index in enumerate(run.indices):
-                if run.may_have_written(offset):
-                    outcomes[index] = self._unsettled(run, offset, reply.detail)
-                else:
-                    outcomes[index] = Failed(Code.FORBIDDEN, reply.detail, reason="credentials")
+            self._fail(run, Failed(Code.FORBIDDEN, reply.detail, reason="credentials"), outcomes)
+            return []
+        if isinstance(reply, NotSent) and self.is_store_replaced():
+            self._fail(run, Failed(Code.UNAVAILABLE, f"{address}: {REPLACED}"), outcomes)
             return []
         self._note_failure(run, address, reply)
         return [run]
+
+    def _fail(self, run: Run, failed: Failed, outcomes: list[Outcome]) -> None:
+        """End a run without a retry. A write that may have been applied gets `Unsettled`."""
+        for offset, index in enumerate(run.indices):
+            if run.may_have_written(offset):
+                outcomes[index] = self._unsettled(run, offset, failed.detail)
+            else:
+                outcomes[index] = failed
 
     def _note_failure(self, run: Run, address: str, reply: Failure) -> None:
         now = self.now()

@@ -83,6 +83,8 @@ class Driver:
             for watch in list(self._watches):
                 watch.close()
             self.transport.close()
+            if self.core.directory is not None:
+                self.core.directory.release()
 
     def deadline(self, timeout: float | None) -> float:
         """Return the deadline for a call that starts now. None means the default timeout.
@@ -94,6 +96,8 @@ class Driver:
         clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another one with kvstore.connect")
+        if self.core.follows_directory:
+            self.core = self.core.current()
         seconds = self.timeout
         if timeout is not None:
             seconds = check_seconds(timeout, seconds, "timeout")
@@ -154,6 +158,7 @@ class Driver:
         `skips`, the watch starts without the slots that do not answer within `timeout` seconds.
         `convert` converts each value to the type that the user asked for.
         """
+        self.core = self.core.current()
         session = WatchSession(self.core, checked_prefix(prefix), check_resume(resume), skips=skips)
         deadline = self.deadline(timeout)
         watch = Watch(session, self.transport, convert)
@@ -196,6 +201,8 @@ class AsyncDriver:
             self._closed = True
             self.end_watches()
             await self.transport.close()
+            if self.core.directory is not None:
+                self.core.directory.release()
 
     def end_watches(self) -> None:
         """Close all watches without closing the client."""
@@ -212,6 +219,8 @@ class AsyncDriver:
         clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another with kvstore.connect_async")
+        if self.core.follows_directory:
+            self.core = self.core.current()
         seconds = self.timeout
         if timeout is not None:
             seconds = check_seconds(timeout, seconds, "timeout")
@@ -271,6 +280,7 @@ class AsyncDriver:
     ) -> AsyncWatch:
         """Return a watch that starts in the background, or on first use if no loop is running."""
         raw_prefix = checked_prefix(prefix)
+        self.core = self.core.current()
         session = WatchSession(self.core, raw_prefix, check_resume(resume), skips=skips)
         self.deadline(timeout)
         is_wide = len(slots_below(raw_prefix, self.core.table.slot_count)) > 1

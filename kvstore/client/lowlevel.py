@@ -70,6 +70,7 @@ __all__ = [
     "plan_parallel_uploads",
     "put_operation",
     "refuse",
+    "replacement_check",
     "run_flow",
     "seconds_of",
     "shown",
@@ -119,6 +120,14 @@ def attempt_of(client: Client | AsyncClient, tx: Transaction | AsyncTransaction)
 def cluster_id_of(client: Client | AsyncClient) -> str:
     """Return the id of the client's cluster; "" until the client has fetched its routing table."""
     return client._core.table.cluster_id
+
+
+def replacement_check(client: Client | AsyncClient) -> Callable[[], bool]:
+    """Return a function that tells whether the store that the client uses now has been replaced.
+
+    That happens only to the store of a shared directory.
+    """
+    return client._core.is_store_replaced
 
 
 def plan_parallel_uploads(client: Client) -> None:

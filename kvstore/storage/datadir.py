@@ -49,7 +49,7 @@ from kvstore.shared_directory import remove_sockets
 from kvstore.storage.engine import salvage_advice
 from kvstore.storage.pinned_directory import PinnedDirectory
 from kvstore.storage.synced_mark import MARK_NAME
-from kvstore.system import HAS_OWNERS, lock_file, sync_file, sync_folder
+from kvstore.system import HAS_OWNERS, lock_file, make_directory, sync_file, sync_folder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -332,14 +332,6 @@ def stopped(path: Path, *, even_lost: bool = False) -> Iterator[Path]:
 def has_store(path: Path) -> bool:
     """Return whether a data directory holds a store, or the remains of a damaged one."""
     return any(any(path.glob(f"{_DATABASE}/{name}")) for name in ("CURRENT", "*.sst", "[0-9]*.log"))
-
-
-def make_directory(path: Path) -> None:
-    """Make the directory and its parents, durably."""
-    missing = [each for each in (path, *path.parents) if not each.exists()]
-    path.mkdir(parents=True, exist_ok=True, mode=0o700)
-    for made in missing:
-        sync_folder(made.parent)
 
 
 def _finish_or_undo_replacement(path: Path) -> None:

@@ -55,7 +55,7 @@ from kvstore.client.transport.socket_links import SocketLinks, reason_of
 from kvstore.client.transport.tls_socket import TlsSocket
 from kvstore.errors import is_certificate_error
 from kvstore.forks import in_child
-from kvstore.shared_directory import CannotShare
+from kvstore.shared_directory import CannotShare, SharedAddress
 from kvstore.wire.frames import FrameError, encode_frame
 from kvstore.wire.protocol import PausedRead, Response, Routes
 
@@ -289,7 +289,9 @@ class SocketTransport:
         return reply
 
     def _greet(self, address: str) -> Greeting:
-        return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
+        # The address of a directory checks the identity of its store itself.
+        cluster_id = "" if isinstance(address, SharedAddress) else self._cluster_id
+        return Greeting(cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> SocketLinks:
         """Create an object that manages the connections of one watch (a subscription to changes).

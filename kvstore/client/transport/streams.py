@@ -35,7 +35,7 @@ from kvstore.client.transport.silence import (
 )
 from kvstore.client.transport.stream_links import StreamLinks
 from kvstore.errors import is_certificate_error, system_reason
-from kvstore.shared_directory import CannotShare
+from kvstore.shared_directory import CannotShare, SharedAddress
 from kvstore.system import set_option
 from kvstore.wire.frames import FrameDecoder, FrameError, encode_frame
 from kvstore.wire.protocol import (
@@ -440,7 +440,9 @@ class StreamTransport:
         self._free_permits += 1
 
     def _greet(self, address: str) -> Greeting:
-        return Greeting(self._cluster_id, self._credentials.token_for(address), self._given_up)
+        # The address of a directory checks the identity of its store itself.
+        cluster_id = "" if isinstance(address, SharedAddress) else self._cluster_id
+        return Greeting(cluster_id, self._credentials.token_for(address), self._given_up)
 
     def links(self) -> StreamLinks:
         """Create the set of connections for one watch. Closing the transport closes them."""

@@ -41,6 +41,7 @@ from kvstore.errors import (
     SlowWatcher,
     Unavailable,
 )
+from kvstore.shared_directory import REPLACED
 from kvstore.wire.protocol import FROM_NOW, RouteQuery, Routes, SlotChanged, SlotTold, Watch
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ class WatchSession:
             if self.core.now() >= until:
                 raise self._not_begun()
             yield from self._listen(until)
-        if isinstance(self._error, AuthError):
+        if isinstance(self._error, AuthError | Unavailable):
             raise self._error
 
     @property
@@ -348,7 +349,9 @@ class WatchSession:
         if self._arrived_at.pop(address, None) is None:  # already handled, as after a refusal
             return
         now = self.core.now()
-        if lost.reason == "slow":
+        if self.core.is_store_replaced():
+            self._error = Unavailable(f"{address}: {REPLACED}; start a new watch")
+        elif lost.reason == "slow":
             self._error = SlowWatcher(f"{address} cut off {lost.detail}")
         elif lost.reason in ("auth", "forbidden"):
             reason = "credentials" if lost.reason == "auth" else "forbidden"

@@ -18,7 +18,7 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.client.lowlevel import attempt_of
+from kvstore.client.lowlevel import attempt_of, replacement_check
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable, VersionConflict
 from kvstore.recipes.clock import boot_time
 from kvstore.recipes.concurrency import AsyncRenewal, async_caller, async_notify, uncancelled
@@ -72,6 +72,7 @@ class AsyncHold:
         self.caller = async_caller()
         self._process = os.getpid()
         self._client = client
+        self._is_store_replaced = replacement_check(client)
         self._value = value
         self._ttl = ttl
         self._on_lost = on_lost
@@ -86,7 +87,7 @@ class AsyncHold:
     def is_held(self) -> bool:
         """Whether this process still owns the key. This is a local check, without a request."""
         is_valid = bool(self.version) and boot_time() < self._valid_until
-        return is_valid and self._process == os.getpid()
+        return is_valid and self._process == os.getpid() and not self._is_store_replaced()
 
     def check(self, tx: AsyncTransaction | None) -> None:
         """Raise `LeaseLost` if the key is not held.
@@ -186,7 +187,7 @@ class AsyncHold:
             await renewal.stop()
         version = self.version
         self.version = ""
-        return version if self._unsettled is None else ""
+        return version if self._unsettled is None and not self._is_store_replaced() else ""
 
     async def release(self) -> None:
         """Delete the key, unless another owner has it by now. Harmless if it is not held."""
@@ -201,7 +202,7 @@ class AsyncHold:
         """Rewrite the key to extend its time to live; return False if ownership is lost."""
         begun = boot_time()
         left = self._valid_until - begun
-        if left <= 0:
+        if left <= 0 or self._is_store_replaced():
             return await self._lose()
         try:
             self._is_renewing = True

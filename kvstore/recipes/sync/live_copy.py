@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import LargeValue
+from kvstore.client.lowlevel import replacement_check
 from kvstore.errors import ClientClosed, KVError
 from kvstore.recipes.concurrency import Renewal, call, log, notify
 
@@ -45,6 +46,7 @@ class LiveCopy(Mapping["Key", Any]):
     def __enter__(self) -> Self:
         self._has_failed = False
         self._is_closed = False
+        self._is_store_replaced = replacement_check(self._client)
         self._watch = self._client.watch(self._prefix).__enter__()  # before reading
         try:
             for key, value in self._client.scan(self._prefix):
@@ -98,11 +100,22 @@ class LiveCopy(Mapping["Key", Any]):
         return True
 
     def _resume(self) -> None:
-        """Replace the failed watch by a new one that resumes after the last event received."""
-        self._watch = self._client.watch(self._prefix, resume=self._watch.token)
+        """Replace the failed watch by a new one that resumes after the last event received.
+
+        If the store was replaced, read all keys again instead.
+        """
+        is_next_store_replaced = replacement_check(self._client)
+        token = None if self._is_store_replaced() else self._watch.token
+        self._watch = self._client.watch(self._prefix, resume=token)
         if self._is_closed:  # `__exit__` has closed the old watch meanwhile
             self._watch.close()
         self._watch.__enter__()
+        if token is None:
+            self._doubtful = set(self._values)
+            for key, value in self._client.scan(self._prefix):
+                if self._set(key, value):
+                    self._notify(key)
+            self._is_store_replaced = is_next_store_replaced
         self._has_failed = False
 
     def _remove_deleted(self) -> None:

@@ -42,6 +42,7 @@ class Store:
 
     def __init__(self, target: Target) -> None:
         self._core = ClientCore(target.seeds)
+        self._core.follows_directory = False  # the gateway's state belongs to one store
         transport = StreamTransport(
             connect_timeout=target.connect_timeout, credentials=target.credentials
         )
