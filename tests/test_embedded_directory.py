@@ -11,8 +11,11 @@ from contextlib import suppress
 import pytest
 
 import kvstore
-from kvstore.node import garbage_collection
+from kvstore.node import garbage_collection, ticker
 from kvstore.storage.datadir import DataDir
+from kvstore.storage.engine import Table
+from kvstore.storage.keyspace import ABOVE_ALL
+from kvstore.storage.opening import read_store
 from tests.support.owners import end_owner
 from tests.support.waiting import WAIT_S
 
@@ -131,3 +134,16 @@ def test_readers_and_uploads_that_outlive_an_owner_keep_their_grace_periods(tmp_
         assert db.get("b") == 10 * value
     end_owner(tmp_path)
     assert mib_in(tmp_path) == 20
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("no_time_limit")
+def test_a_run_that_ends_before_its_first_timer_deletes_expired_keys(tmp_path, monkeypatch):
+    monkeypatch.setattr(ticker, "TICK_INTERVAL_S", WAIT_S)
+    monkeypatch.setattr(ticker, "REST_INTERVAL_S", WAIT_S)
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        db.put_many({f"page:{number}": 1 for number in range(500)}, ttl=1_000)
+    reopen(tmp_path, later_s=2_000)
+    with read_store(tmp_path) as engine:
+        rows = engine.scan(Table.RECORDS, b"", ABOVE_ALL, limit=1_000)
+    assert not [key for key, _ in rows if b"page:" in key]

@@ -103,8 +103,10 @@ RECLAIM_PARTS: Final = 256
 RECLAIM_AFTER_S: Final = 60.0
 """Disk space is reclaimed after `RECLAIM_PARTS` deleted parts, or after this many seconds."""
 
-CLOSE_S: Final = 0.5
-"""Time limit for the search for garbage when a store closes, and again for reclaiming its space."""
+CLOSE_S: Final = 0.4
+"""Time limit for each job of a closing store: expiry, the search for garbage, and reclaiming."""
+
+EXPIRY_POLL_S: Final = 0.001
 
 CLOSE_UPLOADS: Final = 16
 CLOSE_PARTS: Final = 256
@@ -234,14 +236,16 @@ class GarbageCollection:
             if self._now() - self._recheck_before >= recheck_interval_s:
                 self._recheck_before = self._now()
 
-    async def collect_at_close(self, *, is_shared: bool) -> None:
+    async def collect_at_close(self, wake: Callable[[], None], *, is_shared: bool) -> None:
         """Continue the round of the last close, for a limited time, instead of calling `run`.
 
         The node must be the only one of its cluster, and have no clients any more.
 
         Args:
+            wake: Begins a tick of the node.
             is_shared: Whether other processes could connect in this run, and so may come back.
         """
+        await self._delete_expired(wake)
         if not self._store.has_content or self._is_backup_running():
             return
         slots = [slot for slot in self._table.slots[:-1] if slot is not None]
@@ -253,6 +257,16 @@ class GarbageCollection:
         if self._store.parts_removed_total:
             with suppress(EngineError, TimeoutError):  # closing the engine stops its work
                 await asyncio.wait_for(self._offload(self._engine.reclaim), CLOSE_S)
+
+    async def _delete_expired(self, wake: Callable[[], None]) -> None:
+        """Run the slots' timers while keys are due. A short run ends before the first timer."""
+        deadline = self._now() + CLOSE_S
+        closed_ms = self._unix_ms()
+        expiries = self._table.reads.ctx.expiries
+        while min(expiries.values(), default=math.inf) <= closed_ms and self._now() < deadline:
+            wake()
+            self._table.tick()
+            await asyncio.sleep(EXPIRY_POLL_S)
 
     def _load_progress(self, slots: list[Slot]) -> _Progress:
         """Read the stored progress, and resume the grace periods of uploads that still exist."""
