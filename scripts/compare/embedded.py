@@ -2,7 +2,8 @@
 
 All stores get the same 2,000 keys, values of about 80 bytes, and the same durability. They take
 turns in short rounds, and each figure is the median of the rounds. CPU time is that of the whole
-process, so it includes the store's threads. The output is the table of ``docs/use/embedded.md``.
+process, so it includes the store's threads, plus that of a shared store's owner process.
+The output is the table of ``docs/use/embedded.md``.
 """
 
 from __future__ import annotations
@@ -13,19 +14,21 @@ import sys
 import time
 from contextlib import ExitStack, closing
 from itertools import cycle, islice
+from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
 import click
+import psutil
 
+from kvstore.embedded_shared import wait_for_owner_to_end
 from scripts.common.page import page_option, publish, table
 from scripts.compare import embedded_stores
-from scripts.compare.embedded_stores import STORES
+from scripts.compare.embedded_stores import SHARED, STORES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from pathlib import Path
 
     Measure = Callable[[], float]
 
@@ -39,27 +42,40 @@ from embedded_stores import STORES
 store = STORES[sys.argv[2]](sys.argv[3], "disk")
 store.put("a", 1)
 store.close()
-import time
-print(time.process_time())
+import os, time
+print(time.process_time() + os.times().children_user + os.times().children_system)
 """
 
 
-def cpu_seconds(call: Callable[[], object], seconds: float) -> float:
+def owner_cpu_seconds(name: str, path: str) -> float:
+    """Return the CPU time of a shared store's owner process so far; 0 for other kinds of store."""
+    if name != SHARED:
+        return 0.0
+    times = psutil.Process(int(Path(path, "PID").read_text())).cpu_times()
+    return float(times.user + times.system)
+
+
+def cpu_seconds(call: Callable[[], object], seconds: float, clock: Measure) -> float:
     """Repeat a call for a while, and return the CPU time of one."""
-    count, began, until = 0, time.process_time(), time.perf_counter() + seconds
+    count, began, until = 0, clock(), time.perf_counter() + seconds
     while not count or time.perf_counter() < until:
         call()
         count += 1
-    return (time.process_time() - began) / count
+    return (clock() - began) / count
 
 
 def script_cpu_seconds(name: str, folder: str) -> float:
     """Return the CPU time of a script that opens a store, puts a key and closes the store."""
     # Installed packages have their bytecode. The first run writes it, into the temporary folder.
     environment = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{folder}/bytecode"}
-    arguments = [os.path.dirname(embedded_stores.__file__), name, f"{folder}/{name}-script"]
-    command = [sys.executable, "-c", SCRIPT, *arguments]
-    return float(subprocess.check_output(command, env={**os.environ, **environment}))
+    path = f"{folder}/{name}-script"
+    arguments = [os.path.dirname(embedded_stores.__file__), name, path]
+    command = [sys.executable, "-u", "-c", SCRIPT, *arguments]
+    with subprocess.Popen(command, env=os.environ | environment, stdout=subprocess.PIPE) as script:
+        assert script.stdout is not None
+        seconds = float(script.stdout.readline()) + owner_cpu_seconds(name, path)
+    wait_for_owner_to_end(Path(path))  # so that each script starts one
+    return seconds
 
 
 def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dict[str, Measure]:
@@ -74,13 +90,16 @@ def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dic
     script_cpu_seconds(name, folder)
     keys = cycle(KEYS)
 
-    def timed(call: Callable[[], object]) -> Measure:
-        return lambda: cpu_seconds(call, seconds)
+    def timed(call: Callable[[], object], durability: str = "disk") -> Measure:
+        def clock() -> float:
+            return time.process_time() + owner_cpu_seconds(name, f"{folder}/{name}-{durability}")
+
+        return lambda: cpu_seconds(call, seconds, clock)
 
     return {
         "one get": timed(lambda: synced.get(next(keys))),
         "one synced put": timed(lambda: synced.put(next(keys), VALUE)),
-        'one put with "os"': timed(lambda: unsynced.put(next(keys), VALUE)),
+        'one put with "os"': timed(lambda: unsynced.put(next(keys), VALUE), "os"),
         "100 gets in a call": timed(lambda: synced.get_many([*islice(keys, 100)])),
         "100 puts in a call": timed(
             lambda: synced.put_many(dict.fromkeys(islice(keys, 100), VALUE))
@@ -91,7 +110,7 @@ def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dic
 
 @click.command()
 @click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
-@click.option("--seconds", default=0.15, show_default=True, help="Time of a store in each round.")
+@click.option("--seconds", default=0.3, show_default=True, help="Time of a store in each round.")
 @click.option("--dir", "parent", default=".", help="A folder on the disk to measure.")
 @page_option
 def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:

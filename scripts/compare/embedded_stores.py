@@ -26,10 +26,10 @@ class Embedded:
 class Ringkv(Embedded):
     """`kvstore.open`."""
 
-    def __init__(self, path: str, durability: str) -> None:
+    def __init__(self, path: str, durability: str, *, shared: bool = False) -> None:
         import kvstore
 
-        db = kvstore.open(path, durability=durability, timeout=60)
+        db = kvstore.open(path, durability=durability, timeout=60, shared=shared)
         self.get, self.put, self.close = db.get, db.put, db.close
         self.get_many, self.put_many = db.get_many, db.put_many
 
@@ -109,8 +109,10 @@ class Lmdb(Embedded):
         self.put = lambda key, value: put_many({key: value})
 
 
+SHARED: Final = "ringkv, shared"
 STORES: Final[dict[str, Callable[[str, str], Embedded]]] = {
     "ringkv": Ringkv,
+    SHARED: lambda path, durability: Ringkv(path, durability, shared=True),
     "diskcache": Diskcache,
     "sqlite3": Sqlite,
     "LMDB": Lmdb,
