@@ -131,13 +131,16 @@ class _KnownStore:
 
     def is_replaced(self) -> bool:
         """Return whether another store has taken the path. This costs one system call."""
-        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        try:
             found = os.stat(self._folder)
             if not os.path.samestat(found, self._inode):
                 if self.release.alive:  # an overlay file system may change the inode number
                     self._inode = os.fstat(self._descriptor)
                 if not os.path.samestat(found, self._inode):
                     self._is_replaced = True
+        except OSError as error:  # a store that is missing may come back
+            if error.errno is None:  # a timeout raised by a signal handler
+                raise
         return self._is_replaced
 
     def check(self) -> None:
