@@ -179,7 +179,7 @@ class AsyncClient:
             return flows.version_of_put(outcome, key)
         return await self._driver.run(
             flows.put(
-                self._core,
+                self._driver.core,
                 deadline,
                 key,
                 value,
@@ -325,7 +325,7 @@ class AsyncClient:
             elif isinstance(outcome, Absent):
                 return default
         return await self._driver.run(
-            flows.get(self._core, deadline, key, default, consistency, outcome)
+            flows.get(self._driver.core, deadline, key, default, consistency, outcome)
         )
 
     @overload
@@ -967,7 +967,7 @@ class AsyncClient:
         ``flow(core, deadline, *arguments, **options)``, and the client's driver does the I/O.
         """
         deadline = self._driver.deadline(timeout)
-        return await self._driver.run(flow(self._core, deadline, *arguments, **options))
+        return await self._driver.run(flow(self._driver.core, deadline, *arguments, **options))
 
 
 def _copy_of(seeds: list[str], transport: AsyncTransport, timeout: float) -> AsyncClient:

@@ -179,7 +179,7 @@ class Client:
             return flows.version_of_put(outcome, key)
         return self._driver.run(
             flows.put(
-                self._core,
+                self._driver.core,
                 deadline,
                 key,
                 value,
@@ -324,7 +324,9 @@ class Client:
                     return value
             elif isinstance(outcome, Absent):
                 return default
-        return self._driver.run(flows.get(self._core, deadline, key, default, consistency, outcome))
+        return self._driver.run(
+            flows.get(self._driver.core, deadline, key, default, consistency, outcome)
+        )
 
     @overload
     def get_entry(
@@ -976,7 +978,7 @@ class Client:
         ``flow(core, deadline, *arguments, **options)``, and the client's driver does the I/O.
         """
         deadline = self._driver.deadline(timeout)
-        return self._driver.run(flow(self._core, deadline, *arguments, **options))
+        return self._driver.run(flow(self._driver.core, deadline, *arguments, **options))
 
 
 def _copy_of(seeds: list[str], transport: Transport, timeout: float) -> Client:

@@ -186,6 +186,7 @@ class GarbageCollection:
         self._unix_ms = deps.clock.unix_ms
         self._had_content = deps.store.has_content
         self._may_have_readers = True
+        self._is_closing = False
         self._core = ClientCore([IN_PROCESS], token_aware=False, now=now, chance=deps.rng)
         self._core.client_id = deps.rng.getrandbits(64)
         self._driver = AsyncDriver(self._core, InProcessTransport(node), TIMEOUT_S)
@@ -245,6 +246,7 @@ class GarbageCollection:
             wake: Begins a tick of the node.
             is_shared: Whether other processes could connect in this run, and so may come back.
         """
+        self._is_closing = True
         await self._delete_expired(wake)
         if not self._store.has_content or self._is_backup_running():
             return
@@ -443,6 +445,8 @@ class GarbageCollection:
 
     def _log_unreadable(self, key: bytes, error: Exception) -> None:
         """Log an unreadable record, once per key. The record is left unchanged."""
+        if self._is_closing:  # the node's own collector logs it
+            return
         if key not in self._unreadable and len(self._unreadable) < UNREADABLE_MAX:
             self._unreadable.add(key)
             log.error("unreadable record of a large value", key=repr(key), error=str(error))
