@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _functions: Final[list[Callable[[], None]]] = []
 _methods: Final[dict[object, WeakMethod[Any]]] = {}
 
-_process = os.getpid()
+known_process = os.getpid()
 """The process to which the state of all registered modules and objects belongs."""
 
 _locks: Final[dict[int, threading.RLock]] = {}
@@ -49,21 +49,21 @@ def clean_up_if_forked() -> None:
 
     If several threads call this together, one runs the clean-up and the others wait for it.
     """
-    if _process != os.getpid():
+    if known_process != os.getpid():
         with _locks.setdefault(os.getpid(), threading.RLock()):
-            if _process != os.getpid():
+            if known_process != os.getpid():
                 _clean_up()
 
 
 def _clean_up() -> None:
-    global _process
+    global known_process
     for function in _functions:
         function()
     for reference in _methods.copy().values():
         method = reference()
         if method is not None:
             method()
-    _process = os.getpid()  # last, so that the next call repeats an interrupted clean-up
+    known_process = os.getpid()  # last, so that the next call repeats an interrupted clean-up
 
 
 if hasattr(os, "register_at_fork"):  # Windows does not fork

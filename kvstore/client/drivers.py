@@ -14,12 +14,14 @@ Each call begins with `deadline`, `run` or `close`, so these check for a fork (`
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
 
+from kvstore import forks
 from kvstore.client.address import check_seconds
 from kvstore.client.call_observers import before_call
 from kvstore.client.exchange import Exchange
@@ -93,7 +95,8 @@ class Driver:
             ClientClosed: the client was closed.
             BadRequest: the timeout is invalid.
         """
-        clean_up_if_forked()
+        if forks.known_process != os.getpid():  # saves a Python call in each request
+            clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another one with kvstore.connect")
         if self.core.follows_directory:
