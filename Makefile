@@ -287,7 +287,7 @@ release: $(VENV)/installed ## build and check wheel, sdist and image file
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-header
 .PHONY: lock
 lock: ## renew the lock files after a change of pyproject.toml (needs uv)
-	@$(LOCK) --extra redis -o requirements.lock pyproject.toml
+	@$(LOCK) --extra redis --extra s3 -o requirements.lock pyproject.toml
 	@$(LOCK) --extra demo --group build -c requirements.lock -o locks/build.lock pyproject.toml
 	@for group in test lint docs bench models; do $(LOCK) --group $$group -c requirements.lock -c locks/build.lock -o locks/$$group.lock || exit; done
 	@$(LOCK) --group libraries -c requirements.lock -c locks/build.lock -c locks/lint.lock -o locks/libraries.lock # one of them needs ruff

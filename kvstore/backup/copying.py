@@ -37,7 +37,7 @@ from kvstore.backup.contents import (
     sums_of_parts,
     value_file_name,
 )
-from kvstore.backup.folder import ENDING, PIECES, data_files, is_generated, parts_of
+from kvstore.backup.folder import ENDING, PIECES, data_files, is_generated, parts_of, read_ahead
 from kvstore.backup.nodes import Nodes, SnapshotLost
 from kvstore.backup.pieces import Cutter, PieceWriter
 from kvstore.backup.slots import files_of, pieces_in
@@ -413,13 +413,11 @@ def prune(folder: BackupFolder, keep: int, warn: Callable[[str], None] = lambda 
         unneeded.difference_update(backup.checksums)
     unneeded.difference_update(slots)
     try:
-        for file in slots.values():
-            unneeded.difference_update(files_of(folder, file))
+        for needed in read_ahead(folder, lambda file: files_of(folder, file), slots.values()):
+            unneeded.difference_update(needed)
     except CorruptValue as error:
         warn(f"{error}. No pieces are deleted while a backup that needs this file is kept")
         unneeded = {name for name in unneeded if not name.startswith(PIECES)}
-    for name in [*old, *partial]:  # metadata first, so no backup refers to deleted files
-        folder.remove(name)
-    for name in sorted(unneeded):  # indexes come before their pieces
-        folder.remove(name)
+    folder.remove(*old, *partial)  # metadata first, so no backup refers to deleted files
+    folder.remove(*sorted(unneeded))  # indexes come before their pieces
     return len(old)

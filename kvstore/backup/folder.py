@@ -1,4 +1,4 @@
-"""Storage for backups: a local folder, or keys of another cluster.
+"""Storage for backups: a local folder, keys of another cluster, or a bucket (`bucket_folder`).
 
 ::
 
@@ -19,27 +19,33 @@ from __future__ import annotations
 
 import os
 import re
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, Protocol
+from typing import IO, TYPE_CHECKING, Final, Protocol, TypeVar
 from uuid import uuid4
 
 from filelock import FileLock, Timeout
 
 import kvstore
 from kvstore import recipes
+from kvstore.backup.urls import parse_bucket_url, parse_file_url
 from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import BadRequest, SetupError
+from kvstore.errors import BadRequest, SetupError, Unavailable
 from kvstore.names import is_url
 from kvstore.recipes import NotAcquired
 from kvstore.setting_values import user_path
 from kvstore.system import release_pages, sync_file, sync_folder
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from contextlib import AbstractContextManager
 
     from kvstore.client import Client
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 ENDING: Final = ".backup"
 PARTIAL: Final = ".partial"
@@ -68,15 +74,22 @@ _GENERATED_NAME: Final = re.compile(
 )
 
 
+class FolderUnavailable(Unavailable):
+    """The server of a backup folder has failed, also after retries."""
+
+
 class BackupFolder(Protocol):
     """A place that stores backup files. Each file is written atomically.
 
     ``str(folder)`` returns the folder's name, for use in messages to the user.
     """
 
+    reads_at_once: int
+    """How many files `read_ahead` reads concurrently."""
+
     @property
     def cluster_id(self) -> str:
-        """The id of the cluster that stores the backup files; empty for a local folder."""
+        """The id of the cluster that stores the backup files; empty for other folders."""
 
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder."""
@@ -92,13 +105,13 @@ class BackupFolder(Protocol):
         """Open a file for reading."""
 
     def write(self, name: str, content: Iterable[bytes]) -> None:
-        """Write a file atomically. A power failure may still lose it until `settle` returns."""
+        """Write a file atomically. It may still be lost until `settle` returns."""
 
     def settle(self) -> None:
         """Make all files written so far durable."""
 
-    def remove(self, name: str) -> None:
-        """Delete a file, if it exists."""
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
 
     def locked(self) -> AbstractContextManager[object]:
         """Return a context manager that locks the folder against other backups.
@@ -112,7 +125,9 @@ class BackupFolder(Protocol):
 
 
 class LocalFolder:
-    """A `BackupFolder` in a local directory, which may be a mounted object storage bucket."""
+    """A `BackupFolder` in a local directory."""
+
+    reads_at_once = 1
 
     def __init__(self, path: Path) -> None:
         self._name = str(path)
@@ -166,9 +181,10 @@ class LocalFolder:
             with suppress(FileNotFoundError):
                 sync_folder(self._path / folder)
 
-    def remove(self, name: str) -> None:
-        """Delete a file, if it exists."""
-        (self._path / name).unlink(missing_ok=True)
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
+        for name in names:
+            (self._path / name).unlink(missing_ok=True)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -197,6 +213,8 @@ class LocalFolder:
 
 class ClusterFolder:
     """A `BackupFolder` in a cluster: each file is stored as the key ``prefix + name``."""
+
+    reads_at_once = 1
 
     def __init__(self, client: Client, prefix: str) -> None:
         self._client = client
@@ -243,9 +261,10 @@ class ClusterFolder:
     def settle(self) -> None:
         """Do nothing, because each file was already durable when its `write` returned."""
 
-    def remove(self, name: str) -> None:
-        """Delete a file, if it exists."""
-        self._client.delete(self.prefix + name)
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
+        for name in names:
+            self._client.delete(self.prefix + name)
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -275,44 +294,74 @@ def _begin_to_store(file: IO[bytes]) -> None:
     release_pages(file.fileno())
 
 
-def check_scheme(place: str) -> None:
-    """Refuse a URL that cannot be a backup folder.
+def open_folder(place: str, warn: Callable[[str], None] = lambda _: None) -> BackupFolder:
+    """Open a folder by its path, ``file:///PATH``, ``s3://BUCKET/PATH`` or ``kv://HOST/PREFIX``.
 
-    Raises:
-        BadRequest: ``place`` begins with a scheme other than ``kv://``.
-    """
-    if not is_url(place) or place.startswith("kv://"):
-        return
-    scheme = place.partition("://")[0]  # the rest may contain a password
-    message = (
-        f"{scheme}:// is not supported for backups: use the path of a folder, which may be a "
-        "mounted bucket, or kv://HOST/PREFIX"
-    )
-    if os.path.isdir(place):
-        message += (
-            ". Releases up to 0.6 treated this URL as a local path, and that folder exists. "
-            f"To reach its backups, use ./{Path(place)}"
-        )
-    raise BadRequest(message)
-
-
-def open_folder(place: str) -> BackupFolder:
-    """Open a folder by its path, or by ``kv://HOST/PREFIX``.
+    ``warn`` is called if an earlier release has written backups for this URL into a local folder.
 
     Raises:
         KVError: the address is not valid, or the cluster does not answer.
     """
-    if not place:
+    if not is_url(place):
+        return _open_local(place)
+    scheme = place.partition("://")[0]  # errors omit the rest, which may contain a password
+    if scheme == "kv":
+        return _open_in_cluster(place)
+    hint = ""
+    if os.path.isdir(place):
+        hint = (
+            "Releases up to 0.6 treated this URL as a local path, and that folder exists. "
+            f"To reach its backups, use ./{Path(place)}"
+        )
+    if scheme not in ("s3", "file"):
+        raise BadRequest(
+            f"{scheme}:// is not supported for backups: use the path of a folder, "
+            f"s3://BUCKET/PATH or kv://HOST/PREFIX. {hint}".removesuffix(". ")
+        )
+    if hint:
+        warn(hint)
+    return _open_in_bucket(place) if scheme == "s3" else _open_local(parse_file_url(place))
+
+
+def _open_local(path: str) -> BackupFolder:
+    if not path:
         raise BadRequest("the folder of the backup has an empty name")
-    check_scheme(place)
-    if Path(place).is_file():
-        raise BadRequest(f"{place} is a file, and a backup needs a folder")
-    if not place.startswith("kv://"):
-        return LocalFolder(user_path(place))
+    if Path(path).is_file():
+        raise BadRequest(f"{path} is a file, and a backup needs a folder")
+    return LocalFolder(user_path(path))
+
+
+def _open_in_bucket(url: str) -> BackupFolder:
+    bucket, prefix = parse_bucket_url(url)
+    try:
+        from kvstore.backup.bucket_folder import BucketFolder
+    except ImportError as error:
+        raise SetupError(
+            f"s3:// needs an optional package ({error}): pip install 'ringkv[s3]'"
+        ) from None
+    return BucketFolder(bucket, prefix)
+
+
+def _open_in_cluster(place: str) -> BackupFolder:
     address, _, options = place.partition("?")
     hosts, _, prefix = address.removeprefix("kv://").partition("/")
     client = kvstore.connect(f"kv://{hosts}" + (f"/?{options}" if options else ""))
     return ClusterFolder(client, prefix.rstrip("/") + "/" if prefix else "backup/")
+
+
+def read_ahead(folder: BackupFolder, read: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+    """Yield ``read(item)`` for each item in order, with as many threads as suit the folder."""
+    if folder.reads_at_once == 1:
+        yield from map(read, items)
+        return
+    with ThreadPoolExecutor(folder.reads_at_once) as threads:
+        running: deque[Future[R]] = deque()
+        for item in items:
+            running.append(threads.submit(read, item))
+            if len(running) == folder.reads_at_once:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()
 
 
 def parts_of(file: IO[bytes], size: int = 1_048_576) -> Iterator[bytes]:

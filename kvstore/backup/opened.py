@@ -105,7 +105,7 @@ def open_backup(place: str, *, name: str = "", timeout: float | None = None) -> 
     """Open a backup, and return a read-only client for its data.
 
     Args:
-        place: The folder that holds the backups, or ``kv://HOST/PREFIX``.
+        place: The path or URL of the folder that holds the backups.
         name: The name of the backup to open. By default, the newest backup is opened.
         timeout: The default timeout of the client's calls, in seconds.
 
@@ -113,7 +113,7 @@ def open_backup(place: str, *, name: str = "", timeout: float | None = None) -> 
         SetupError: there is no complete backup.
     """
     seconds = check_seconds(timeout, TIMEOUT_SECONDS_DEFAULT, "timeout")
-    folder = open_folder(place)
+    folder = open_folder(place, log.warning)
     transport = BackupTransport(folder, read_backup(folder, name, log.warning))
     return Client(ClientCore([IN_PROCESS], token_aware=False), transport, timeout=seconds)
 

@@ -29,6 +29,7 @@ from msgspec import DecodeError, Raw, msgpack, to_builtins
 
 from kvstore.backup.checking import without_traceback
 from kvstore.backup.contents import checked_parts, value_file_name
+from kvstore.backup.folder import FolderUnavailable
 from kvstore.backup.slots import end_of, overlapping, pieces_of
 from kvstore.client.lowlevel import Prepared, datetime_of, plan_parallel_uploads, run_flow
 from kvstore.cluster.large_values import decode_manifest
@@ -338,7 +339,8 @@ class Restoring:
         ``tries``, the number of failed attempts, is below `TRIES_MAX`.
         """
         are_temporary = all(
-            isinstance(error, Unavailable | OutcomeUnknown) and not isinstance(error, DiskFull)
+            isinstance(error, Unavailable | OutcomeUnknown)
+            and not isinstance(error, DiskFull | FolderUnavailable)
             for error in errors
         )
         if not are_temporary or self._is_stopped or tries == TRIES_MAX:

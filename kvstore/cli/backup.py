@@ -59,7 +59,9 @@ def backup(
     lists: bool,
     backup_format: int | None,
 ) -> ExitStatus:
-    """Save a point-in-time snapshot of all keys in FOLDER or kv://OTHER-CLUSTER/PREFIX.
+    """Save a point-in-time snapshot of all keys in FOLDER.
+
+    FOLDER is a path, file:///PATH, s3://BUCKET/PATH or kv://OTHER-CLUSTER/PREFIX.
 
     Taking the snapshot delays writes by at most 50 ms, and transactions across slots by at most two
     seconds. A folder can hold many backups, and each new backup copies only data that the folder
@@ -69,7 +71,7 @@ def backup(
         raise click.UsageError("--keep, --check and --list go alone")
     if backup_format and (lists or check):
         raise click.UsageError("--format is for taking a backup, not for --check or --list")
-    place = open_folder(folder)
+    place = open_folder(folder, _warn)
     try:
         if lists:
             _list(place)
@@ -196,7 +198,7 @@ def restore(
     exact: bool,
     yes: bool,
 ) -> ExitStatus:
-    """Restore the keys of a backup into a cluster of any size.
+    """Restore the keys of a backup into a cluster of any size, or a directory.
 
     By default, existing keys are not overwritten, so you can undo a mistaken delete without losing
     newer writes. To resume an interrupted restore, run the same command again.
@@ -206,7 +208,7 @@ def restore(
     only, before = (checked_prefix(key_argument(text)) for text in (prefix, into))
     choice = Choice(only, before, replace=replace or exact)
     with ExitStack() as stack:
-        place = stack.enter_context(closing(open_folder(folder)))
+        place = stack.enter_context(closing(open_folder(folder, _warn)))
         found = read_backup(place, name, _warn)
         _warn_of_date(found)
         client = stack.enter_context(connect(url, timeout))

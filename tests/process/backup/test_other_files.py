@@ -88,3 +88,14 @@ def test_a_url_is_never_a_local_folder(node_url, tmp_path, monkeypatch, command)
     assert run(command, "./nfs:/bucket/x").returncode == 0
     with pytest.raises(kvstore.BadRequest, match=r"use \./nfs:/bucket/x"):
         kvstore.open("nfs://bucket/x", read_only=True)
+
+
+def test_a_file_url_names_a_local_folder(node_url, node_db, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    node_db.put("color", "red")
+    folder = tmp_path / "a b"
+    assert command_here("backup", folder.as_uri(), url=node_url).returncode == 0
+    assert "absolute path" in command_here("backup", "file://a/b", url=node_url).stderr
+    assert [*tmp_path.iterdir()] == [folder]
+    with kvstore.open(folder.as_uri(), read_only=True) as backup:
+        assert backup.get("color") == "red"

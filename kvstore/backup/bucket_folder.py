@@ -1,0 +1,180 @@
+"""A backup folder in an S3 bucket.
+
+An object appears only when its upload is complete, so nothing is renamed. Data files are uploaded
+in the background, a few at a time, and `settle` waits for them.
+
+Writing a data file harms no other backup, because its name identifies its content. Deleting files
+and publishing metadata can, so each such request directly follows a renewal of the lock, and is
+abandoned well before the lock could expire. S3 cannot make the request itself depend on the lock.
+"""
+
+from __future__ import annotations
+
+import io
+import threading
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from itertools import chain
+from typing import IO, TYPE_CHECKING, Any, Final
+
+from kvstore.backup.bucket_lock import TTL_S, BucketLock
+from kvstore.backup.folder import SUBFOLDERS, is_generated
+from kvstore.backup.s3 import Bucket, ObjectReader
+from kvstore.errors import AuthError, KVError, SetupError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+TRANSFERS_AT_ONCE: Final = 4
+
+PART_BYTES: Final = 8 << 20
+EQUAL_PARTS: Final = 4_000
+PART_GROWTH_BYTES: Final = 64 << 10
+"""S3 allows 10,000 parts in an upload. So later parts grow, and the largest value (1 TiB) fits."""
+
+DELETES_PER_REQUEST: Final = 200
+LOCKED_REQUEST_TIMEOUT_S: Final = TTL_S * 2 / 3
+
+
+class BucketFolder:
+    """A `BackupFolder` in a bucket: each file is stored as the object ``prefix + name``."""
+
+    cluster_id = ""
+    reads_at_once = TRANSFERS_AT_ONCE
+
+    def __init__(self, bucket: str, prefix: str) -> None:
+        self._bucket = Bucket(bucket, prefix)
+        self._lock = BucketLock(self._bucket)
+        self._threads = ThreadPoolExecutor(TRANSFERS_AT_ONCE, "upload")
+        self._uploads: deque[Future[Any]] = deque()
+        """The uploads that are not known to have succeeded. A failed one stays here, so that no
+        later `settle` succeeds."""
+        self._uploads_lock = threading.Lock()
+
+    def __str__(self) -> str:
+        return str(self._bucket)
+
+    def names(self, folder: str = "") -> set[str]:
+        """Return the names of the files directly in a folder."""
+        self.settle()
+        return set(self._bucket.names(folder))
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a file that `names` has listed."""
+        return self._bucket.read(name)
+
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading."""
+        self.settle()
+        return io.BufferedReader(ObjectReader(self._bucket, name))
+
+    def write(self, name: str, content: Iterable[bytes]) -> None:
+        """Upload a file. The failure of a data file may be raised by a later call."""
+        if not name.startswith(SUBFOLDERS):
+            self._call_under_lock("put_object", name, Body=b"".join(content))
+            return
+        parts = _upload_parts(content)
+        first = next(parts, b"")
+        if len(first) < PART_BYTES:
+            self._start_upload("put_object", name, first)
+        else:
+            self._write_multipart(name, chain([first], parts))
+
+    def settle(self) -> None:
+        """Wait until all files written so far are stored."""
+        with self._uploads_lock:
+            self._wait_for_uploads(leave=0)
+
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
+        for start in range(0, len(names), DELETES_PER_REQUEST):
+            batch = names[start : start + DELETES_PER_REQUEST]
+            objects = [{"Key": self._bucket.prefix + name} for name in batch]
+            response = self._call_under_lock("delete_objects", Delete={"Objects": objects})
+            if errors := response.get("Errors"):  # these come with the status 200
+                raise SetupError(
+                    f"{errors[0]['Key']} cannot be deleted from {self} ({errors[0]['Code']}): "
+                    "check the permissions, or leave out --keep"
+                )
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the folder's lock during the ``with`` block; first abort unfinished uploads."""
+        self.names()  # reports a missing bucket, which some servers create at the first write
+        with self._lock.held():
+            with suppress(AuthError):  # this needs permissions of its own, and only saves space
+                self._abort_unfinished()
+            yield
+
+    def close(self) -> None:
+        """Wait for the running uploads, and release the connections."""
+        self._threads.shutdown()
+        self._bucket.close()
+
+    def _call_under_lock(self, operation: str, name: str = "", **arguments: Any) -> Any:
+        self.settle()
+        self._lock.renew()
+        return self._bucket.call(operation, name, timeout=LOCKED_REQUEST_TIMEOUT_S, **arguments)
+
+    def _start_upload(
+        self, operation: str, name: str, body: bytes, **arguments: Any
+    ) -> Future[Any]:
+        self._lock.check()
+        with self._uploads_lock:
+            self._wait_for_uploads(leave=TRANSFERS_AT_ONCE - 1)
+            upload = self._threads.submit(
+                self._bucket.call, operation, name, Body=body, **arguments
+            )
+            self._uploads.append(upload)
+        return upload
+
+    def _wait_for_uploads(self, leave: int) -> None:
+        while len(self._uploads) > leave:
+            self._uploads[0].result()
+            self._uploads.popleft()
+
+    def _write_multipart(self, name: str, parts: Iterable[bytes]) -> None:
+        upload_id = self._bucket.call("create_multipart_upload", name)["UploadId"]
+        try:
+            uploads = [
+                self._start_upload("upload_part", name, part, UploadId=upload_id, PartNumber=number)
+                for number, part in enumerate(parts, 1)
+            ]
+            stored = [
+                {"PartNumber": number, "ETag": upload.result()["ETag"]}
+                for number, upload in enumerate(uploads, 1)
+            ]
+            self._bucket.call(
+                "complete_multipart_upload",
+                name,
+                UploadId=upload_id,
+                MultipartUpload={"Parts": stored},
+            )
+        except BaseException:
+            with suppress(KVError):  # then the next backup aborts the upload
+                self.settle()
+                self._bucket.call("abort_multipart_upload", name, UploadId=upload_id)
+            raise
+
+    def _abort_unfinished(self) -> None:
+        """Abort the multipart uploads of a killed backup, whose parts are invisible but billed."""
+        prefix = self._bucket.prefix
+        for upload in self._bucket.call("list_multipart_uploads", Prefix=prefix).get("Uploads", []):
+            name = upload["Key"].removeprefix(prefix)
+            if is_generated(name):
+                self._call_under_lock("abort_multipart_upload", name, UploadId=upload["UploadId"])
+
+
+def _upload_parts(content: Iterable[bytes]) -> Iterator[bytes]:
+    """Join blocks into parts of at least `PART_BYTES`; the last part may be smaller."""
+    part = io.BytesIO()
+    number = 1
+    for block in content:
+        part.write(block)
+        if part.tell() >= PART_BYTES + max(number - EQUAL_PARTS, 0) * PART_GROWTH_BYTES:
+            yield part.getvalue()
+            number += 1
+            part = io.BytesIO()
+    if part.tell():
+        yield part.getvalue()
