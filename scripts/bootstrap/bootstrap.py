@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
@@ -28,7 +29,7 @@ from scripts.bootstrap.process_counts import (
 from scripts.bootstrap.processes import Processes
 from scripts.bootstrap.readiness import NodeEnded, Readiness
 from scripts.bootstrap.remembered import remember
-from scripts.bootstrap.services import BACKUP_FOLDER, Services
+from scripts.bootstrap.services import BACKUP_FOLDER, BUCKET_VARIABLES, Services
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -546,6 +547,10 @@ class Bootstrap:
         environment = {"KVSTORE_URL": self._url}
         if is_new or options.backup:
             environment["FOLDER"] = options.backup or BACKUP_FOLDER
+        if options.backup.startswith("s3://"):
+            given = {name: os.environ[name] for name in BUCKET_VARIABLES if os.environ.get(name)}
+            environment |= given
+            print(f"{node.name} gets these variables for the bucket: {', '.join(given) or 'none'}")
         if is_new and self._certs is not None:
             name = f"backup-{node.name}-{time.time():.0f}"
             environment["KVSTORE_CERTS"] = "/etc/ringkv/certs"

@@ -193,7 +193,8 @@ class Steps:
         self._write_units("ringkv-backup.service", "ringkv-backup.timer")
         if not _is_active("ringkv-backup.timer"):
             self._run("systemctl", "enable", "--now", "ringkv-backup.timer")
-        if folder != before.get("FOLDER"):
+        # A bucket is tried whenever it is named, because its credentials may have changed.
+        if folder != before.get("FOLDER") or changes.get("FOLDER", "").startswith("s3://"):
             self._run("systemctl", "start", "ringkv-backup.service")  # the first one, now
 
     def _write(self, file: Path, content: bytes, *, group: str = USER, mode: int = 0o640) -> bool:

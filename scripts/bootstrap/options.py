@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 import shutil
@@ -11,6 +12,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from kvstore.backup.urls import parse_bucket_url, parse_file_url
+from kvstore.errors import BadRequest
 from kvstore.names import is_url
 from kvstore.setting_values import parse_processes
 
@@ -33,7 +36,8 @@ quote words as in a shell.
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
   --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a kv:// URL
-                        [/var/backups/ringkv]
+                        [/var/backups/ringkv]. For s3://BUCKET/PATH, n1 gets the access key, region
+                        and endpoint from your AWS_* variables
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
                         It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
   --group NAME          with --hosts: use only this group of the inventory; `all` is every machine
@@ -153,12 +157,30 @@ def parse(arguments: list[str]) -> Options | None:
     if options.group and not options.hosts_file:
         raise UsageError("--group chooses machines of an inventory: add --hosts FILE")
     has_services = options.service or (options.dir / "service").exists()
-    if has_services and is_url(options.backup) and not options.backup.startswith("kv://"):
-        raise UsageError(
-            f"--backup does not support {options.backup.partition(':')[0]}://: give an absolute "
-            "path, which may be a mounted bucket, or kv://HOST/PREFIX"
-        )
+    if has_services and is_url(options.backup):
+        options.backup = _backup_place(options.backup)
     return options
+
+
+def _backup_place(url: str) -> str:
+    """Check the URL of the nightly backup; return it, or the path that ``file://`` names."""
+    scheme = url.partition(":")[0]
+    if scheme not in ("file", "kv", "s3"):
+        raise UsageError(
+            f"--backup does not support {scheme}://: give an absolute path, s3://BUCKET/PATH or "
+            "kv://HOST/PREFIX"
+        )
+    if scheme == "s3" and os.environ.get("AWS_SESSION_TOKEN"):
+        raise UsageError(
+            "AWS_SESSION_TOKEN is set, so these credentials will expire. For the nightly backup, "
+            "unset it, and set a permanent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    try:
+        if scheme == "s3":
+            parse_bucket_url(url)
+        return parse_file_url(url) if scheme == "file" else url
+    except BadRequest as error:
+        raise UsageError(f"--backup: {error}") from None
 
 
 _TAKES_VALUE: Final = {

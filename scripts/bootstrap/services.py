@@ -31,6 +31,11 @@ if TYPE_CHECKING:
     from scripts.bootstrap.options import Node, Options
 
 BACKUP_FOLDER: Final = "/var/backups/ringkv"
+BUCKET_VARIABLES: Final = (
+    *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"),
+    *("AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
+)
+"""The operator's variables that the nightly backup gets for a folder in a bucket."""
 
 _AS_ROOT: Final = """
 root=; [ "$(id -u)" = 0 ] || root="sudo -n"

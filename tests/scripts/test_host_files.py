@@ -203,6 +203,17 @@ def test_the_nightly_backup_needs_a_supported_url(tmp_path):
             parse([*services, "--backup", "nfs://bucket/x"])
 
 
+def test_the_nightly_backup_takes_file_urls_and_buckets(monkeypatch):
+    monkeypatch.delenv("AWS_SESSION_TOKEN", raising=False)
+    assert parse(["--service", "--backup", "file:///mnt/a%20b"]).backup == "/mnt/a b"
+    assert parse(["--service", "--backup", "s3://bucket/x"]).backup == "s3://bucket/x"
+    with pytest.raises(UsageError, match="without credentials"):
+        parse(["--service", "--backup", "s3://key:secret@bucket/x"])
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "dummy")
+    with pytest.raises(UsageError, match="will expire"):
+        parse(["--service", "--backup", "s3://bucket/x"])
+
+
 def test_options_that_a_run_does_not_use_are_not_refused():
     options = parse(["--backup", "backups", "--remote-kvstore", ""])
     assert (options.backup, options.remote_kvstore) == ("backups", "kvstore")

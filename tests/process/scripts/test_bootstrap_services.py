@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ import kvstore
 from scripts.common.network_namespaces import NODE_DEVICE
 from tests.support import systemd_machines
 from tests.support.paths import ROOT
+from tests.support.s3_server import SECRET, S3Server, use_endpoint
 from tests.support.systemd_machines import SystemdMachines
 from tests.support.waiting import wait_for
 
@@ -170,3 +172,23 @@ def test_processes_get_new_certificates_and_become_services(tmp_path):
             for host in hosts:
                 assert machines.run(host, "systemctl is-active ringkv") == "active\n"
             assert "is a service now" not in operator.run()
+
+
+@pytest.mark.skipif(not shutil.which("weed"), reason="needs SeaweedFS")
+def test_the_nightly_backup_goes_to_a_bucket(tmp_path, tmp_path_factory, monkeypatch, request):
+    server = S3Server(tmp_path_factory.mktemp("s3"))
+    use_endpoint(monkeypatch, server.endpoint)
+    with SystemdMachines(tmp_path, 1) as machines:
+        (host,) = machines.hosts
+        server.launch(machines.network.prefix(1))  # on the machine's loopback
+        request.addfinalizer(server.kill)
+        python = [*machines.network.prefix(1), sys.executable]
+        create = [*python, "-c", "import s3fs; s3fs.S3FileSystem().makedirs('nightly', True)"]
+        wait_for(lambda: subprocess.run(create).returncode == 0, "the bucket is created")
+
+        place = "s3://nightly/ringkv"
+        operator = Operator(tmp_path / "admin", machines)
+        output = operator.run("--service", "--backup", place, host, "--", "--slot-count", "16")
+        assert SECRET not in output + machines.run(host, "journalctl; systemctl show ringkv-backup")
+        assert machines.run(host, "stat -c %a /etc/ringkv/backup.env") == "640\n"
+        subprocess.run([*python, "-m", "kvstore", "backup", "--check", place], check=True)
