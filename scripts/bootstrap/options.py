@@ -35,7 +35,7 @@ quote words as in a shell.
                         machine, and brings all of them to the release of this checkout. Nodes that
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
-  --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a kv:// URL
+  --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a URL
                         [/var/backups/ringkv]. For s3://BUCKET/PATH, n1 gets the access key, region
                         and endpoint from your AWS_* variables
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
