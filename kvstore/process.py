@@ -232,6 +232,8 @@ async def _serve(settings: NodeSettings, directory: DataDir) -> int:
             scrub_bytes_per_s=settings.scrub_bytes_per_s,
             key_log_bytes=settings.key_log_bytes,
             key_log_minutes=settings.key_log_minutes,
+            slow_call_ms=settings.slow_call_ms,
+            slow_call_keys=settings.slow_call_keys,
         )
         node = await _unless_stopped(stop, starting)
         if node is None:

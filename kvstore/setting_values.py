@@ -274,6 +274,11 @@ def parse_minutes(value: object) -> int:
     return whole_number(value, 0, 365 * 24 * 60, "the number of minutes")
 
 
+def parse_milliseconds(value: object) -> int:
+    """Parse a time in milliseconds, up to an hour."""
+    return whole_number(value, 0, 3_600_000, "the number of milliseconds")
+
+
 def parse_weight(value: object) -> float:
     """Parse a node's weight, which is its relative share of the data."""
     allowed = f"a weight is a number from {NODE_WEIGHT_MIN} to {NODE_WEIGHT_MAX}"

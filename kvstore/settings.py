@@ -56,6 +56,7 @@ from kvstore.setting_values import (
     parse_data_dir,
     parse_file,
     parse_host,
+    parse_milliseconds,
     parse_minutes,
     parse_name,
     parse_origins,
@@ -271,6 +272,12 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
         "FILE",
         "write administration and refused callers to this file [none]",
     ] = None
+    slow_call_ms: Annotated[
+        int, parse_milliseconds, "N", "log calls that take more milliseconds; 0: never [500]"
+    ] = 500
+    slow_call_keys: Annotated[
+        bool, parse_bool, "", "log the key of a slow call too, although keys can be secrets"
+    ] = False
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"], "the lowest level to log [info]"
     ] = "info"
