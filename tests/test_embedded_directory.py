@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
+import runpy
 import subprocess
 import sys
 import time
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 import kvstore
 from kvstore.node import garbage_collection, ticker
+from kvstore.pyinstaller import hook_directories
+from kvstore.storage import rocksdb_options
 from kvstore.storage.datadir import DataDir
 from kvstore.storage.engine import Table
 from kvstore.storage.keyspace import ABOVE_ALL
@@ -147,3 +151,10 @@ def test_a_run_that_ends_before_its_first_timer_deletes_expired_keys(tmp_path, m
     with read_store(tmp_path) as engine:
         rows = engine.scan(Table.RECORDS, b"", ABOVE_ALL, limit=1_000)
     assert not [key for key, _ in rows if b"page:" in key]
+
+
+def test_the_hook_for_pyinstaller_names_the_lazy_modules_and_the_engine_defaults():
+    hook = runpy.run_path(os.path.join(*hook_directories(), "hook-kvstore.py"))
+    assert set(hook["hiddenimports"]) >= set(kvstore._MODULES.values())
+    ((source, target),) = hook["datas"]
+    assert Path(source) == Path(kvstore.__file__).parents[1] / target == rocksdb_options._DEFAULTS

@@ -83,6 +83,7 @@ def test_the_reference_has_every_name_that_releases_must_keep():
     listed = {word for heading in headings for word in heading.split(".")}
     missing = {path for path in public_paths(ROOT) if path.rpartition(".")[2] not in listed}
     assert missing == {
+        "kvstore.pyinstaller.hook_directories",
         # The index only names the parts of a client.
         "kvstore.client.AsyncTransport",
         "kvstore.client.ClientCore",

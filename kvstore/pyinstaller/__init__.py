@@ -1,0 +1,10 @@
+"""The hook for PyInstaller, which finds it through the entry point ``pyinstaller40``."""
+
+from __future__ import annotations
+
+import os
+
+
+def hook_directories() -> list[str]:
+    """Return the directories that PyInstaller searches for hooks."""
+    return [os.path.dirname(__file__)]

@@ -1,0 +1,11 @@
+# ruff: noqa: N999 - PyInstaller prescribes the name
+"""Names the files and the lazily imported modules that PyInstaller cannot find by itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+_ENGINE_DEFAULTS = "storage/rocksdb_defaults"
+
+datas = [(str(Path(__file__).parents[1] / _ENGINE_DEFAULTS), f"kvstore/{_ENGINE_DEFAULTS}")]
+hiddenimports = ["kvstore.embedded", "kvstore.embedded_async", "kvstore.hash_ring"]
