@@ -73,6 +73,12 @@ def test_a_node_gets_no_copy_until_its_port_is_open() -> None:
     assert site.held(n4) == site.wanted(n4), "the dead member blocks nothing"
 
 
+def test_status_names_a_port_that_is_closed_to_all_nodes() -> None:
+    site = Site("n1", "n2", "n3")
+    (problem,) = site.status(site.machines[0]).diagnosis
+    assert f"n4:{PORT}" in problem.remedy
+
+
 def test_a_restarted_primary_does_not_move_slots_before_it_has_the_reports() -> None:
     site = Site("n2", "n3")
     site.machines[0].crash(silently=False)

@@ -459,7 +459,7 @@ def _absent(report: ClusterReport) -> list[Diagnosis]:
         if report.slots.stopped > report.slots.disconnected:
             disk = f" (lost for good? `kvstore accept-loss {' '.join(names)}`)"
         cause = _states(missing, report) + _or_cut_off(report)
-        remedy = _start_remedy(missing, report) + disk
+        remedy = _start_remedy(missing, report) + _ports_to_open(missing, report) + disk
         if all(any(_refuses(other, node) for other in report.nodes) for node in missing):
             cause = f"{_names_with_is_or_are(names)} refused because of certificates"
             remedy = SEE_CERTIFICATES
@@ -526,6 +526,14 @@ def _start_remedy(nodes: Sequence[NodeRow], report: ClusterReport) -> str:
         return f"start it, or check its {suspects} if it runs"
     suspects = "network and certificates" if has_tls else "network"
     return f"start them, or check their {suspects} if they run"
+
+
+def _ports_to_open(absent: Sequence[NodeRow], report: ClusterReport) -> str:
+    """Name the ports of absent nodes that await their first copies: a firewall may hide them."""
+    have_copies = report.slots.short or report.slots.stopped
+    if have_copies or not report.moves.slots:
+        return ""
+    return f"; all nodes must be able to connect to {join_names([n.address for n in absent])}"
 
 
 def _replacement(lost: NodeRow, report: ClusterReport) -> str:
