@@ -75,7 +75,13 @@ def test_an_invalid_setting_is_reported_with_its_whole_message():
     assert cause_of("", traceback(error)) == " ".join(error.split())
 
 
+@pytest.mark.parametrize("rest", ["\nUpdate Transformers.\n    For further information\n", LEAK])
+def test_later_lines_do_not_hide_an_exception_of_the_server(rest):
+    error = "pydantic_core.ValidationError: 1 error\n  Value error, unknown architecture"
+    assert "unknown architecture" in cause_of("", traceback(error) + rest)
+
+
 def test_other_engines_are_reported_with_the_last_line_of_stderr():
-    assert cause_of("bye\n", traceback("OSError: harmless") + "no such file\n\n") == "no such file"
+    assert cause_of("bye\n", "loading\nno such file\n\n") == "no such file"
     assert cause_of("", "") == ""
     assert len(cause_of("", "ValueError: " + "x" * 9_000 + "\n" + "  more\n" * 500)) <= 600

@@ -95,6 +95,9 @@ def failure_cause(stdout: OutputSummary, stderr: OutputSummary) -> str:
     if not text:
         # A child that was killed prints nothing, but the referral may have its exit status.
         text = stderr.referral or stderr.ending
-        if stderr.referral and (logged := stdout.last_exception or stderr.last_exception):
+        logged = stderr.last_exception
+        if stderr.referral:
+            logged = stdout.last_exception or logged
+        if logged and logged != text:  # advice or a warning may follow the exception
             text += f"; last exception in the log: {logged}"
     return "".join(filter(str.isprintable, text)).strip()
