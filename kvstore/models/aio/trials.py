@@ -5,6 +5,7 @@
     model-trial:{NAME}:REVISION            True if it has run; or, for a day, why it has failed
     model-trial:{NAME}:REVISION:refused    the last failure, until the revision is promoted again
     model-trial:{NAME}:REVISION:probe:ALIAS    the probe that it has passed under this alias
+    model-trial:{NAME}:last:ALIAS          the revision that was started last under this alias
 
 A revision is *refused* if it has failed and has never run anywhere. A revision with the alias
 `CANARY` is tried on a share of the conversations (`canary_key`).
@@ -79,18 +80,29 @@ class AsyncTrials:
         ``alias`` is the alias that the replica follows; empty for the current revision.
         """
         await self._client.put(self._probe_key(number, alias), probe)
+        await self._client.put(self._last_key(alias), number)
 
-    async def first_probe(self, numbers: Sequence[int], alias: str) -> str:
-        """Return the recorded probe of the first revision in ``numbers`` that has one.
+    async def last_probe(self, alias: str, *, deleted_up_to: int) -> str:
+        """Return the probe of the revision that was started last under ``alias``.
 
-        Returns "" if none has, or if the client's access token may not read these records.
+        Returns "" if there is none, if it belonged to a deleted model of the same name
+        (`Index.deleted_up_to`), or if the client's access token may not read these records.
         """
-        keys = [self._probe_key(number, alias) for number in dict.fromkeys(numbers)]
-        try:
-            found = await self._get_many(keys)
-        except AuthError:
-            return ""
-        return next((str(found[key]) for key in keys if found.get(key)), "")
+        with suppress(AuthError):
+            number = await self._client.get(self._last_key(alias))
+            if isinstance(number, int) and number > deleted_up_to:
+                return str(await self._client.get(self._probe_key(number, alias)) or "")
+        return ""
+
+    async def was_served(self, number: int, alias: str) -> bool:
+        """Return whether a replica with ``alias`` has served a revision.
+
+        Releases up to 0.6 record no probe and no alias, so their revisions count for every alias.
+        """
+        if await self.first_that_has_run([number]) is None:
+            return False
+        keys = [key async for key, _ in self._client.scan(self._probe_key(number, alias=""))]
+        return not keys or self._probe_key(number, alias) in keys
 
     async def refuse(self, number: int, reason: str) -> None:
         """Record why model revision ``number`` failed to start on a replica.
@@ -172,6 +184,9 @@ class AsyncTrials:
         except PartialFailure as failure:
             errors = failure.errors.values()
             raise min(errors, key=lambda error: isinstance(error, AuthError)) from None
+
+    def _last_key(self, alias: str) -> str:
+        return f"model-trial:{{{self._name}}}:last:{alias}"
 
     def _probe_key(self, number: int, alias: str) -> str:
         return f"{trial_key(self._name, number)}:probe:{alias}"

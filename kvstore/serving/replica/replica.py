@@ -394,15 +394,13 @@ class Replica:
         last = self._last_engine
         if number == (last.revision if last else self._machine.last_served):
             return ""  # a restart of the engine must not need the store
-        if await self._trials.first_probe([number], alias):
+        if await self._trials.was_served(number, alias):
             return ""
         if last is not None:
             return last.probe
-        if alias not in ("", CANARY):
-            return ""  # other aliases have no history
         assert self._index is not None
-        history = [self._index.current or 0, *reversed(self._index.earlier)]
-        return await self._trials.first_probe(history, alias="")
+        replaced = "" if alias == CANARY else alias  # a canary gets the current revision's requests
+        return await self._trials.last_probe(replaced, deleted_up_to=self._index.deleted_up_to)
 
     def _may_change_api(self, number: int) -> bool:
         return self._index is not None and self._index.may_change_api(number, self._machine.alias)
@@ -448,8 +446,9 @@ class Replica:
 
     async def _note_success(self, engine: Engine) -> None:
         with suppress(KVError):
-            await self._trials.accept(engine.revision)
+            # The probe comes first: without one, an accepted revision counts as served by 0.6.
             await self._trials.record_probe(engine.revision, self._machine.alias, engine.probe)
+            await self._trials.accept(engine.revision)
 
     async def _read_peers(self) -> dict[str, ReplicaRecord]:
         """Return the records of the model's other replicas, keyed by replica name.

@@ -227,13 +227,35 @@ def test_the_probe_of_the_served_revision_stops_no_rollback(service):
 @pytest.mark.long
 def test_a_change_of_the_api_is_allowed_for_one_alias_at_a_time(service):
     service.services.replica(service.name)
-    wait_for(lambda: Trials(service.db, service.name).first_probe([1], ""), "it records its probe")
+    wait_for(lambda: Trials(service.db, service.name).was_served(1, ""), "it records its probe")
     service.registry.promote(service.name, service.add(template="missing"), alias="canary")
     canary = service.services._start("serve", service.name, "--alias", "canary", "--", *ENGINE)
     wait_for(lambda: service.registry.refusals(service.name), "the canary is refused")
     service.registry.promote(service.name, 2, alias="canary", allow_api_change=True)
     wait_for(lambda: canary.has_logged("revision served"), "the canary serves")
     assert "chat template" in service.run("promote", 2, "--wait").stderr
+
+
+@pytest.mark.long
+def test_a_new_replica_of_an_alias_knows_the_probe_to_pass(service):
+    service.registry.promote(service.name, 1, alias="eu")
+    first = service.services.replica(service.name, "--alias", "eu")
+    wait_for(lambda: Trials(service.db, service.name).first_that_has_run([1]), "it is recorded")
+    first.end()
+    service.registry.promote(service.name, service.add(template="missing"), alias="eu")
+    second = service.services._start("serve", service.name, "--alias", "eu", "--", *ENGINE)
+    wait_for(lambda: any(map(second.has_logged, ["revision served", "not served"])), "it has tried")
+    assert second.has_logged("chat template")
+
+
+@pytest.mark.long
+def test_returning_to_a_revision_that_an_earlier_release_served_needs_no_option(service):
+    service.registry.promote(service.name, service.add(template="missing"))
+    Trials(service.db, service.name).accept(2)  # all that a replica of 0.6 records
+    service.registry.promote(service.name, service.add())
+    service.services.replica(service.name)
+    done = service.run("promote", 2, "--wait")
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.long
