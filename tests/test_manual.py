@@ -83,7 +83,6 @@ def test_the_reference_has_every_name_that_releases_must_keep():
     listed = {word for heading in headings for word in heading.split(".")}
     missing = {path for path in public_paths(ROOT) if path.rpartition(".")[2] not in listed}
     assert missing == {
-        "kvstore.pyinstaller.hook_directories",
         # The index only names the parts of a client.
         "kvstore.client.AsyncTransport",
         "kvstore.client.ClientCore",
@@ -92,6 +91,7 @@ def test_the_reference_has_every_name_that_releases_must_keep():
         # Other programs find these by their entry points.
         "kvstore.__main__.main",
         "kvstore.mlflow_artifacts.KVArtifactRepository",
+        "kvstore.pyinstaller.hook_directories",
         "kvstore.torch.rendezvous.handler",
         "kvstore.tracing.RingkvInstrumentor",
     }

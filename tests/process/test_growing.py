@@ -58,6 +58,7 @@ def test_a_directory_becomes_one_server_and_then_three(tmp_path, monkeypatch):
         first = start([*serve, "--replicas", "3", "--slot-count", "256"], cluster.nodes[0])
         assert "--replicas is ignored" in Path("log").read_text()
         assert "--slot-count is ignored" in Path("log").read_text()
+        assert "apply only when a node joins" not in Path("log").read_text(), "no name was given"
         run([one_server], cluster, session)
         for join, node in zip(joins, cluster.nodes[1:], strict=True):
             start(join, node)
