@@ -19,7 +19,7 @@ import kvstore
 from kvstore import embedded_owner, shared_directory
 from kvstore.client.address import parse_url
 from kvstore.client.exchange import Broken
-from kvstore.recipes import LiveCopy, Lock, Queue
+from kvstore.recipes import JobLost, LiveCopy, Lock, Queue
 from kvstore.shared_directory import has_owner
 from tests.support.cluster_processes import command_here
 from tests.support.owners import end_owner, kill_owner, owner_of, wait_until_free
@@ -590,3 +590,23 @@ def test_a_write_in_progress_is_not_repeated_in_a_new_store(folder, tmp_path, mo
             db.put("a", 1)
         assert db.get("a") is None
         wait_for(lambda: list(live) == ["key:new"], "the live copy follows the new store")
+
+
+@pytest.mark.long
+def test_jobs_of_a_replaced_store_leave_the_jobs_of_the_new_one_alone(folder, tmp_path):
+    with kvstore.open(tmp_path / "next", timeout=WAIT_S) as db:
+        for _ in range(2):
+            Queue(db, "mail").put("new")
+    with shared(folder) as db:
+        queue = Queue(db, "mail", attempts=1, ttl=10 * WAIT_S)
+        for _ in range(2):
+            queue.put("old")
+        finished, failed = queue.take(), queue.take()
+        end_owner(folder)
+        shutil.rmtree(folder)
+        (tmp_path / "next").rename(folder)
+        failed.fail("no such address")
+        with pytest.raises(JobLost, match="was replaced"):
+            finished.done()
+        assert queue.waiting() == 2
+        assert not list(queue.failed())

@@ -97,8 +97,11 @@ class AsyncJob(Generic[V]):
         """Remove the job from the queue.
 
         Raises:
-            JobLost: another worker has finished it.
+            JobLost: another worker has finished it, or its shared store was replaced.
         """
+        if self._hold.is_store_replaced():  # in the new store, this number may be another job's
+            await self._hold.end()
+            raise JobLost("the store of this job was replaced by another one")
         try:
             was_there = await self._write(
                 Delete(self._raw("job"), PRESENT), *self._marker_deletes()
@@ -201,7 +204,7 @@ class AsyncJob(Generic[V]):
 
     async def _dead_letter(self, error: str) -> None:
         value = await self._client.get(self._key("job"), _GONE)
-        if value is not _GONE:
+        if value is not _GONE and not self._hold.is_store_replaced():
             await self._client.put(self._key("failed"), value)
             about = {"attempts": min(self.attempt, self._queue.attempts), "error": error[:10_000]}
             job = Delete(self._raw("job"), PRESENT)

@@ -73,7 +73,7 @@ class Hold:
         self.caller = caller()
         self._process = os.getpid()
         self._client = client
-        self._is_store_replaced = replacement_check(client)
+        self.is_store_replaced = replacement_check(client)
         self._value = value
         self._ttl = ttl
         self._on_lost = on_lost
@@ -88,7 +88,7 @@ class Hold:
     def is_held(self) -> bool:
         """Whether this process still owns the key. This is a local check, without a request."""
         is_valid = bool(self.version) and boot_time() < self._valid_until
-        return is_valid and self._process == os.getpid() and not self._is_store_replaced()
+        return is_valid and self._process == os.getpid() and not self.is_store_replaced()
 
     def check(self, tx: Transaction | None) -> None:
         """Raise `LeaseLost` if the key is not held.
@@ -188,7 +188,7 @@ class Hold:
             renewal.stop()
         version = self.version
         self.version = ""
-        return version if self._unsettled is None and not self._is_store_replaced() else ""
+        return version if self._unsettled is None and not self.is_store_replaced() else ""
 
     def release(self) -> None:
         """Delete the key, unless another owner has it by now. Harmless if it is not held."""
@@ -203,7 +203,7 @@ class Hold:
         """Rewrite the key to extend its time to live; return False if ownership is lost."""
         begun = boot_time()
         left = self._valid_until - begun
-        if left <= 0 or self._is_store_replaced():
+        if left <= 0 or self.is_store_replaced():
             return self._lose()
         try:
             self._is_renewing = True

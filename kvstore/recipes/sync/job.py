@@ -98,8 +98,11 @@ class Job(Generic[V]):
         """Remove the job from the queue.
 
         Raises:
-            JobLost: another worker has finished it.
+            JobLost: another worker has finished it, or its shared store was replaced.
         """
+        if self._hold.is_store_replaced():  # in the new store, this number may be another job's
+            self._hold.end()
+            raise JobLost("the store of this job was replaced by another one")
         try:
             was_there = self._write(Delete(self._raw("job"), PRESENT), *self._marker_deletes())
         except BaseException:  # if the outcome is unknown, another worker must be able to take it
@@ -200,7 +203,7 @@ class Job(Generic[V]):
 
     def _dead_letter(self, error: str) -> None:
         value = self._client.get(self._key("job"), _GONE)
-        if value is not _GONE:
+        if value is not _GONE and not self._hold.is_store_replaced():
             self._client.put(self._key("failed"), value)
             about = {"attempts": min(self.attempt, self._queue.attempts), "error": error[:10_000]}
             job = Delete(self._raw("job"), PRESENT)
