@@ -184,13 +184,14 @@ def measure(
     while waiting:
         scans = [waiting.popleft() for _ in range(min(WINDOW_SLOTS, len(waiting)))]
         asked = [scan.slot for scan in scans]
-        pages = yield from core.execute([*scans], asked, core.now() + timeout_s)
-        if Page not in map(type, pages):
-            raise walk.error(asked[0], pages[0])
-        for scan, page in zip(scans, pages, strict=True):
-            if type(page) is not Page:  # the other pages may have used up the time or the frame
-                waiting.appendleft(scan)
-            elif len(page.records) < len(page.keys):
+        outcomes = yield from core.execute([*scans], asked, core.now() + timeout_s)
+        for scan, outcome in zip(scans, outcomes, strict=True):
+            page = outcome
+            if type(page) is not Page:  # retry alone: other pages may have used the time or frame
+                (page,) = yield from core.execute([scan], [scan.slot], core.now() + timeout_s)
+            if type(page) is not Page:
+                raise walk.error(scan.slot, page)
+            if len(page.records) < len(page.keys):
                 without_sizes.append(scan.slot)
                 finished += 1
             else:

@@ -80,3 +80,21 @@ async def test_slots_without_a_quorum_are_an_error(tmp_path):
         await cluster.sites[1].stop()
         with pytest.raises(kvstore.Unavailable, match="slot"):
             await async_run_flow(db, measure, b"", 5)
+
+
+@pytest.mark.long
+@pytest.mark.virtual_time
+async def test_a_slot_without_a_quorum_does_not_cost_a_timeout_for_each_page(tmp_path, monkeypatch):
+    monkeypatch.setattr(sizes, "PAGE_KEYS", 1)
+    now = asyncio.get_running_loop().time
+    async with (
+        running_cluster(tmp_path, "", "", "", "") as cluster,
+        kvstore.connect_async(f"kv://{cluster.sites[0].address}", timeout=1) as db,
+    ):
+        await db.put_many({f"k:{n}": n for n in range(300)})
+        for site in cluster.sites[2:]:
+            await site.stop()
+        begun = now()
+        with pytest.raises(kvstore.Unavailable, match="slot"):
+            await async_run_flow(db, measure, b"", 5)
+        assert now() - begun < 10
