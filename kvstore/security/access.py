@@ -57,6 +57,9 @@ if TYPE_CHECKING:
 
 _NO_FAULTS: Final[Mapping[int, Failed]] = {}
 
+NO_RESERVATION: Final = forbidden("a token that is limited to prefixes may not reserve disk space")
+"""Each big upload with such a token gets this refusal and continues, so it is not audited."""
+
 
 class Access(msgspec.Struct, frozen=True):
     """The permissions of one caller, whom ``name`` identifies in messages and the audit log."""
@@ -169,9 +172,7 @@ def _refusal_of_internal_key(access: Access, op: Operation | Check) -> Failed | 
     if isinstance(op, Put) and access.write:
         if op.key == RESERVATIONS:
             # All callers share the disk space, so only one that may write every key may reserve it.
-            if b"" in access.write:
-                return None
-            return _outside_prefixes(access, "write", b"reservations")
+            return None if b"" in access.write else NO_RESERVATION
         # A part is written once and never replaced, and only the garbage collection deletes it.
         if op.key.startswith(PARTS):
             with suppress(ValueError):

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
+from kvstore.client.large_values.reservations import reserve
 from kvstore.client.lowlevel import async_run_flow
 from kvstore.client.usage.load import sample_nodes
 from kvstore.client.usage.reports import report_json
@@ -32,7 +33,9 @@ async def shop_and_admin(certs, folder):
         (site,) = cluster.sites
         async with administration(site, certs) as record:
             admin = await make_token(record, "admin", admin=True)
-            shop = await make_token(record, "shop", read=[b"shop:", b"shop:a", b"cart:"])
+            shop = await make_token(
+                record, "shop", read=[b"shop:", b"shop:a", b"cart:"], write=[b"shop:"]
+            )
         guard = site.node.security.guard
         await until(lambda: isinstance(guard.admit(shop, "", "test"), Access), "tokens known")
         runner = await start_http(App(site.node, Metrics(), HttpSettings()), "127.0.0.1", 0)
@@ -99,3 +102,10 @@ async def test_refusals_by_prefix_get_one_audit_line_without_the_key(certs, tmp_
     (line,) = (json.loads(line) for line in text.splitlines() if "outside its prefixes" in line)
     assert (line["event"], line["by"], line["address"]) == ("refused", "shop", "127.0.0.1")
     assert "pay" not in text
+
+
+async def test_the_reservation_of_an_upload_gets_no_audit_line(certs, tmp_path):
+    """Each big upload tries to reserve disk space, and goes on if the token may not do that."""
+    async with shop_and_admin(certs, tmp_path) as (_, shop, _, _):
+        await async_run_flow(shop, lambda core, deadline: reserve(core, b"id", 10**9, deadline))
+    assert "prefixes" not in (tmp_path / "audit").read_text()

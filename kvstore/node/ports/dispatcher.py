@@ -20,7 +20,7 @@ from kvstore.node.ports.checks import are_valid, check_request, faults_of
 from kvstore.node.ports.connection import Connection
 from kvstore.node.ports.request_metrics import OPERATIONS, outcome_of
 from kvstore.node.routing.pending_request import PendingRequest
-from kvstore.security.access import Gate
+from kvstore.security.access import NO_RESERVATION, Gate
 from kvstore.wire.protocol import Response
 
 if TYPE_CHECKING:
@@ -215,7 +215,7 @@ class Dispatcher:
         kinds = ["forbidden" if why.code is Code.FORBIDDEN else "operation" for why in refusals]
         for kind in kinds:
             self._count_refusal(caller, kind)
-        if "forbidden" in kinds:
+        if "forbidden" in kinds and refusals != [NO_RESERVATION]:
             self._audit.refused_keys(caller.access)
 
     def _count_refusal(self, caller: Caller, kind: str) -> None:
