@@ -184,7 +184,7 @@ class Steps:
     def _write_backup(self, changes: dict[str, str]) -> None:
         file = SETTINGS / "backup.env"
         before = read_environment(file.read_text() if file.exists() else "")
-        environment = before | changes
+        environment = backup_environment(before, changes)
         text = environment_file(environment)
         self._write(file, text.encode())
         folder = environment["FOLDER"]
@@ -254,6 +254,19 @@ def with_settings(text: str, changes: dict[str, Any]) -> str:
     except tomllib.TOMLDecodeError:
         sys.exit(f"node.toml: write each of these settings on one line: {', '.join(changes)}")
     return changed
+
+
+def backup_environment(before: dict[str, str], changes: dict[str, str]) -> dict[str, str]:
+    """Return the variables of the backup service after a change.
+
+    The ``AWS_*`` variables belong to a bucket, and are dropped when the backups leave it. Otherwise
+    its secret would stay on the machine, and its endpoint would apply to the next bucket.
+    """
+    old_bucket = re.match(r"s3://[^/]+/", before.get("FOLDER", "") + "/")
+    folder = (before | changes)["FOLDER"]
+    if old_bucket and not f"{folder}/".startswith(old_bucket[0]):
+        before = {name: value for name, value in before.items() if not name.startswith("AWS_")}
+    return before | changes
 
 
 def environment_file(variables: dict[str, str]) -> str:
