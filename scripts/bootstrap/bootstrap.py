@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.administrator import Administrator
-from scripts.bootstrap.founding import Founding
+from scripts.bootstrap.founding import Founding, corrected_hosts
 from scripts.bootstrap.health import NO_ANSWER, NOT_A_MEMBER, READY, Health
 from scripts.bootstrap.hosts import Hosts, given_hosts, saved_hosts, settle_hosts
 from scripts.bootstrap.machines import MachineError, Machines, complain
@@ -72,7 +72,8 @@ class Bootstrap:
             for name, host in self._members.items()
             if re.fullmatch(r"n[1-9][0-9]*", name)
         }
-        self._hosts = settle_hosts(saved, options.hosts, options.join, listed)
+        known = saved if self._members else corrected_hosts(options, saved)
+        self._hosts = settle_hosts(known, options.hosts, options.join, listed)
         self._nodes = self._hosts.nodes
         self._newcomers = [node for node in self._nodes if node.number in self._hosts.newcomers]
         self._founding = Founding(options, self._nodes)
@@ -337,6 +338,9 @@ class Bootstrap:
             *steps, state = outcome.splitlines()
             if state == "started":
                 self._remember()
+            elif state in ("running", "outdated") and not self._saved:
+                # The cluster is older than DIR, so a corrected command must not stop its nodes.
+                self._founding.finish()
             if self._options.dry_run and (steps or state != "running"):
                 state = WOULD_BE.get(state, state)
             print(f"{node.name} {state} on {node.address}", *steps, sep="\n  ")

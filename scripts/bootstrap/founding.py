@@ -8,12 +8,26 @@ therefore starts all nodes afresh. Their data directories stay as they are.
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from scripts.bootstrap.options import node_at
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from scripts.bootstrap.options import Node, Options
+
+_FILE: Final = "founding.json"
+
+
+def corrected_hosts(options: Options, saved: list[str]) -> list[str]:
+    """Return the saved host list, with this command's HTTP ports if the founding is unfinished."""
+    if not (options.dir / _FILE).exists():
+        return saved
+    given = {node_at(host).address: host for host in options.hosts}
+    return [
+        line if line.startswith("-") else given.get(node_at(line).address, line) for line in saved
+    ]
 
 
 class Founding:
@@ -21,7 +35,7 @@ class Founding:
 
     def __init__(self, options: Options, nodes: Sequence[Node]) -> None:
         self._options = options
-        self._file = options.dir / "founding.json"
+        self._file = options.dir / _FILE
         self._command = json.dumps(
             {
                 "nodes": {node.name: f"{node.address}:{node.http_port}" for node in nodes},

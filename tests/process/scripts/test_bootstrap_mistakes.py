@@ -64,6 +64,27 @@ def test_a_corrected_list_founds_the_cluster(bootstrap):
 
 
 @pytest.mark.long
+def test_a_corrected_http_port_is_used(bootstrap):
+    node = node_at(bootstrap.hosts[0])
+    taken = bootstrap.http_ports[1]
+    with socket.socket() as other_program:
+        other_program.bind(("127.0.0.1", taken))
+        assert bootstrap.run(f"{node.address}:{taken}", *SMALL).returncode == 1
+        assert node.http_address in succeed(bootstrap, bootstrap.hosts[0], *SMALL)
+
+
+@pytest.mark.long
+def test_failed_runs_do_not_stop_a_cluster_that_they_did_not_start(bootstrap):
+    succeed(bootstrap, bootstrap.hosts[0])
+    pids = bootstrap.pids()
+    (bootstrap.directory / "hosts").unlink()  # as on a colleague's machine
+    wrong = ("--timeout", "1", f"{node_at(bootstrap.hosts[0]).address}:{bootstrap.http_ports[1]}")
+    assert bootstrap.run(*wrong).returncode == 1
+    bootstrap.run(*wrong, "--", "--weight", "2")
+    assert bootstrap.pids() == pids
+
+
+@pytest.mark.long
 @pytest.mark.longest
 @pytest.mark.timeout(600)
 def test_one_process_is_replaced_and_named_while_it_is_missing(bootstrap):
