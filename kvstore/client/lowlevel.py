@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
 from kvstore.client.address import TIMEOUT_SECONDS_DEFAULT, Target, check_seconds, parse_url
 from kvstore.client.arguments import seconds_of
-from kvstore.client.core import Outcome, Unsettled
+from kvstore.client.core import ClientCore, Outcome, Unsettled
 from kvstore.client.credentials import ClientCredentials
 from kvstore.client.drivers import AsyncDriver
 from kvstore.client.exchange import Broken, Flow, NotSent, Reply, Send
@@ -32,7 +32,7 @@ from kvstore.errors import BadRequest
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from kvstore.client import AsyncClient, Client, ClientCore
+    from kvstore.client import AsyncClient, Client
     from kvstore.client.transactions.attempts import Attempt
 
 __all__ = [
@@ -127,7 +127,8 @@ def replacement_check(client: Client | AsyncClient) -> Callable[[], bool]:
 
     That happens only to the store of a shared directory.
     """
-    return client._core.is_store_replaced
+    core = getattr(client, "_core", None)  # a user's wrapper may have only the public methods
+    return core.is_store_replaced if isinstance(core, ClientCore) else lambda: False
 
 
 def plan_parallel_uploads(client: Client) -> None:

@@ -264,8 +264,9 @@ class _InThreads:
     def __init__(self, client: Client) -> None:
         self._client = client
 
-    def __getattr__(self, method: str) -> Any:
-        return partial(asyncio.to_thread, getattr(self._client, method))
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._client, name)
+        return partial(asyncio.to_thread, found) if callable(found) else found
 
 
 def _annotated_results(function: Callable[..., object], annotation: Any) -> Results:
