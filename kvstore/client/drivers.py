@@ -111,7 +111,8 @@ class Driver:
 
         The generator is closed even if the call is interrupted, for example by Ctrl-C.
         """
-        clean_up_if_forked()
+        if forks.known_process != os.getpid():
+            clean_up_if_forked()
         try:
             step = next(flow)
             while True:
@@ -219,7 +220,8 @@ class AsyncDriver:
             ClientClosed: the client was closed.
             BadRequest: the timeout is invalid.
         """
-        clean_up_if_forked()
+        if forks.known_process != os.getpid():
+            clean_up_if_forked()
         if self._closed:
             raise ClientClosed("this client was closed: make another with kvstore.connect_async")
         if self.core.follows_directory:

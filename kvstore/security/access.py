@@ -61,6 +61,10 @@ NO_RESERVATION: Final = forbidden("a token that is limited to prefixes may not r
 """Each big upload with such a token gets this refusal and continues, so it is not audited."""
 
 
+ALL_KEYS: Final = b""
+"""The prefix of every key. The path of gets tests for it directly, which saves a Python call."""
+
+
 class Access(msgspec.Struct, frozen=True):
     """The permissions of one caller, whom ``name`` identifies in messages and the audit log."""
 
@@ -79,7 +83,7 @@ class Access(msgspec.Struct, frozen=True):
     @property
     def is_unlimited(self) -> bool:
         """Whether the caller may read and write every key, so no operation needs a check."""
-        return b"" in self.read and b"" in self.write
+        return ALL_KEYS in self.read and ALL_KEYS in self.write
 
     def may_read(self, keys: Sequence[bytes]) -> bool:
         """Return whether the caller has permission to read all these keys.
@@ -87,7 +91,7 @@ class Access(msgspec.Struct, frozen=True):
         Do not pass the cluster's internal keys, such as the parts of large values. They have their
         own access rules, which only `refusal` applies.
         """
-        return b"" in self.read or all(
+        return ALL_KEYS in self.read or all(
             key.startswith(self.read) or model_access.covers(self.read, key) for key in keys
         )
 
