@@ -164,7 +164,9 @@ def test_a_fence_is_a_number_for_any_database(db):
 
 def test_a_fence_grows_with_wrong_clocks_and_after_a_restore(db, monkeypatch):
     def fence(unix_s):
-        monkeypatch.setattr("time.time_ns", lambda: unix_s * 10**9)
+        # Only for the client: a jump of the node's clock would let the lock expire.
+        clock = SimpleNamespace(time_ns=lambda: unix_s * 10**9)
+        monkeypatch.setattr("kvstore.recipes.sync.lease.time", clock)
         with recipes.lock(db, "clocks") as lock:
             return lock.fence
 
