@@ -14,6 +14,8 @@ from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, unpack
 from scripts.compatibility.pruning import Pruner
 
 FILES: Final = (
+    "tests/client/scanning/test_ordered.py",
+    "tests/client/scanning/test_ranges.py",
     "tests/client/test_across_tags.py",
     "tests/client/test_aio.py",
     "tests/client/test_appending.py",
@@ -24,13 +26,13 @@ FILES: Final = (
     "tests/client/test_mapping.py",
     "tests/client/test_nested_transactions.py",
     "tests/client/test_open_values.py",
-    "tests/client/test_ranges.py",
     "tests/client/test_sync.py",
     "tests/client/test_time_limits.py",
+    "tests/client/test_transaction_counters.py",
     "tests/client/test_transaction_order.py",
     "tests/client/test_transaction_outages.py",
+    "tests/client/test_transaction_scans.py",
     "tests/client/test_transactions.py",
-    "tests/client/test_typed_round_trips.py",
     "tests/client/test_typed_values.py",
     "tests/client/test_watch.py",
     "tests/models/test_cache.py",
@@ -39,20 +41,25 @@ FILES: Final = (
     "tests/models/test_parts.py",
     "tests/models/test_publishing.py",
     "tests/models/test_registry.py",
-    "tests/recipes/test_cached.py",
-    "tests/recipes/test_cached_exactly.py",
-    "tests/recipes/test_cached_runs.py",
+    "tests/recipes/cache/test_cached.py",
+    "tests/recipes/cache/test_cached_exactly.py",
+    "tests/recipes/cache/test_cached_runs.py",
     "tests/recipes/test_callbacks.py",
     "tests/recipes/test_in_transactions.py",
     "tests/recipes/test_names.py",
     "tests/recipes/test_queue.py",
     "tests/recipes/test_recipes.py",
-    "tests/test_embedded.py",
-    "tests/test_embedded_shared.py",
+    "tests/embedded/test_paths.py",
+    "tests/embedded/test_shared.py",
+    "tests/embedded/test_store.py",
+    "tests/values/typed/test_hooks.py",
+    "tests/values/typed/test_round_trips.py",
     "tests/test_errors.py",
     "tests/test_filesystem.py",
     "tests/test_filesystem_listings.py",
     "tests/test_hash_ring.py",
+    "tests/test_keys.py",
+    "tests/test_tracing.py",
     "tests/process/cli/test_models.py",
     "tests/process/test_docs.py::test_every_block_runs",
     "tests/process/test_examples.py",
@@ -70,42 +77,7 @@ FILES: Final = (
 PASSED_MIN: Final = 822
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-CORRECTED: Final[dict[str, str]] = {
-    **{
-        f"tests/client/test_typed_round_trips.py::{test}": "a hook is undone without a warning"
-        for test in (
-            "test_ordinary_annotations_come_back_without_a_warning[dict-value11-dataclass]",
-            "test_ordinary_annotations_come_back_without_a_warning[dict-value11-model]",
-            "test_ordinary_annotations_come_back_without_a_warning[kind12-value12-dataclass]",
-            "test_ordinary_annotations_come_back_without_a_warning[kind12-value12-model]",
-            "test_hooks_do_not_replace_stored_fields[value0]",
-            "test_hooks_do_not_replace_stored_fields[value1]",
-            "test_hooks_do_not_replace_stored_fields[value3]",
-            "test_a_deprecated_field_is_written_and_read_without_a_warning",
-        )
-    },
-    **{
-        f"tests/recipes/test_cached_exactly.py::{test}": "an ordinary result is not cached"
-        for test in (
-            "test_every_caller_gets_what_the_function_returned[dict-result12-2]",
-            "test_every_caller_gets_what_the_function_returned[dict-result14-2]",
-        )
-    },
-    **{
-        f"tests/recipes/test_cached.py::{test}": "an ordinary result is not cached"
-        for test in (
-            "test_a_result_that_would_not_come_back_is_returned_uncached[Counter]",
-            "test_a_result_that_would_not_come_back_is_returned_uncached[list]",
-        )
-    },
-    **{
-        f"tests/test_embedded_shared.py::{test}": "the command refuses a directory"
-        for test in (
-            "test_commands_for_clusters_refuse_a_directory[status]",
-            "test_commands_for_clusters_refuse_a_directory[backup backups]",
-        )
-    },
-}
+CORRECTED: Final[dict[str, str]] = {}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
 Nothing else excuses a failure.
