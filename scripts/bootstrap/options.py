@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from kvstore.backup.urls import parse_bucket_url, parse_file_url
+from kvstore.backup.folders.urls import parse_bucket_url, parse_file_url
 from kvstore.common.names import is_url
 from kvstore.common.setting_values import parse_processes
 from kvstore.errors import BadRequest

@@ -7,7 +7,8 @@ import os
 
 import pytest
 
-from kvstore.backup.folder import LocalFolder, open_folder
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.opening import open_folder
 from kvstore.errors import BadRequest, SetupError
 
 

@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.backup.folder import LocalFolder, data_files, is_generated
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.names import is_generated
+from kvstore.backup.folders.protocol import data_files
 from kvstore.errors import CorruptValue
 from tests.support.archives import AS_DATA
 

@@ -73,7 +73,7 @@ class S3Server:
             Path(f"/tmp/seaweedfs-{part}-grpc-{port}.sock").unlink(missing_ok=True)
 
     def _stores_objects(self):
-        from kvstore.backup.s3 import Bucket
+        from kvstore.backup.folders.s3 import Bucket
         from kvstore.errors import KVError
 
         assert self.process.poll() is None, (self._directory / "log").read_text()

@@ -12,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 import kvstore
-from kvstore.backup.folder import open_folder
+from kvstore.backup.folders.opening import open_folder
 from kvstore.errors import SetupError
 from tests.support.cluster_processes import command_here
 from tests.support.s3_server import BUCKET, KEY_ID, SECRET, running_s3
@@ -26,7 +26,7 @@ pytestmark = [
 
 DATA = {f"key:{number}": number for number in range(10)}
 PIECE = f"pieces/{0:064x}"
-TTL_S = "kvstore.backup.bucket_lock.TTL_S"
+TTL_S = "kvstore.backup.folders.bucket_lock.TTL_S"
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def server(tmp_path_factory):
 
 @pytest.fixture
 def bucket():
-    from kvstore.backup.s3 import Bucket
+    from kvstore.backup.folders.s3 import Bucket
 
     with closing(Bucket(BUCKET, f"{uuid4().hex}/a b+ü/")) as found:
         yield found
@@ -159,7 +159,7 @@ def test_mistakes_are_explained_without_secrets(run, server, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f"wrong-{SECRET}")
     for command in ("backup", "restore"):
         assert "was denied (SignatureDoesNotMatch)" in run(command, status=2)
-    monkeypatch.setitem(sys.modules, "kvstore.backup.bucket_folder", None)
+    monkeypatch.setitem(sys.modules, "kvstore.backup.folders.bucket", None)
     assert "ringkv[s3]" in run("backup", status=2)
 
 
@@ -199,7 +199,7 @@ def test_a_backup_that_lost_its_lock_neither_deletes_nor_publishes(new_folder, m
 
 
 def test_the_lock_is_renewed_in_the_background(new_folder, bucket, monkeypatch):
-    monkeypatch.setattr("kvstore.backup.bucket_lock.RENEW_INTERVAL_S", 0.05)
+    monkeypatch.setattr("kvstore.backup.folders.bucket_lock.RENEW_INTERVAL_S", 0.05)
     with new_folder().locked():
         before = bucket.call("head_object", "lock")["ETag"]
         wait_for(lambda: bucket.call("head_object", "lock")["ETag"] != before, "a renewal")

@@ -17,15 +17,15 @@ import msgspec
 from isal import igzip
 from mmh3 import mmh3_32_uintdigest
 
-from kvstore.backup.contents import decode_rows, decompress, encode_rows, reading
-from kvstore.backup.folder import INDEXES, PIECES
+from kvstore.backup.folders.names import INDEXES, PIECES
+from kvstore.backup.formats.encoding import decode_rows, decompress, encode_rows, reading
 from kvstore.errors import CorruptValue
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from kvstore.backup.contents import Row
-    from kvstore.backup.folder import BackupFolder
+    from kvstore.backup.folders.protocol import BackupFolder
+    from kvstore.backup.formats.encoding import Row
 
 PIECE_BYTES_MIN: Final = 1 << 20
 """Smaller pieces would mean more files, and each file costs a sync or a request to a bucket."""

@@ -1,0 +1,115 @@
+"""A backup folder in a local directory."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+from uuid import uuid4
+
+from filelock import FileLock, Timeout
+
+from kvstore.backup.folders.names import SUBFOLDERS, UNFINISHED, is_generated
+from kvstore.errors import SetupError
+from kvstore.system.files import release_pages, sync_file, sync_folder
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+class LocalFolder:
+    """A `BackupFolder` in a local directory."""
+
+    reads_at_once = 1
+
+    def __init__(self, path: Path) -> None:
+        self._name = str(path)
+        # Resolved once, so that a switched symlink or `chdir` does not lead to another folder.
+        self._path = Path(os.path.realpath(path))
+        self.cluster_id = ""
+
+    def __str__(self) -> str:
+        return self._name
+
+    def names(self, folder: str = "") -> set[str]:
+        """Return the names of the files directly in a folder, except partly written files."""
+        return {name for name in self._files(folder) if not name.endswith(UNFINISHED)}
+
+    def _files(self, folder: str) -> list[str]:
+        try:
+            with os.scandir(self._path / folder) as entries:
+                return [folder + entry.name for entry in entries if not entry.is_dir()]
+        except FileNotFoundError:
+            return []
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a file."""
+        return (self._path / name).read_bytes()
+
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading."""
+        return (self._path / name).open("rb")
+
+    def write(self, name: str, content: Iterable[bytes]) -> None:
+        """Write a file atomically: write a temporary file, sync it, and rename it."""
+        path = self._path / name
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # private, like a node's data
+        part = path.with_name(f"{path.name}.{uuid4().hex[:8]}{UNFINISHED}")
+        try:
+            with part.open("xb") as file:
+                for block in content:
+                    file.write(block)
+                    _begin_to_store(file)
+                # Only a sync of the file itself reliably reports a write error. Sync before the
+                # rename: the next backup reuses any file with a final name, even if this one fails.
+                sync_file(file.fileno())
+            part.replace(path)
+        except BaseException:
+            part.unlink(missing_ok=True)
+            raise
+
+    def settle(self) -> None:
+        """Sync the directories, so that the names of the written files are durable too."""
+        for folder in ("", *SUBFOLDERS):
+            with suppress(FileNotFoundError):
+                sync_folder(self._path / folder)
+
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
+        for name in names:
+            (self._path / name).unlink(missing_ok=True)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the folder's lock during the ``with`` block; first delete partly written files."""
+        lock = FileLock(self._path / "lock", blocking=False)
+        try:
+            self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with lock:
+                self._remove_unfinished()
+                yield
+        except Timeout:
+            raise SetupError(f"another backup is being written to {self}") from None
+        except OSError as error:
+            raise SetupError(f"{self} cannot be written: {error.strerror}") from None
+
+    def _remove_unfinished(self) -> None:
+        """Delete the temporary files that a killed backup has left."""
+        for folder in ("", *SUBFOLDERS):
+            for name in self._files(folder):
+                if name.endswith(UNFINISHED) and is_generated(name):
+                    self.remove(name)
+
+    def close(self) -> None:
+        """Do nothing, because a local folder has no connections."""
+
+
+def _begin_to_store(file: IO[bytes]) -> None:
+    """Start writing the file's buffered data to disk, and release its page cache.
+
+    Otherwise the final sync would write everything at once, and block nodes that use the same disk.
+    For a file of 500 MB, that can take seconds.
+    """
+    file.flush()
+    release_pages(file.fileno())

@@ -1,0 +1,75 @@
+"""Opens the kind of backup folder that a path or URL names."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from kvstore.backup.folders.cluster import ClusterFolder
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.urls import parse_bucket_url, parse_file_url
+from kvstore.client import connect
+from kvstore.common.names import is_url
+from kvstore.common.setting_values import user_path
+from kvstore.errors import BadRequest, SetupError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.backup.folders.protocol import BackupFolder
+
+
+def open_folder(place: str, warn: Callable[[str], None] = lambda _: None) -> BackupFolder:
+    """Open a folder by its path, ``file:///PATH``, ``s3://BUCKET/PATH`` or ``kv://HOST/PREFIX``.
+
+    ``warn`` is called if an earlier release has written backups for this URL into a local folder.
+
+    Raises:
+        KVError: the address is not valid, or the cluster does not answer.
+    """
+    if not is_url(place):
+        return _open_local(place)
+    scheme = place.partition("://")[0]  # errors omit the rest, which may contain a password
+    if scheme == "kv":
+        return _open_in_cluster(place)
+    hint = ""
+    if os.path.isdir(place):
+        hint = (
+            "Releases up to 0.6 treated this URL as a local path, and that folder exists. "
+            f"To reach its backups, use ./{Path(place)}"
+        )
+    if scheme not in ("s3", "file"):
+        raise BadRequest(
+            f"{scheme}:// is not supported for backups: use the path of a folder, "
+            f"s3://BUCKET/PATH or kv://HOST/PREFIX. {hint}".removesuffix(". ")
+        )
+    if hint:
+        warn(hint)
+    return _open_in_bucket(place) if scheme == "s3" else _open_local(parse_file_url(place))
+
+
+def _open_local(path: str) -> BackupFolder:
+    if not path:
+        raise BadRequest("the backup folder has an empty name")
+    if Path(path).is_file():
+        raise BadRequest(f"{path} is a file, and a backup needs a folder")
+    return LocalFolder(user_path(path))
+
+
+def _open_in_bucket(url: str) -> BackupFolder:
+    bucket, prefix = parse_bucket_url(url)
+    try:
+        from kvstore.backup.folders.bucket import BucketFolder
+    except ImportError as error:
+        raise SetupError(
+            f"s3:// needs an optional package ({error}): pip install 'ringkv[s3]'"
+        ) from None
+    return BucketFolder(bucket, prefix)
+
+
+def _open_in_cluster(place: str) -> BackupFolder:
+    address, _, options = place.partition("?")
+    hosts, _, prefix = address.removeprefix("kv://").partition("/")
+    client = connect(f"kv://{hosts}" + (f"/?{options}" if options else ""))
+    return ClusterFolder(client, prefix.rstrip("/") + "/" if prefix else "backup/")

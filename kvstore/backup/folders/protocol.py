@@ -1,0 +1,108 @@
+"""The interface of all kinds of backup folder, and functions that need only this interface."""
+
+from __future__ import annotations
+
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import IO, TYPE_CHECKING, Protocol, TypeVar
+
+from kvstore.backup.folders.names import ENDING, SUBFOLDERS
+from kvstore.errors import SetupError, Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from contextlib import AbstractContextManager
+
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class FolderUnavailable(Unavailable):
+    """The server of a backup folder has failed, also after retries."""
+
+
+class BackupFolder(Protocol):
+    """A place that stores backup files. Each file is written atomically.
+
+    ``str(folder)`` returns the folder's name, for use in messages to the user.
+    """
+
+    reads_at_once: int
+    """How many files `read_ahead` reads concurrently."""
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that stores the backup files; empty for other folders."""
+
+    def names(self, folder: str = "") -> set[str]:
+        """Return the names of the files directly in a folder."""
+
+    def read(self, name: str) -> bytes:
+        """Return the content of a file.
+
+        Raises:
+            FileNotFoundError: the file does not exist.
+        """
+
+    def open(self, name: str) -> IO[bytes]:
+        """Open a file for reading."""
+
+    def write(self, name: str, content: Iterable[bytes]) -> None:
+        """Write a file atomically. It may still be lost until `settle` returns."""
+
+    def settle(self) -> None:
+        """Make all files written so far durable."""
+
+    def remove(self, *names: str) -> None:
+        """Delete files, if they exist."""
+
+    def locked(self) -> AbstractContextManager[object]:
+        """Return a context manager that locks the folder against other backups.
+
+        Raises:
+            SetupError: another backup holds the lock.
+        """
+
+    def close(self) -> None:
+        """Release connections."""
+
+
+def read_ahead(folder: BackupFolder, read: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+    """Yield ``read(item)`` for each item in order, with as many threads as suit the folder."""
+    if folder.reads_at_once == 1:
+        yield from map(read, items)
+        return
+    with ThreadPoolExecutor(folder.reads_at_once) as threads:
+        running: deque[Future[R]] = deque()
+        for item in items:
+            running.append(threads.submit(read, item))
+            if len(running) == folder.reads_at_once:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()
+
+
+def parts_of(file: IO[bytes], size: int = 1_048_576) -> Iterator[bytes]:
+    """Yield the content of a file in chunks of up to ``size`` bytes."""
+    while part := file.read(size):
+        yield part
+
+
+def data_files(folder: BackupFolder) -> set[str]:
+    """Return the names of all files in the subfolders that hold the data of backups."""
+    return {name for subfolder in SUBFOLDERS for name in folder.names(subfolder)}
+
+
+def backup_names(folder: BackupFolder, *endings: str) -> list[str]:
+    """Return the sorted names of the files that end with `ENDING` or one of ``endings``.
+
+    Some may belong to other programs; `catalog.find_backups` tells them apart.
+
+    Raises:
+        SetupError: the folder cannot be read.
+    """
+    try:
+        return sorted(name for name in folder.names() if name.endswith((ENDING, *endings)))
+    except OSError as error:
+        raise SetupError(f"{folder} cannot be read: {error.strerror}") from None
