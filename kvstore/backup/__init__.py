@@ -1,1 +1,12 @@
-"""Point-in-time backups: taken from a cluster, restored into any other, or opened as they are."""
+"""Point-in-time backups: taken from a cluster, restored into any other, or opened as they are.
+
+From the operations down to the storage::
+
+    copying, retention       take a backup from the `nodes`; delete old backups
+    restoring, surplus       write a backup into a cluster; delete the keys that it lacks
+    checking, opened         verify a backup; use it as a read-only store
+    reader                   the rows and large values of one backup
+    catalog                  the backups of a folder
+    formats/                 what is in the files
+    folders/                 where the files are, their names, and the lock
+"""

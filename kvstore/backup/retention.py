@@ -1,0 +1,83 @@
+"""Deletes old backups in three steps: choose the backups, find their unshared files, delete.
+
+The caller must lock the folder. Otherwise the files of a backup in progress would be deleted,
+because no metadata refers to them yet.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from kvstore.backup.catalog import Catalog, find_backups
+from kvstore.backup.folders.names import ENDING, PIECES, is_generated
+from kvstore.backup.folders.protocol import data_files, read_ahead
+from kvstore.backup.formats.slots import files_of
+from kvstore.errors import CorruptValue
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+
+    from kvstore.backup.folders.protocol import BackupFolder
+    from kvstore.backup.formats.metadata import Backup, SlotFile
+
+
+class Retention(NamedTuple):
+    """The names of the backups that stay, and of the old and partial backups to delete."""
+
+    kept: list[str]
+    old: list[str]
+    partial: list[str]
+
+
+def keep_newest(backups: Mapping[str, str], keep: int) -> Retention:
+    """Choose the newest ``keep`` complete backups from the result of `find_backups`.
+
+    A backup that the user has renamed stays too, and does not count.
+    """
+    deletable = [name for name, original in backups.items() if name == original]
+    complete = [name for name in deletable if name.endswith(ENDING)]
+    partial = [name for name in deletable if not name.endswith(ENDING)]
+    old = complete[: max(len(complete) - keep, 0)]
+    deleted = {*old, *partial}
+    return Retention([name for name in backups if name not in deleted], old, partial)
+
+
+def unneeded_files(
+    folder: BackupFolder, kept: Iterable[Backup], warn: Callable[[str], None]
+) -> list[str]:
+    """Return the data files that no backup in ``kept`` needs, with indexes before their pieces.
+
+    If an index of a kept backup cannot be read, it is unknown which pieces are needed, and the
+    error might be temporary. Then no piece is returned, and ``warn`` is called.
+    """
+    unneeded = set(filter(is_generated, data_files(folder)))
+    slots: dict[str, SlotFile] = {}
+    for backup in kept:
+        slots |= {file.name: file for file in backup.slots if file is not None}
+        unneeded.difference_update(backup.checksums)
+    unneeded.difference_update(slots)
+    try:
+        for needed in read_ahead(folder, lambda file: files_of(folder, file), slots.values()):
+            unneeded.difference_update(needed)
+    except CorruptValue as error:
+        warn(f"{error}. No pieces are deleted while a backup that needs this file is kept")
+        unneeded = {name for name in unneeded if not name.startswith(PIECES)}
+    return sorted(unneeded)
+
+
+def prune(
+    folder: BackupFolder,
+    keep: int,
+    warn: Callable[[str], None] = lambda _: None,
+    catalog: Catalog | None = None,
+) -> int:
+    """Delete the backups that `keep_newest` does not keep, and the files that only they need.
+
+    Return the number of complete backups that were deleted.
+    """
+    catalog = catalog or Catalog(folder)
+    retention = keep_newest(find_backups(folder), keep)
+    unneeded = unneeded_files(folder, map(catalog.read, retention.kept), warn)
+    folder.remove(*retention.old, *retention.partial)  # first, so no backup refers to deleted files
+    folder.remove(*unneeded)
+    return len(retention.old)

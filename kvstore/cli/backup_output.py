@@ -1,0 +1,34 @@
+"""Messages that `kvstore backup` and `kvstore restore` share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from kvstore.cli.output import ExitStatus
+
+if TYPE_CHECKING:
+    from kvstore.backup.formats.metadata import Backup
+    from kvstore.errors import CorruptValue
+
+ERRORS_SHOWN_MAX: Final = 20
+PART_OF_A_TRANSACTION: Final = "only a part of a transaction across slots"
+
+
+def warn(message: str) -> None:
+    """Print a warning."""
+    click.echo(f"kvstore: {message}", err=True)
+
+
+def report_damage(damage: list[CorruptValue], found: Backup) -> ExitStatus:
+    """Print the errors of a backup's damaged files, and return the exit status."""
+    for error in damage[:ERRORS_SHOWN_MAX]:
+        click.echo(f"kvstore: {error}", err=True)
+    if damage:
+        click.echo(
+            f"{found.name} is damaged: {len(damage):,} of its files. If you delete them, the next "
+            "backup writes them again, provided that the cluster still has their content.",
+            err=True,
+        )
+    return ExitStatus.USAGE if damage else ExitStatus.OK
