@@ -6,9 +6,10 @@ import asyncio
 from collections import defaultdict
 from contextlib import closing
 
-from kvstore.backup.copying import back_up, prune
-from kvstore.backup.folder import LocalFolder
+from kvstore.backup.copying import back_up
+from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.opened import open_backup
+from kvstore.backup.retention import prune
 from kvstore.client.address import parse_url
 from kvstore.errors import Unavailable
 from tests.nemesis import tellers, wide_transactions

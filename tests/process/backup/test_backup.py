@@ -15,12 +15,14 @@ import pytest
 import kvstore
 from kvstore import recipes
 from kvstore.backup import nodes
-from kvstore.backup.contents import read_backup
-from kvstore.backup.copying import back_up, prune
-from kvstore.backup.folder import LocalFolder, backup_names
+from kvstore.backup.catalog import read_backup
+from kvstore.backup.copying import back_up
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.protocol import backup_names
 from kvstore.backup.nodes import Nodes
 from kvstore.backup.opened import open_backup
 from kvstore.backup.restoring import PORTION_KEYS, Choice, Restoring
+from kvstore.backup.retention import prune
 from kvstore.client.address import parse_url
 from kvstore.errors import (
     BadRequest,
@@ -74,7 +76,7 @@ def pairs_in(folder):
 
 
 def slot_files(backup):
-    return {slot.name for slot in backup.slots if slot is not None}
+    return {slot.name for slot in backup.formats.slots if slot is not None}
 
 
 def take(url, folder, show=lambda _: None):

@@ -12,8 +12,9 @@ import pytest
 
 import kvstore
 from kvstore.backup import nodes
-from kvstore.backup.contents import read_backup
-from kvstore.backup.folder import LocalFolder, backup_names
+from kvstore.backup.catalog import read_backup
+from kvstore.backup.folders.local import LocalFolder
+from kvstore.backup.folders.protocol import backup_names
 from kvstore.backup.restoring import Restoring
 from kvstore.errors import DiskFull, KVError
 from tests.support.cluster_processes import command_here, kill, leads, running_cluster

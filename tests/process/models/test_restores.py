@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from kvstore.backup import restoring
 from kvstore.backup.copying import back_up
-from kvstore.backup.folder import LocalFolder
+from kvstore.backup.folders.local import LocalFolder
 from kvstore.client.address import parse_url
 from kvstore.errors import AuthError, BadRequest, CorruptValue
 from kvstore.models import NoSuchRevision, Registry
