@@ -1,0 +1,38 @@
+"""Keeps a store from changing a copy that was made with hard links (``cp -al``).
+
+Most files of a store never change once they are closed, so copies can share them. The exceptions
+are `SYNCED`, a log that is truncated after a power cut, `PID`, and the two lock files. A store gets
+its own version of such a file before it uses the file. (`rocksdict` rewrites its configuration too,
+but always with the same content.)
+"""
+
+from __future__ import annotations
+
+import shutil
+from typing import TYPE_CHECKING
+
+from kvstore.system.files import sync_file, sync_folder
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def is_shared(file: Path) -> bool:
+    """Return whether a file exists and has another hard link."""
+    try:
+        return file.stat().st_nlink > 1
+    except FileNotFoundError:
+        return False
+
+
+def unshare(file: Path) -> None:
+    """If a file has another hard link, replace it with a copy, atomically and durably."""
+    if not is_shared(file):
+        return
+    new = file.with_name(f"{file.name}.new")
+    new.unlink(missing_ok=True)
+    shutil.copy(file, new)
+    with new.open("r+b") as stream:
+        sync_file(stream.fileno())
+    new.replace(file)
+    sync_folder(file.parent)
