@@ -138,8 +138,8 @@ def test_nodes_that_keep_their_state_without_waiting_for_each_other_are_noticed(
     """A planted bug: writes go on while the nodes keep the snapshot one after the other."""
     hold = Snapshots._hold_writes
 
-    def holding_nothing(self, snapshot):
-        answer = hold(self, snapshot)
+    def holding_nothing(self, snapshot, limit_ms):
+        answer = hold(self, snapshot, limit_ms)
         self._table.holds_writes = False
         return answer
 

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.cluster.replication.steps import Finish, Finished, Lock, Vote
 from kvstore.node.snapshots import UNCONFIRMED_S, Snapshots
-from kvstore.wire.protocol import HoldWrites, KeepSnapshot, Snapshot
+from kvstore.wire.protocol import DrainTransactions, HoldWrites, KeepSnapshot, Snapshot
 from tests.simulation.backups import begin_snapshot, read_snapshot
 from tests.simulation.held_steps import TransactingCluster
 from tests.simulation.machines import PORT
@@ -38,6 +38,8 @@ def test_no_step_at_any_point_of_a_snapshot_splits_a_transaction(monkeypatch):
             machine.disk.slow_factor = factor
 
     async def ask_one_by_one(self, addresses, what, seconds):
+        if type(what) is DrainTransactions:  # correctness must not depend on the drain
+            return {}
         if type(what) not in (HoldWrites, KeepSnapshot):
             return await ask(self, addresses, what, seconds)
         answers = {}
