@@ -22,6 +22,9 @@ from kvstore.errors import BadRequest
 OF_MANY: Final = "-many"
 """Suffix of an operation id that several keys of a `put_many` share."""
 
+NUMBER_BITS: Final = 61
+"""Random bits in the number of a call's first operation. Its other operations count from there."""
+
 NUMBER_MAX: Final = 2**62
 """Highest operation number that is accepted in an id. No client counts that far, and it leaves room
 for the following numbers to fit into 63 bits."""

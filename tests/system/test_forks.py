@@ -176,3 +176,25 @@ def test_a_worker_leaves_the_embedded_store_of_its_parent_alone(folder):
         print(db.incr("n"))
     """
     assert output_of(program, folder) == ["True", "1", "2"]
+
+
+def test_copies_of_a_memory_snapshot_share_no_operation_or_upload_id(folder):
+    program = """
+        from kvstore.cluster.operations import Delete
+
+        db = kvstore.connect("kv+file://shared", timeout=WAIT_S)
+        db.incr("before the snapshot")
+        os.getpid = lambda same=os.getpid(): same
+        core, delete = db._core, Delete(b"k")
+        core.table.refresh_at = float("inf")
+
+        def print_ids():
+            deadline = core.now() + WAIT_S
+            single = core.first_attempt(delete, b"k", deadline).request
+            batch = next(core.execute([delete], [0], deadline)).sends[0].frame
+            print(single.number, batch.number, core.new_id())
+
+        for _ in range(3):
+            in_worker(print_ids)
+    """
+    assert len(set(output_of(program, folder))) == 9
