@@ -198,3 +198,22 @@ def test_copies_of_a_memory_snapshot_share_no_operation_or_upload_id(folder):
             in_worker(print_ids)
     """
     assert len(set(output_of(program, folder))) == 9
+
+
+@pytest.mark.parametrize("files", [0, 8])
+def test_a_daemon_that_has_closed_all_descriptors_keeps_its_new_files(folder, files):
+    program = f"""
+        db = kvstore.open("shared", shared=True, timeout=WAIT_S)
+        db.incr("starts")
+
+        def daemon():
+            os.closerange(3, 1024)
+            logs = [os.open(os.devnull, os.O_WRONLY) for _ in range({files})]
+            db.incr("starts")
+            db.close()
+            print(sum(os.write(log, b"x") for log in logs))
+
+        fork = os.fork
+        in_worker(daemon)
+    """
+    assert output_of(program, folder) == [str(files)]
