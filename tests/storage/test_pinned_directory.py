@@ -94,6 +94,10 @@ def test_a_store_that_is_only_read_stops_too(stores, remove):
     with kvstore.open(stores[0]) as db:
         remove(stores[0])
         wait_for(lambda: MOVED in error_of_get(), "the store stops")
+        for call in (db.get, db.delete, db.count):
+            with pytest.raises(kvstore.Unavailable, match="open it again") as raised:
+                call("name", timeout=WAIT_S)
+            assert "try again" not in str(raised.value)
 
 
 @only_on_linux
