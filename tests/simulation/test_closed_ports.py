@@ -88,6 +88,22 @@ def test_a_restarted_primary_does_not_move_slots_before_it_has_the_reports() -> 
     assert not site.held(site.new)
 
 
+def test_a_primary_moves_no_slot_while_both_other_members_stall() -> None:
+    site = Site("n2", "n3")
+    _, n2, n3, n4 = site.machines
+    for machine in (n2, n3):
+        machine.process.pause()
+    site.pass_time(5)
+    for machine in (n2, n3):
+        machine.process.resume()
+    site.pass_time(10)
+    assert not site.held(n4)
+
+    site.network.mend()
+    site.pass_time(15)
+    assert site.held(n4) == site.wanted(n4)
+
+
 def test_a_node_that_leaves_the_cluster_blocks_no_move() -> None:
     site = Site("n3")
     n1, _, _, n4 = site.machines
