@@ -16,7 +16,7 @@ from msgspec import to_builtins
 
 from kvstore import recipes
 from kvstore.common.log import get_logger
-from kvstore.errors import BadRequest, KVError, Unavailable
+from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable
 from kvstore.models import AsyncRegistry
 from kvstore.models.aio.records import index_key
 from kvstore.models.aio.trials import CANARY, AsyncTrials
@@ -116,6 +116,8 @@ class Replica:
         """Tasks that stop old engines."""
         self._reports: set[asyncio.Task[None]] = set()
         """Tasks that record in the store that a revision has started successfully."""
+        self._reporting = asyncio.Lock()
+        """Keeps these records in the order of the starts."""
 
     async def follow(self) -> None:
         """Watch the store for changes to which model revision should be served, until cancelled.
@@ -445,10 +447,20 @@ class Replica:
         await self._trials.refuse(self._machine.wanted, f"{error}, on {self._name}")
 
     async def _note_success(self, engine: Engine) -> None:
-        with suppress(KVError):
-            # The probe comes first: without one, an accepted revision counts as served by 0.6.
-            await self._trials.record_probe(engine.revision, self._machine.alias, engine.probe)
-            await self._trials.accept(engine.revision)
+        """Record in the store that a revision has started. Retry while the store is unavailable."""
+        alias = self._machine.alias
+        async with self._reporting:
+            while True:
+                try:
+                    # The probe comes first: without one, a revision counts as served by 0.6.
+                    await self._trials.record_probe(engine.revision, alias, engine.probe)
+                    await self._trials.accept(engine.revision)
+                    return
+                except (Unavailable, OutcomeUnknown):
+                    await asyncio.sleep(_POLL_S)
+                except KVError as error:
+                    log.warning("cannot record the served revision", why=str(error))
+                    return
 
     async def _read_peers(self) -> dict[str, ReplicaRecord]:
         """Return the records of the model's other replicas, keyed by replica name.

@@ -1,12 +1,15 @@
 """Replicas keep their invariants in random rollouts, and planted bugs break them."""
 
+import asyncio
 import logging
 
 import pytest
 
+from kvstore.models.aio.trials import AsyncTrials
 from kvstore.serving.replica.states import TRANSITIONS, State
 from tests.serving.rollouts import planted
-from tests.serving.rollouts.scenario import Violation, run_seed
+from tests.serving.rollouts.scenario import Scenario, Violation, run_seed
+from tests.serving.rollouts.world import MODEL, Client, Engine, LeapingLoop, Machine, World
 
 GOOD_COPY_SERVES = "good copy"
 
@@ -66,6 +69,25 @@ def test_a_planted_bug_is_found(plant, monkeypatch, tmp_path):
 @pytest.mark.long
 def test_a_seed_gives_the_same_run_again(tmp_path):
     assert run_seed(1, tmp_path / "first") == run_seed(1, tmp_path / "second")
+
+
+def test_a_revision_that_starts_during_an_outage_is_recorded_afterwards(tmp_path, monkeypatch):
+    async def run():
+        world = World(1, tmp_path, monkeypatch)
+        scenario, machine = Scenario(world), Machine(world, "gpu0", room=1)
+        scenario.machines = [machine]
+        monkeypatch.setattr(Engine, "watch", lambda *_: setattr(world, "is_store_up", False))
+        await scenario.roll_out_a_good_revision()
+        await asyncio.sleep(60)
+        world.is_store_up = True
+        await asyncio.sleep(60)
+        trials = AsyncTrials(Client(world), MODEL)
+        assert await trials.was_served(machine.serves, alias="")
+        assert await trials.last_probe("", deleted_up_to=0) == Engine.probe
+        await machine.end()
+
+    with asyncio.Runner(loop_factory=LeapingLoop) as runner:
+        runner.run(run())
 
 
 def test_every_state_can_be_reached():
