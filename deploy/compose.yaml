@@ -8,6 +8,7 @@
 
 x-node: &node
   image: ringkv
+  pull_policy: never  # no registry has this image
   restart: unless-stopped
   stop_grace_period: 30s
 

@@ -26,6 +26,8 @@ ROOT: Final = Path(__file__).parents[1]
 DIST: Final = ROOT / "dist"
 LOCK: Final = ROOT / "requirements.lock"
 START_TIMEOUT_S: Final = 100
+IMAGE: Final = "docker.io/library/ringkv"
+"""What ``ringkv`` means to Docker and Kubernetes. To Podman it is ``localhost/ringkv``."""
 
 
 def build() -> tuple[Path, Path]:
@@ -77,8 +79,8 @@ def check_node(kvstore: Sequence[str], port: int) -> None:
 def build_image(wheel: Path, tool: str, base: str) -> Path:
     """Build the container image from the wheel and the lock file, and save it as a file."""
     version = ".".join(platform.python_version_tuple()[:2])
-    name = f"ringkv:{wheel.name.split('-')[1].replace('+', '-')}"
-    options = ["--build-arg", f"PYTHON={version}", "--tag", name, "--tag", "ringkv:latest"]
+    name = f"{IMAGE}:{wheel.name.split('-')[1].replace('+', '-')}"
+    options = ["--build-arg", f"PYTHON={version}", "--tag", name, "--tag", f"{IMAGE}:latest"]
     if base:
         options += ["--build-arg", f"BASE={base}"]
     if tool == "podman":
@@ -88,7 +90,7 @@ def build_image(wheel: Path, tool: str, base: str) -> Path:
             shutil.copy(file, folder)
         _run(tool, "build", *options, "--file", ROOT / "deploy" / "Containerfile", folder)
     image = DIST / f"ringkv-{name.partition(':')[2]}-image.tar"
-    _run(tool, "save", "--output", image, name, "ringkv:latest")
+    _run(tool, "save", "--output", image, name, f"{IMAGE}:latest")
     return image
 
 
