@@ -131,8 +131,10 @@ async def test_msgpack_is_stored_as_the_value_that_it_is(http: Harness) -> None:
         (JSON, b"1e999", "64-bit float"),
         (JSON, b'"\xff"', "UTF-8"),
         (JSON, b'"\\ud800"', "surrogate"),
-        (JSON, b"[" * 200_000, "nested"),
-        (JSON, b"[" * 129 + b"]" * 129, "nested"),
+        *(  # the parser's own limit is between these, and depends on the version of Python
+            pytest.param(JSON, b"[" * depth + b"]" * depth, "nested", id=f"{depth} levels")
+            for depth in (129, 700, 5_000, 30_000, 200_000)
+        ),
         (JSON, b'{"$bytes": "no base64!"}', "$bytes"),
         (JSON, b'{"$map": ["ab"]}', "$map"),
         (JSON, b'{"$datetime": "2024-01-01T00:00:00"}', "$datetime"),

@@ -168,7 +168,7 @@ def test_responses_whole_streamed_and_after_a_previous_one(client, openai):
     ("body", "problem"),
     [
         ("{", "this is no JSON"),
-        pytest.param('{"x": ' + "[" * 100_000, "nested too deeply", id="deep"),
+        pytest.param('{"x": ' + "[" * 2_000_000, "nested too deeply", id="deep"),
         ('{"model": "chat", "messages": ["\udcff"]}', "this is no JSON"),
         ("[]", "send a JSON object"),
         ("{}", "say which model"),
