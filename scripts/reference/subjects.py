@@ -22,7 +22,7 @@ SUBJECTS: Final = {
         "python.md",
         "connect connect_async open open_async Client Entry Key Consistency",
     ),
-    "keys": Subject("Building keys", "keys.md", "join prefix split Part"),
+    "keys": Subject("Building keys", "keys.md", "join prefix number split Part"),
     "scans": Subject(
         "Scans",
         "python.md",
