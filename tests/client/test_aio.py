@@ -218,7 +218,8 @@ def test_another_loop_gets_a_clear_error(cluster: FakeCluster) -> None:
     db = connect_async(cluster.url)
     with asyncio.Runner() as runner:
         runner.run(db.put("k", 1))
-        with asyncio.Runner() as other, pytest.raises(ClientClosed, match="loop"):
+        advice = r"another event loop.*async with kvstore.connect_async.*blocking client"
+        with asyncio.Runner() as other, pytest.raises(ClientClosed, match=advice):
             other.run(db.get("k"))
         runner.run(db.close())
 
