@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.node import watch_relay
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import until
 
@@ -57,3 +58,15 @@ async def test_a_watch_goes_through_the_nodes_of_the_url(tmp_path: Path, tunnels
             await db.put_many({f"k{n}": -n for n in range(1, 4 * SLOT_COUNT)})
             assert await values(watch, 4 * SLOT_COUNT - 1) == {-n for n in range(1, 4 * SLOT_COUNT)}
         await until(lambda: not first._relay._tasks, "nothing is relayed any more")
+
+
+async def test_waiters_have_their_own_limit_of_relays(tmp_path: Path, monkeypatch) -> None:
+    async with (
+        running_cluster(tmp_path, "", "", "") as cluster,
+        outside(cluster, 1) as db,
+        db.watch("room:"),
+    ):
+        monkeypatch.setattr(watch_relay, "RELAYS_MAX", len(cluster.sites[0].node._relay._tasks))
+        async with db.watch("lock:") as watch:
+            await db.put("lock:a", 1)
+            assert await values(watch, 1) == {1}

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 import msgspec
 import pytest
 
+import kvstore
+from kvstore import recipes
 from kvstore.cluster.limits import KEY_BYTES_MAX
 from kvstore.cluster.operations import Done, Put
 from kvstore.cluster.placement.slots import slot_of
@@ -120,6 +122,32 @@ async def test_a_watch_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
             await wire.send(Watch(b"", [1], [0]))
             assert (await wire.refusal()).reason == "watches"
         await site.unharmed({"watches": 1})
+
+
+@pytest.mark.parametrize(
+    "acquire",
+    [
+        pytest.param(lambda db: recipes.queue(db, "a").take(1), id="queue"),
+        pytest.param(lambda db: recipes.lock(db, "a").acquire(1), id="lock"),
+        pytest.param(lambda db: recipes.semaphore(db, "a", 1).acquire(1), id="semaphore"),
+        pytest.param(lambda db: recipes.election(db, "a", "me").acquire(1), id="election"),
+    ],
+)
+async def test_waiters_have_their_own_limit_of_watches(monkeypatch, acquire) -> None:
+    monkeypatch.setattr(watching, "WATCHES_MAX", 3)
+    async with running() as harness, kvstore.connect_async(f"kv://127.0.0.1:{harness.port}") as db:
+        async with (
+            recipes.lock(db, "a"),
+            recipes.semaphore(db, "a", 1),
+            recipes.election(db, "a", "leader"),
+            db.watch("room:"),
+            db.watch("room:"),
+            db.watch("room:"),
+        ):
+            errors = await asyncio.gather(acquire(db), acquire(db), return_exceptions=True)
+            assert [type(error) for error in errors] == [recipes.NotAcquired] * 2
+            with pytest.raises(kvstore.Overloaded, match="share one"):
+                await db.watch("room:").__aenter__()
 
 
 async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
