@@ -1,12 +1,16 @@
 """The link board and the LangGraph checkpointer of `examples/`, in a directory and on 3 nodes."""
 
 import asyncio
+import base64
 import operator
+import random
+import runpy
 from typing import Annotated, TypedDict
 
 import pytest
 
 import kvstore
+from scripts.common.earlier_release import RELEASE_0_7, unpack
 from tests.support.cluster_processes import with_long_timeout
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -115,18 +119,29 @@ async def test_the_checkpointer_passes_the_conformance_suite(saver):
     assert report.passed_all_base(), report.to_dict()
 
 
-async def test_a_subgraph_resumes_after_interrupts(saver, db):
+class State(TypedDict):
+    answers: Annotated[list, operator.add]
+
+
+def around(node):
     from langgraph.graph import START, StateGraph
-    from langgraph.types import Command, interrupt
 
-    class State(TypedDict):
-        answers: Annotated[list, operator.add]
+    return StateGraph(State).add_node("ask", node).add_edge(START, "ask")
 
-    def around(node):
-        return StateGraph(State).add_node("ask", node).add_edge(START, "ask")
 
-    inner = around(lambda _: {"answers": [interrupt("who?"), interrupt("where?")]}).compile()
-    graph = around(inner).compile(checkpointer=saver)
+def ask_twice(_):
+    from langgraph.types import interrupt
+
+    return {"answers": [interrupt("who?"), interrupt("where?")]}
+
+
+@pytest.mark.parametrize("in_plain_node", [False, True])
+async def test_a_subgraph_resumes_after_interrupts(saver, db, in_plain_node):
+    from langgraph.types import Command
+
+    inner = around(ask_twice).compile()
+    node = (lambda state: inner.invoke(state)) if in_plain_node else inner
+    graph = around(node).compile(checkpointer=saver)
     threads = ["a", "a}:", 7]
     for thread in threads:
         config = {"configurable": {"thread_id": thread}}
@@ -149,3 +164,44 @@ async def test_pending_writes_keep_the_order_of_task_paths_and_positions(saver):
     await saver.aput_writes(config, [("out", 0)], "b", "node")
     writes = (await saver.aget_tuple(config)).pending_writes
     assert [value for _, _, value in writes] == list(range(13))
+
+
+async def test_a_conversation_with_photos_is_saved(saver):
+    photo = base64.b64encode(random.Random(1).randbytes(900_000)).decode()
+    config = {"configurable": {"thread_id": "a"}}
+    graph = around(lambda _: {"answers": [photo]}).compile(checkpointer=saver)
+    await graph.ainvoke({"answers": [photo]}, config)
+    assert (await graph.aget_state(config)).values == {"answers": [photo, photo]}
+    history = await asyncio.to_thread(lambda: list(graph.get_state_history(config)))
+    assert history[1].tasks[0].result == {"answers": [photo]}
+    with pytest.raises(NotImplementedError, match="ainvoke"):
+        graph.get_state(config)  # it would block the event loop that it waits for
+
+
+async def test_a_task_can_add_to_its_large_writes(saver):
+    from langgraph.checkpoint.base import empty_checkpoint
+
+    large = bytes(1_200_000)
+    config = await saver.aput({"configurable": {"thread_id": "a"}}, empty_checkpoint(), {}, {})
+    await saver.aput_writes(config, [("out", large)], "task")
+    await saver.aput_writes(config, [("out", "repeated"), ("out", "added")], "task")
+    writes = (await saver.aget_tuple(config)).pending_writes
+    assert [value for _, _, value in writes] == [large, "added"]
+
+
+async def test_a_conversation_of_the_example_of_0_7_continues(saver, db, tmp_path):
+    from langgraph.types import Command
+
+    example = "examples/langgraph_saver.py"
+    try:
+        unpack(RELEASE_0_7, tmp_path, example)
+    except kvstore.SetupError as error:
+        pytest.skip(str(error))
+    old = runpy.run_path(str(tmp_path / example))["RingkvSaver"](db)
+    config = {"configurable": {"thread_id": "a"}}
+    await around(ask_twice).compile(checkpointer=old).ainvoke({"answers": ["hi"]}, config)
+    assert [one async for one in saver.alist(None)] == [one async for one in old.alist(None)]
+    graph = around(ask_twice).compile(checkpointer=saver)
+    await graph.ainvoke(Command(resume="ada"), config)
+    assert [one.value for one in (await graph.aget_state(config)).interrupts] == ["where?"]
+    assert await graph.ainvoke(Command(resume="here"), config) == {"answers": ["hi", "ada", "here"]}
