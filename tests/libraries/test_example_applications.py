@@ -174,7 +174,7 @@ async def test_a_conversation_with_photos_is_saved(saver):
     assert (await graph.aget_state(config)).values == {"answers": [photo, photo]}
     history = await asyncio.to_thread(lambda: list(graph.get_state_history(config)))
     assert history[1].tasks[0].result == {"answers": [photo]}
-    with pytest.raises(NotImplementedError, match="ainvoke"):
+    with pytest.raises(asyncio.InvalidStateError, match="ainvoke"):
         graph.get_state(config)  # it would block the event loop that it waits for
 
 
