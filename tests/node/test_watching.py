@@ -135,19 +135,20 @@ async def test_a_watch_above_the_limit_is_refused(monkeypatch: pytest.MonkeyPatc
 )
 async def test_waiters_have_their_own_limit_of_watches(monkeypatch, acquire) -> None:
     monkeypatch.setattr(watching, "WATCHES_MAX", 3)
-    async with running() as harness, kvstore.connect_async(f"kv://127.0.0.1:{harness.port}") as db:
-        async with (
-            recipes.lock(db, "a"),
-            recipes.semaphore(db, "a", 1),
-            recipes.election(db, "a", "leader"),
-            db.watch("room:"),
-            db.watch("room:"),
-            db.watch("room:"),
-        ):
-            errors = await asyncio.gather(acquire(db), acquire(db), return_exceptions=True)
-            assert [type(error) for error in errors] == [recipes.NotAcquired] * 2
-            with pytest.raises(kvstore.Overloaded, match="share one"):
-                await db.watch("room:").__aenter__()
+    async with (
+        running() as harness,
+        kvstore.connect_async(f"kv://127.0.0.1:{harness.port}") as db,
+        recipes.lock(db, "a"),
+        recipes.semaphore(db, "a", 1),
+        recipes.election(db, "a", "leader"),
+        db.watch("room:"),
+        db.watch("room:"),
+        db.watch("room:"),
+    ):
+        errors = await asyncio.gather(acquire(db), acquire(db), return_exceptions=True)
+        assert [type(error) for error in errors] == [recipes.NotAcquired] * 2
+        with pytest.raises(kvstore.Overloaded, match="share one"):
+            await db.watch("room:").__aenter__()
 
 
 async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
