@@ -49,6 +49,7 @@ def outcome(files, method, path, **options):
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 6))]
 )
+@pytest.mark.long
 def test_listings_are_those_of_a_file_system_in_memory(fs, monkeypatch, seed):
     def some_folder():
         return "/".join([top, *rng.choices(FOLDERS, k=rng.randrange(4))])
@@ -94,6 +95,7 @@ def watch_pages(fs, monkeypatch, change):
 
 
 @pytest.mark.parametrize("top", ["big/{one slot}", "big/all"])
+@pytest.mark.long
 def test_a_listing_does_not_grow_with_the_folders_that_it_skips(fs, monkeypatch, top):
     def count(outcomes):
         keys.extend(key for page in outcomes if type(page) is Page for key in page.keys)

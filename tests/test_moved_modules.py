@@ -116,6 +116,7 @@ assert not {"asyncio", "kvstore.client"} & set(sys.modules)
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.long
 def test_threads_can_import_an_old_path_at_the_same_time():
     script = """
 from concurrent.futures import ThreadPoolExecutor

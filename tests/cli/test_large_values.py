@@ -59,6 +59,7 @@ class Interrupted(TransferBar):
             raise KeyboardInterrupt
 
 
+@pytest.mark.long
 def test_an_upload_continues_where_it_was_interrupted(
     db: Client, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,6 +81,7 @@ def test_an_upload_continues_where_it_was_interrupted(
     }
 
 
+@pytest.mark.long
 def test_a_download_continues_where_it_was_interrupted(
     db: Client, file: Path, tmp_path: Path
 ) -> None:
@@ -122,6 +124,7 @@ def test_saving_to_a_link_or_pipe_writes_through_it(
 
 
 @pytest.mark.parametrize("save", [save_value, pytest.param(save_dump, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_commands_that_write_the_same_file_at_once_take_turns(
     db: Client, tmp_path: Path, save: Callable[[Client, Path], None]
 ) -> None:

@@ -203,6 +203,7 @@ def test_time_grows_with_the_length_of_a_file_of_open_quotes(
 @example(key=" a", value=" ")
 @example(key="=1+1", value="=1+1")
 @example(key="'-x", value="-x")
+@pytest.mark.long
 def test_every_key_and_value_of_a_dumped_table_comes_back(key: str, value: str) -> None:
     line = entry_bytes("csv", key, Entry(value, "1.1.1", None, ""))
     assert table(file_head("csv") + line) == ({key: value}, {})

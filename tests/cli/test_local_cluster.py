@@ -159,6 +159,7 @@ def test_the_live_view_fits_a_terminal(tmp_path: Path) -> None:
     assert lines[-2:] == [KEYS_HELP, "k: which node? 1 to 2"]
 
 
+@pytest.mark.long
 def test_ctrl_c_stops_loading_the_cities(tmp_path: Path) -> None:
     """The next run loads them from the beginning."""
     stopping = Event()

@@ -212,6 +212,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert ended.returncode == -signal.SIGKILL
 
 
+@pytest.mark.long
 def test_a_damaged_store_is_read_as_far_as_it_can_be(tmp_path: Path) -> None:
     disk = make_disk(tmp_path / "n1", 1, everywhere(a=1))
     prefix = keyspace.record_prefix(0, 1)

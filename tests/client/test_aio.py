@@ -243,6 +243,7 @@ asyncio.run(count())
 """
 
 
+@pytest.mark.long
 def test_a_client_that_was_made_before_a_fork_serves_every_process(cluster: FakeCluster) -> None:
     """A web server that loads the program before it forks its workers does this."""
     subprocess.run([sys.executable, "-c", FORKING, cluster.url], check=True)

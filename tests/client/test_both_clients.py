@@ -373,6 +373,7 @@ def test_use_after_close(cluster: FakeCluster, connect) -> None:
             call()
 
 
+@pytest.mark.long
 def test_large_values_go_both_ways(cluster: FakeCluster, db: Client) -> None:
     values = {f"big-{i}": os.urandom(900_000) for i in range(24)}
     db.put_many(values, timeout=20)

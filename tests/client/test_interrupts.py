@@ -163,6 +163,7 @@ def watch(db):
 @pytest.mark.parametrize(
     "call", [get, *map(long, (put, get_many, update, transact, wait_for_turn))]
 )
+@pytest.mark.long
 def test_pooled_connections(cluster, call):
     with kvstore.connect(cluster.url, timeout=WAIT_S) as db:
         get_many(db)

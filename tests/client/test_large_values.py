@@ -238,6 +238,7 @@ async def test_the_asyncio_client_writes_and_reads_large_values(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("damage", ["record", pytest.param("file", marks=pytest.mark.long)])
+@pytest.mark.long
 async def test_damaged_copies_of_parts_are_not_returned(
     tmp_path: Path, damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -288,6 +289,7 @@ def _fails(*_: object) -> None:
     raise Unavailable("a node is gone")
 
 
+@pytest.mark.long
 def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -322,6 +324,7 @@ def test_an_upload_that_is_resumed_at_its_end_stores_no_further_part(db: Client)
     assert db.get("whole") == (DATA * 5)[: WINDOW_PARTS * PART_BYTES]
 
 
+@pytest.mark.long
 def test_an_interrupted_upload_goes_on_with_the_same_content_only(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

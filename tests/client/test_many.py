@@ -293,6 +293,7 @@ def test_a_key_given_as_text_and_as_bytes_gets_its_last_value(bench: Bench) -> N
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 40_000)), min_size=1, max_size=60))
+@pytest.mark.long
 def test_each_put_is_in_one_group_of_its_slot_and_groups_are_limited(
     found: list[tuple[int, int]],
 ) -> None:

@@ -23,6 +23,7 @@ def db() -> Iterator[Client]:
         yield client
 
 
+@pytest.mark.long
 def test_a_mapping_behaves_like_a_dict(db: Client) -> None:
     cities = db.mapping("city:")
     cities["a"] = 1
@@ -59,6 +60,7 @@ def test_the_items_of_a_mapping_are_one_scan(db: Client) -> None:
     assert 2 not in numbers.values()
 
 
+@pytest.mark.long
 def test_a_large_mapping_is_cleared_in_several_calls(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -163,6 +163,7 @@ def test_a_reader_knows_its_size(db: Client, size: int) -> None:
         assert file.size == size
 
 
+@pytest.mark.long
 def test_a_reader_that_goes_on_keeps_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -198,6 +198,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
 """
 
 
+@pytest.mark.long
 def test_a_fork_during_a_call_continues_it_in_both_processes(
     cluster: FakeCluster, tmp_path: Path
 ) -> None:
@@ -208,6 +209,7 @@ def test_a_fork_during_a_call_continues_it_in_both_processes(
         assert db.get("n") == 2
 
 
+@pytest.mark.long
 def test_a_forked_child_has_its_own_connections_and_ids(
     cluster: FakeCluster, tmp_path: Path
 ) -> None:

@@ -228,6 +228,7 @@ def test_a_token_that_is_too_old_brings_a_reset_and_the_present_state(db: Client
 
 
 @pytest.mark.usefixtures("short_logs")
+@pytest.mark.long
 def test_a_rare_prefix_in_a_busy_slot_is_never_too_old(db: Client) -> None:
     """Other changes in the slot advance the position of the watch."""
     with db.watch("{t}rare") as watch:

@@ -29,6 +29,7 @@ from kvstore.wire.protocol import (
     Watch,
     Watched,
 )
+from tests.support.client_bench import FixedRandom
 
 if TYPE_CHECKING:
     from kvstore.client.exchange import Arrival
@@ -37,13 +38,6 @@ SLOTS = 4
 NODES = ("n1:1", "n2:2", "n3:3")
 PRIMARIES = (0, 1, 2, 0)
 """Of each slot, by the routing table."""
-
-
-class FixedRandom:
-    """A source of randomness that always returns 0.5."""
-
-    def random(self) -> float:
-        return 0.5
 
 
 class Cluster:

@@ -145,6 +145,7 @@ def test_takeovers_are_prepared_many_in_one_frame_and_one_fsync() -> None:
     assert count_led(c, 2) == MANY
 
 
+@pytest.mark.long
 def test_a_slot_with_waiting_requests_is_taken_over_before_idle_slots() -> None:
     c = cluster_with_many_slots()
     c.isolate(1)
@@ -202,6 +203,7 @@ def test_a_returning_peer_catches_up_a_few_slots_at_a_time(monkeypatch: pytest.M
     assert not c.nodes[1].table.catching_up.under_way
 
 
+@pytest.mark.long
 def test_a_member_that_missed_a_write_in_a_quiet_cluster_catches_up() -> None:
     c = cluster_with_many_slots()
     for _ in range(20 * 2 * QUIET_FACTOR):  # a quiet walk ends, the next one starts late
@@ -305,6 +307,7 @@ def test_a_node_that_was_cut_off_learns_of_all_slots_at_once_that_others_lead_th
     assert count_led(c, 1) == MANY
 
 
+@pytest.mark.long
 def test_a_leader_learns_from_its_own_summary_that_it_was_deposed() -> None:
     """A candidate got a higher ballot promised and then gave up. No client writes to the slot."""
     c = cluster_with_many_slots()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from itertools import combinations, permutations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -110,5 +111,5 @@ class Orders(RuleBasedStateMachine):
             assert not numbers or logged.index(asked.number) + 1 in numbers
 
 
-TestOrders = Orders.TestCase
+TestOrders = pytest.mark.long(Orders.TestCase)
 TestOrders.settings = settings(max_examples=40, stateful_step_count=40)

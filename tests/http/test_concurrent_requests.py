@@ -60,6 +60,7 @@ async def test_answers_have_the_order_of_the_requests(tmp_path, with_tls):
         assert answers[4].status == 404
 
 
+@pytest.mark.long
 async def test_a_long_pipeline_is_answered_in_order():
     async with serving() as http, http.connect() as connection:
         count = 1_000

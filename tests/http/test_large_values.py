@@ -45,6 +45,7 @@ def on_the_loop(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     return found
 
 
+@pytest.mark.long
 async def test_large_values_are_decoded_and_encoded_in_a_thread(
     http: Harness, on_the_loop: list[bool]
 ) -> None:

@@ -59,6 +59,7 @@ async def settled(overview: Overview) -> ClusterReport:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_after_two_deaths_the_report_agrees_with_a_full_scan(tmp_path: Path) -> None:
     keys = key_of_each_slot()
     async with running_cluster(tmp_path, *[""] * 5) as cluster:

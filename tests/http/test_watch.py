@@ -353,6 +353,7 @@ async def test_a_watch_that_has_not_begun_when_the_node_stops_is_refused() -> No
     assert (await answer).problem == "unavailable"
 
 
+@pytest.mark.long
 async def test_a_watcher_that_does_not_read_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

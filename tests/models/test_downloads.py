@@ -197,6 +197,7 @@ def test_progress_ends_with_all_bytes(models):
         assert len(seen) >= 4
 
 
+@pytest.mark.long
 def test_one_file_comes_alone_and_leaves_the_others(models, tmp_path):
     models.publish("m", {"weights": LARGE, "deep/config": b"1", "old": b"1"})
     models.publish("m", {"weights": LARGE, "deep/config": b"22"})

@@ -31,6 +31,7 @@ def names(models, number):
 
 @pytest.mark.parametrize("name", ["a-read", "b-being-read", "c.pt"])
 @pytest.mark.parametrize("growth", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (-1, 1))])
+@pytest.mark.long
 def test_weights_that_are_saved_again_meanwhile_are_refused(models, db, tmp_path, name, growth):
     large = b"".join(bytes([n]) * PART_BYTES_MAX for n in range(4))
     out = folder_with(tmp_path / "out", {"a-read": b"\0a", "b-being-read": large, "c.pt": b"34"})

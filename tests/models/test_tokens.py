@@ -31,6 +31,7 @@ def rights_of(command):
 
 
 @pytest.mark.virtual_time
+@pytest.mark.long
 async def test_the_tokens_of_the_manual_are_for_one_model_alone(certs, tmp_path):
     publisher, reader = map(rights_of, commands("operate/security.md", "Tokens for one model"))
     wider = {right: [*publisher[right], b"model-files:{", b"model-users:"] for right in publisher}

@@ -29,6 +29,7 @@ def cut_link(one: Site, other: Site) -> None:
         here.neighbours.link_down(there.id)
 
 
+@pytest.mark.long
 async def test_an_unreachable_leader_is_reached_through_another_node(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         await wait_balanced(cluster)
@@ -47,6 +48,7 @@ async def test_an_unreachable_leader_is_reached_through_another_node(tmp_path: P
         assert slot in {number for number, _ in other.node.table.led()}
 
 
+@pytest.mark.long
 async def test_there_is_no_detour_to_a_dead_leader(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         await wait_balanced(cluster)
@@ -58,6 +60,7 @@ async def test_there_is_no_detour_to_a_dead_leader(tmp_path: Path) -> None:
         assert one.node.neighbours.detour(slot_of(key, SLOT_COUNT)) is None
 
 
+@pytest.mark.long
 async def test_nodes_stay_ready_while_they_serve_through_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

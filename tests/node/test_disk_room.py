@@ -71,6 +71,7 @@ async def test_http_answers_507_if_a_value_cannot_fit() -> None:
             assert fits.status == 201
 
 
+@pytest.mark.long
 async def test_uploads_that_begin_together_count_each_others_need_of_space() -> None:
     async with running() as node, kvstore.connect_async(f"kv://127.0.0.1:{node.port}") as db:
         node.node.disk_room.own = lambda: 3 * WINDOW_BYTES
@@ -91,6 +92,7 @@ async def test_uploads_that_begin_together_count_each_others_need_of_space() -> 
         await db.put("model", value)
 
 
+@pytest.mark.long
 async def test_nodes_know_the_free_space_of_each_other(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, *_, last = cluster.sites

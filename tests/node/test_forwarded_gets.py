@@ -39,6 +39,7 @@ async def test_a_forwarded_get_asks_no_third_node(tmp_path: Path) -> None:
         assert reads._number > before
 
 
+@pytest.mark.long
 async def test_an_eventual_get_needs_neither_the_router_nor_another_node(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         await wait_balanced(cluster)

@@ -62,6 +62,7 @@ async def test_the_error_says_that_a_founders_address_is_an_http_port() -> None:
 
 
 @pytest.mark.parametrize("first_has_left", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
 async def test_a_founder_with_an_empty_disk_ends_if_no_other_founder_remains(
     tmp_path: Path, first_has_left: bool
 ) -> None:

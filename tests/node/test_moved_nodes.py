@@ -38,6 +38,7 @@ async def all_know(cluster: Cluster, moved: Site) -> None:
             await until(lambda site=site: site.node.peers.is_up(moved.node.id), "they are linked")
 
 
+@pytest.mark.long
 async def test_a_node_comes_back_at_a_new_address(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         before, other, _ = cluster.sites
@@ -55,6 +56,7 @@ async def test_a_node_comes_back_at_a_new_address(tmp_path: Path) -> None:
         await until(lambda: not after.node.board.not_ready_reason(), "it serves")
 
 
+@pytest.mark.long
 async def test_a_new_http_address_alone_becomes_known(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         site = cluster.sites[0]
@@ -107,6 +109,7 @@ async def test_nodes_with_new_addresses_find_each_other_through_the_one_that_all
             await all_know(cluster, site)
 
 
+@pytest.mark.long
 async def test_a_copy_of_a_running_node_is_refused(tmp_path: Path) -> None:
     """Two nodes with one identity could confirm a write that no other node has."""
     async with running_cluster(tmp_path, "", "", "") as cluster:
@@ -122,6 +125,7 @@ async def test_a_copy_of_a_running_node_is_refused(tmp_path: Path) -> None:
             await copy.stop()
 
 
+@pytest.mark.long
 async def test_a_node_is_refused_at_the_address_of_another_one(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, second, _ = cluster.sites
@@ -178,6 +182,7 @@ async def test_two_nodes_that_moved_tell_the_third_when_it_is_back(tmp_path: Pat
             await all_know(cluster, site)
 
 
+@pytest.mark.long
 async def test_another_node_at_an_address_is_not_taken_for_the_one_that_was_there(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -71,6 +71,7 @@ async def test_a_port_taken_between_bind_and_serving_ends_the_start(tmp_path: Pa
                     await server.serve()
 
 
+@pytest.mark.long
 async def test_a_peer_that_says_hello_is_dialled_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,6 +128,7 @@ def data_links(node: Node) -> set[Connection]:
     }
 
 
+@pytest.mark.long
 async def test_a_frozen_node_drops_the_messages_that_were_sent_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ CALLERS = 100
 ROUNDS = 3
 
 
+@pytest.mark.long
 async def test_each_of_many_callers_succeeds_after_a_few_attempts() -> None:
     attempts = 0
 

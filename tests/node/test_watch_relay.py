@@ -43,6 +43,7 @@ async def values(watch: AsyncWatch, count: int) -> set[int]:
 
 
 @pytest.mark.parametrize("tunnels", [1, 3])
+@pytest.mark.long
 async def test_a_watch_goes_through_the_nodes_of_the_url(tmp_path: Path, tunnels: int) -> None:
     async with running_cluster(tmp_path, "", "", "") as cluster:
         first, _, last = (site.node for site in cluster.sites)

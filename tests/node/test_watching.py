@@ -151,6 +151,7 @@ async def test_waiters_have_their_own_limit_of_watches(monkeypatch, acquire) -> 
             await db.watch("room:").__aenter__()
 
 
+@pytest.mark.long
 async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -176,6 +177,7 @@ async def test_a_watcher_that_does_not_read_is_disconnected_with_a_reason(
         await site.unharmed({"slow_watcher": 1}, {b"k": bytes(VALUE)})
 
 
+@pytest.mark.long
 async def test_a_watcher_that_does_not_read_the_reason_is_dropped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -62,7 +62,7 @@ def delete_all_keys(cluster: LocalCluster) -> None:
         db.delete_many([key for key, _ in db.scan()])
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch):
     """Replace the default timeouts of clients in this process, and of all `kvstore` commands."""
     for module in ("client.address", "embedded.store", "backup.opened"):

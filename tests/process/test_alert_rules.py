@@ -83,6 +83,7 @@ HARMLESS = {
 }
 
 
+@pytest.mark.long
 def test_a_node_that_is_gone_raises_its_alert_and_no_other(tmp_path):
     assert_pass([case(1, GONE, "RingkvNodeDown")], tmp_path)
 

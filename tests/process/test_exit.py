@@ -72,6 +72,7 @@ def test_after_them_it_refuses_at_once_and_says_why(tmp_path):
     )
 
 
+@pytest.mark.long
 def test_a_last_del_connects_to_a_node_by_its_name(cluster, db):
     assert run(IN_DEL.format("connect"), cluster.url.replace("127.0.0.1", "localhost")) == ""
     assert db.get("written at exit") == 1

@@ -206,6 +206,7 @@ def test_a_process_can_be_frozen_and_killed():
     run(KILLED)
 
 
+@pytest.mark.long
 def test_a_lock_is_not_held_after_a_mac_has_slept(url, monkeypatch):
     """Of the clocks that Python has there, `time.monotonic` does not count the sleep."""
     monkeypatch.delattr(time, "CLOCK_BOOTTIME", raising=False)

@@ -113,6 +113,7 @@ def test_server_sent_events_go_on_at_another_node(fresh: LocalCluster) -> None:
         assert values[-1] == 15
 
 
+@pytest.mark.long
 def test_the_command_line_prints_and_resumes(
     cluster: LocalCluster, db: Client, tmp_path: Path
 ) -> None:

@@ -64,9 +64,10 @@ def state():
 
 
 @pytest.mark.parametrize("name", sorted(set(COMMANDS) - {"eval", "eval_ro"}))
-def test_an_error_names_the_fault(state, name):
+@pytest.mark.parametrize("rounds", [150, pytest.param(1_500, marks=pytest.mark.long)])
+def test_an_error_names_the_fault(state, name, rounds):
     command, chance = COMMANDS[name], Random(name)
-    for _ in range(1_500):
+    for _ in range(rounds):
         arguments = [chance.choice(WORDS) for _ in range(chance.randrange(8))]
         if not command.accepts(len(arguments)):
             continue

@@ -95,6 +95,7 @@ async def test_a_search_in_a_list_continues_across_windows(db, monkeypatch):
     assert await db.lrange("list", 0, -1) == left
 
 
+@pytest.mark.long
 async def test_the_commands_of_a_transaction_share_their_requests(db, cold):
     await db.zadd("zset", dict.fromkeys(MEMBERS, 0))
     async with cold.pipeline() as pipe:

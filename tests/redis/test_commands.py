@@ -43,6 +43,7 @@ async def test_a_client_is_described_with_all_numbers_that_redis_py_5_reads(db):
     assert {"id", "age", "idle", "db", "qbuf", "qbuf-free", "obl", "oll", "omem"} <= shown.keys()
 
 
+@pytest.mark.long
 async def test_a_string_may_be_longer_than_a_record(db):
     long = bytes(range(256)) * 20_000  # 5 MB
     assert await db.set("long", long, ex=100)

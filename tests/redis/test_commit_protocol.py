@@ -226,6 +226,7 @@ def model(monkeypatch):
         pytest.param(range(30, 130), marks=[pytest.mark.long, pytest.mark.longest]),
     ],
 )
+@pytest.mark.long
 async def test_commands_are_atomic_and_end(seeds):
     for seed in seeds:
         await simulate(seed)

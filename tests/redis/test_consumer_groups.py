@@ -81,6 +81,7 @@ async def test_more_streams_can_be_deleted_at_once_than_a_notification_holds(db)
     assert await db.delete(*names) == len(names)
 
 
+@pytest.mark.long
 async def test_no_job_is_lost_or_given_twice(gateways):
     """Consumers at three gateways; one dies with its job, which another one claims."""
     clients = [await gateways.client(await gateways.open()) for _ in range(3)]

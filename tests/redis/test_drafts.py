@@ -114,6 +114,7 @@ async def lost_races(gateways, store, monkeypatch):
     return lost
 
 
+@pytest.mark.long
 async def test_a_script_stores_a_long_string_after_lost_races(db, lost_races):
     async with db.pipeline() as pipe:
         pipe.incr("count").eval("return redis.call('SET', 'text', ARGV[1])", 0, LONG)

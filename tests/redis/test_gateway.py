@@ -84,6 +84,7 @@ async def test_pages_of_deleted_keys_are_removed(gateways, db):
         pass
 
 
+@pytest.mark.long
 async def test_a_blocked_client_takes_what_another_gateway_pushes(gateways):
     here, there = [await gateways.client(await gateways.open()) for _ in range(2)]
     waiting = asyncio.create_task(here.blpop(["none", "jobs"], timeout=60))
@@ -97,6 +98,7 @@ async def test_a_blocked_client_takes_what_another_gateway_pushes(gateways):
     assert not await there.exists("jobs")
 
 
+@pytest.mark.long
 async def test_gateways_at_one_queue_lose_and_double_nothing(gateways):
     clients = [await gateways.client(await gateways.open()) for _ in range(3)]
     jobs = [b"%d" % n for n in range(120)]
@@ -115,6 +117,7 @@ async def test_gateways_at_one_queue_lose_and_double_nothing(gateways):
     assert sorted(done, key=int) == jobs
 
 
+@pytest.mark.long
 async def test_gateways_take_turns_at_one_key(gateways, monkeypatch):
     monkeypatch.setattr(turns, "TURN_MS", 30_000)  # also a busy machine uses its turn
     monkeypatch.setattr(hot_keys, "HOT_S", 30)
@@ -270,6 +273,7 @@ async def test_a_client_that_does_not_read_takes_little_memory(gateways, db):
 @pytest.mark.parametrize(
     "length", [400, pytest.param(20_000, marks=[pytest.mark.long, pytest.mark.longest])]
 )
+@pytest.mark.long
 async def test_a_long_pipeline_is_answered_in_order(db, length):
     async with db.pipeline(transaction=False) as pipe:
         for number in range(length):

@@ -32,6 +32,7 @@ async def test_recorded_answers(ours, kind):
     "kind",
     [kind if kind == "keys" else pytest.param(kind, marks=pytest.mark.long) for kind in FORMS],
 )
+@pytest.mark.long
 async def test_random_commands(ours, kind):
     async with real_redis() as redis:
         for seed in range(1, 4):

@@ -177,6 +177,7 @@ def short(answers):
 @pytest.mark.parametrize(
     "kind", [KINDS[0], *(pytest.param(kind, marks=pytest.mark.long) for kind in KINDS[1:])]
 )
+@pytest.mark.long
 async def test_large_collections(gateways, kind):
     await compare(gateways, kind, 1, 5_000)
 

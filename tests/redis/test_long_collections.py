@@ -64,6 +64,7 @@ async def test_commands_that_change_nothing(gateways):
         pytest.param(0, LONGEST, 2, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long
 async def test_long_members_are_stored_and_read_at_another_gateway(gateways, common, length, count):
     one, other = [await gateways.client(await gateways.open()) for _ in range(2)]
     members = [(b"x" * common + b"%03d" % number).ljust(length) for number in range(count)]

@@ -85,6 +85,7 @@ async def test_others_go_on(gateways, caplog, seed):
     assert "unexpected" not in caplog.text
 
 
+@pytest.mark.long
 async def test_every_command_gets_an_answer(gateways, caplog):
     """Whatever its arguments are, none closes the connection or leaves it without an answer."""
     reader, writer = await asyncio.open_connection("127.0.0.1", await gateways.open())

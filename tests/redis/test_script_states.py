@@ -263,6 +263,7 @@ async def walk_all(patch, seeds):
         await walk.run()
 
 
+@pytest.mark.long
 async def test_the_invariants_hold_and_every_transition_is_taken(monkeypatch):
     taken = set()
     apply_to_script, apply_to_process = ScriptState._apply, pool_state.PoolState.apply

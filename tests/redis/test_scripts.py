@@ -59,6 +59,7 @@ async def test_others_go_on_while_scripts_never_end(db, monkeypatch):
 
 
 @pytest.mark.usefixtures("real_hold")
+@pytest.mark.long
 async def test_a_long_script_is_atomic(db):
     """It leaves its group, and begins again if what it has read has changed."""
     script = """
@@ -72,6 +73,7 @@ async def test_a_long_script_is_atomic(db):
 
 
 @pytest.mark.usefixtures("real_hold")
+@pytest.mark.long
 async def test_scripts_at_two_gateways_move_the_items_of_long_lists(gateways):
     clients = [await gateways.client(await gateways.open()) for _ in range(2)]
     items = [b"%04d" % n * 20 for n in range(1_000)]

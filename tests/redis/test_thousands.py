@@ -29,6 +29,7 @@ async def test_keys(gateways, db):
     assert await db.dbsize() == 0
 
 
+@pytest.mark.long
 async def test_beyond_the_limit_nothing_changes(db, monkeypatch):
     monkeypatch.setattr(groups, "UNIT_WRITES_MAX", 300)
     names = [f"key:{number}" for number in range(301)]

@@ -87,6 +87,7 @@ many_changes = st.dictionaries(
 
 
 @given(st.lists(many_changes, max_size=12))
+@pytest.mark.long
 def test_a_tree_takes_many_keys_at_once(steps):
     pages, root, plain = Memory(), tree.EMPTY, {}
     for changes in steps:

@@ -213,6 +213,7 @@ async def test_a_scan_shows_only_keys_that_the_token_may_read(certs, tmp_path):
             assert '"a:4' in saved.stdout
 
 
+@pytest.mark.long
 async def test_clients_take_the_new_token_of_a_file_that_was_replaced(certs, tmp_path, monkeypatch):
     file = tmp_path / "token"
     secure = lambda: NodeSecurity(certs / "node")  # noqa: E731
@@ -293,6 +294,7 @@ async def test_only_an_administrator_accepts_a_loss(certs, tmp_path):
             await survey(ClientCredentials(certs=certs / "client", token=token))
 
 
+@pytest.mark.long
 async def test_a_revoked_token_ends_open_connections(certs, tmp_path):
     secure = lambda: NodeSecurity(certs / "node")  # noqa: E731
     async with running_cluster(tmp_path, "", "", "", security=secure) as cluster:

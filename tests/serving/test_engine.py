@@ -77,6 +77,7 @@ async def echo(request):
     return web.Response(body=await request.read())
 
 
+@pytest.mark.long
 async def test_an_engine_is_asked_by_the_names_that_it_lists(tmp_path):
     async with running(tmp_path, {"names": ["qwen3:8b", "adapter"]}) as (engine, ask):
         assert engine.names == ("adapter", "qwen3:8b")
@@ -122,6 +123,7 @@ async def test_an_external_engine_gets_its_key_and_the_request_as_it_is():
             pass
 
 
+@pytest.mark.long
 async def test_an_external_engine_is_tested_for_continuing(tmp_path):
     async with running(tmp_path) as (started, _), running(url=started.api.url) as (engine, _):
         assert engine.continues
@@ -255,6 +257,7 @@ def test_an_engine_inherits_the_address_even_if_the_token_cannot_be_used(monkeyp
     assert without_credentials({"KVSTORE_URL": "kv://db1"}) == {"KVSTORE_URL": "kv://db1"}
 
 
+@pytest.mark.long
 async def test_an_engine_that_answers_in_time_may_be_slow_to_continue(tmp_path, monkeypatch):
     async def continues(*_):
         monkeypatch.setattr(loop, "time", lambda: now() + EngineSettings.start_s)

@@ -185,6 +185,7 @@ async def test_a_request_that_the_engine_forbids_is_not_sent_again(service):
     assert not replica.is_ejected
 
 
+@pytest.mark.long
 async def test_a_response_cannot_go_on_with_an_adapter_that_its_replica_lacks(service):
     await service.start(Limits(), wait_s=0)
     await service.engine()
@@ -214,6 +215,7 @@ async def test_comments_do_not_keep_a_stream_alive_for_ever(service):
     assert "interrupted" in text
 
 
+@pytest.mark.long
 async def test_another_replica_answers_for_an_engine_that_only_fails(service):
     await service.start(Limits())
     failing = await service.engine()
@@ -372,6 +374,7 @@ async def test_a_stream_that_breaks_is_counted_as_broken(service):
 @pytest.mark.parametrize(
     ("other", "name", "attempts"), [("qwen", "chat", 2), ("gemma", "chat", 1), ("qwen", "gemma", 1)]
 )
+@pytest.mark.long
 async def test_external_engines_continue_only_the_same_model(service, other, name, attempts):
     await service.start(Limits())
     for replica, model in (("one", "qwen"), ("two", other)):
@@ -400,6 +403,7 @@ async def test_a_request_waits_while_other_answers_of_its_engine_flow(service):
     assert "silent for 2 s" in (await waiting)[1]
 
 
+@pytest.mark.long
 async def test_a_client_that_leaves_pays_for_text_alone(service):
     await service.start(Limits())
     await service.engine(delay_s=0.02)
@@ -411,6 +415,7 @@ async def test_a_client_that_leaves_pays_for_text_alone(service):
     assert service.counted("tokens", "kind")["answer"] > 0
 
 
+@pytest.mark.long
 async def test_a_stream_that_nobody_reads_ends(service):
     await service.start(Limits(), silence=2)
     replica = await service.streaming_engine(0, large=[*[event("x" * 100_000)] * 300, END])
@@ -419,6 +424,7 @@ async def test_a_stream_that_nobody_reads_ends(service):
     assert (replica.calls, replica.is_ejected) == (0, False)
 
 
+@pytest.mark.long
 async def test_a_limit_of_tokens_counts_the_answers_under_way(service):
     await service.start(Limits(tokens=250))
     service.records[limits_key("anybody")] = {"requests": 1_000}  # the other limit stays
@@ -430,6 +436,7 @@ async def test_a_limit_of_tokens_counts_the_answers_under_way(service):
     assert (await service.ask("Tokyo"))[0] == 200
 
 
+@pytest.mark.long
 async def test_one_model_cannot_take_all_places(service, monkeypatch):
     monkeypatch.setattr(gateway_module, "OPEN_MAX", 5)
     await service.start(Limits())
@@ -450,6 +457,7 @@ async def test_a_replica_without_tls_can_be_left_out(service):
     assert (status, "no replica with TLS serves it" in text) == (503, True)
 
 
+@pytest.mark.long
 async def test_a_session_keeps_its_replica_over_http_and_grpc(service):
     import grpc
     from google.protobuf.struct_pb2 import Struct
@@ -475,6 +483,7 @@ async def test_a_session_keeps_its_replica_over_http_and_grpc(service):
     assert len(replicas) == 1
 
 
+@pytest.mark.long
 async def test_a_compressed_body_is_unpacked_or_refused(service):
     await service.start(Limits())
     await service.engine()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from kvstore.cluster.scheduling.scrub import BYTES_PER_S_DEFAULT
 from kvstore.cluster.topology.changes import AwayAfter
 from kvstore.cluster.topology.document import ACTIVE, AWAY
@@ -77,6 +79,7 @@ class Site:
         return self.held() == [3] * SLOTS and not any(moving)
 
 
+@pytest.mark.long
 def test_a_node_that_stays_dead_is_replaced_and_comes_back_as_a_member() -> None:
     site = Site(5)
     site.set_away_after(AWAY_AFTER_S)

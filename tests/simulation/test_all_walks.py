@@ -31,7 +31,7 @@ NOTICED: list[Plant] = [
 ]
 
 
-@pytest.mark.parametrize("seeds", chunks(60, size=10, quick=10))
+@pytest.mark.parametrize("seeds", chunks(60, size=4, quick=4))
 def test_every_promise_is_kept(seeds):
     _walk(seeds)
 

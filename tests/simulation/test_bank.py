@@ -40,6 +40,7 @@ def test_the_bank_keeps_its_sum(seeds):
 @pytest.mark.parametrize(
     ("plant", "words"), [("a_read_is_no_condition", "in debt"), ("reads_are_not_validated", "sum")]
 )
+@pytest.mark.long
 def test_the_bank_notices_a_planted_bug(plant, words, monkeypatch):
     PLANTS[plant](monkeypatch)
     office, _, faults = open_bank(1, pause_seconds=0.01)

@@ -277,6 +277,7 @@ def small_histories(draw: st.DrawFn) -> list[Event]:
 
 
 @given(small_histories())
+@pytest.mark.long
 def test_the_search_agrees_with_every_order_tried(events: list[Event]) -> None:
     assert Checker(SKEW).is_linearizable(events) == brute_force(events)
 

@@ -34,6 +34,7 @@ def hanging() -> World:
     return world
 
 
+@pytest.mark.long
 def test_a_disk_that_hangs_is_waited_for_if_another_one_was_lost() -> None:
     world = hanging()
     lost = world.machines[1]

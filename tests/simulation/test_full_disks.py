@@ -43,6 +43,7 @@ def is_put_on_its_way(site: Site) -> bool:
     return False
 
 
+@pytest.mark.long
 def test_reads_and_deletes_go_on_when_all_disks_fill_up_under_load() -> None:
     site = Site(3)
     db, written = site.caller.client, {f"early-{n}": n for n in range(WRITERS)}

@@ -212,6 +212,7 @@ def with_stopped_slots() -> tuple[Site, list[Machine], set[int]]:
     return site, down, stopped
 
 
+@pytest.mark.long
 def test_a_scan_names_the_stopped_slots_and_gives_the_rest_if_asked() -> None:
     site, _, stopped = with_stopped_slots()
     found = []

@@ -101,6 +101,7 @@ def test_each_job_is_done_and_no_failing_one_holds_up_the_others(seeds):
         assert set(done.values()) == {1}
 
 
+@pytest.mark.long
 def test_without_faults_each_job_is_begun_once_and_in_order():
     begun = []
 

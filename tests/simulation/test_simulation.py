@@ -46,7 +46,7 @@ def _quiet() -> None:
     quiet()
 
 
-@pytest.mark.parametrize("seeds", chunks(300, size=15, quick=15))
+@pytest.mark.parametrize("seeds", chunks(300, size=5, quick=5))
 def test_every_promise_is_kept(seeds):
     for seed in seeds:
         World(seed, shortened(draw_plan(seed))).run()
@@ -124,6 +124,7 @@ def test_every_planted_bug_can_be_applied(plant: Plant, monkeypatch: pytest.Monk
         for plant in CHEAP
     ],
 )
+@pytest.mark.long
 def test_a_planted_bug_is_found(plant: Plant, monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)
     assert first_fault() is not None

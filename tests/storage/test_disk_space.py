@@ -115,6 +115,7 @@ def stop_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Ticker, "hurry", lambda _: None)
 
 
+@pytest.mark.long
 def test_writes_between_two_timer_ticks_do_not_use_up_the_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ async def test_the_store_of_another_member_is_refused(tmp_path: Path) -> None:
     assert rows(mine) == before
 
 
+@pytest.mark.long
 async def test_a_node_on_the_directory_of_another_node_is_refused(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "") as cluster:
         one, other = cluster.sites
@@ -109,6 +110,7 @@ async def test_a_node_on_the_directory_of_another_cluster_is_refused(tmp_path: P
         await site.start()
 
 
+@pytest.mark.long
 async def test_a_node_that_left_its_cluster_does_not_join_another_with_its_old_data(
     tmp_path: Path,
 ) -> None:
@@ -172,6 +174,7 @@ async def test_a_store_on_disk_is_not_passed_over_for_one_in_memory(tmp_path: Pa
 # -- the embedded store ------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_one_nodes_part_of_a_cluster_is_not_opened_alone(tmp_path: Path) -> None:
     async with running_cluster(tmp_path, "", "") as cluster:
         site = cluster.sites[0]

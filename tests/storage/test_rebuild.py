@@ -120,6 +120,7 @@ def assert_refused(directory, reason):
     assert names(directory.path) == {"db"}
 
 
+@pytest.mark.long
 def test_a_bad_block_costs_one_slot_and_no_older_value_reappears(directory):
     newer = {key(1, n): noise("newer", n) for n in range(ROWS)} | {key(1, 2): None}
     write(directory, records=newer)

@@ -117,6 +117,7 @@ def test_a_log_cut_short_is_refused(
 
 
 @pytest.mark.parametrize("which", [0, 1])
+@pytest.mark.long
 def test_a_flipped_bit_in_a_record_header_is_refused(
     killed_store: Path, tmp_path: Path, which: int
 ) -> None:

@@ -7,6 +7,7 @@ a real cluster. Set `fail` to inject faults.
 from __future__ import annotations
 
 import asyncio
+from functools import cache
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -66,13 +67,18 @@ class FakeWatching(Watching):
         listener.send(Watched([SlotTold(slot, WatchState.STARTED, 7, 0) for slot in watch.slots]))
 
 
+@cache
+def _first_topology():
+    node = Member(BALLOT.node, "n1", "127.0.0.1:7401", "127.0.0.1:8401", "a")
+    return found_topology("c1", "test", [node], slot_count=64)
+
+
 class FakeOperator:
     """The topology of a cluster of one; no other node learns of its changes."""
 
     def __init__(self, fail: Callable[[Operation], Result | None]) -> None:
         self.fail = fail
-        node = Member(BALLOT.node, "n1", "127.0.0.1:7401", "127.0.0.1:8401", "a")
-        self.document = found_topology("c1", "test", [node], slot_count=64)
+        self.document = _first_topology()
 
     def topology(self) -> TopologyStatus:
         now = self.document

@@ -86,6 +86,7 @@ def test_values_come_back_equal_and_of_the_same_types(value: Any) -> None:
 
 
 @given(st.lists(VALUES, max_size=5))
+@pytest.mark.long
 def test_many_values_are_unpacked_as_if_one_by_one(values: list[Any]) -> None:
     packed = [pack_value(value) for value in values]
     back = unpack_values(packed)

@@ -37,6 +37,7 @@ def paged(db, prefix, **options):
     return keys
 
 
+@pytest.mark.long
 def test_no_key_is_left_out_when_a_page_ends_at_its_size_limit(db):
     keys = [f"{{size}}{number:04}" for number in range(600)]
     # 417 such records are just below the size limit, or just above it with their slot prefixes.

@@ -92,6 +92,7 @@ async def test_all_kinds_of_calls_on_both_ports_are_counted():
     assert counts(report_of(samples, b"w").keys) == {"web": (1, 1, 0)}
 
 
+@pytest.mark.long
 async def test_a_forwarded_call_counts_once_and_a_stopped_node_is_named(tmp_path):
     async with (
         running_cluster(tmp_path, "", "", "") as cluster,

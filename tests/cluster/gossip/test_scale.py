@@ -29,6 +29,7 @@ def test_messages_and_bytes_of_a_node_do_not_grow_with_the_cluster() -> None:
         assert max(figures) <= 1.2 * min(figures)
 
 
+@pytest.mark.long
 def test_a_death_reaches_all_nodes_in_logarithmic_time() -> None:
     for count in (30, 100):
         bench = Bench(count)

@@ -205,6 +205,7 @@ def test_a_node_gives_away_other_slots_if_its_last_ones_must_stay_in_its_zone() 
         pytest.param(10, 5, marks=LONG),
     ],
 )
+@pytest.mark.long
 def test_primaries_move_into_a_zone_and_back_and_no_copy_moves(count: int, zones: int) -> None:
     before = cluster(count, zones=zones)
     after = apply_change(before, Lead("z1"))
@@ -331,6 +332,7 @@ def test_copies_and_primaries_are_balanced(count: int, zones: int) -> None:
         pytest.param(1_000, marks=LONG),
     ],
 )
+@pytest.mark.long
 def test_a_change_moves_few_more_slots_than_necessary(count: int) -> None:
     before = cluster(count, zones=3)
     joined = apply_change(before, Join(node(9_999, "z1")))
@@ -396,6 +398,7 @@ def test_a_node_that_returns_gets_its_former_slots() -> None:
 
 
 @pytest.mark.parametrize("count", [4, pytest.param(6, marks=LONG), pytest.param(10, marks=LONG)])
+@pytest.mark.long
 def test_the_work_of_a_dead_primary_is_spread_over_the_others(count: int) -> None:
     topology = apply_change(cluster(count - 1), Join(node(99)))
     for dead in topology.nodes:
@@ -412,6 +415,7 @@ def test_the_table_does_not_grow_with_every_node_that_left() -> None:
     assert len(topology.owners) <= 64 * 2 * (2 + 2)
 
 
+@pytest.mark.long
 def test_every_process_computes_the_same_owners() -> None:
     script = (
         "import sys; from kvstore.cluster.topology.owners import assign_owners;"

@@ -42,6 +42,7 @@ def test_founding_is_epoch_one_with_nodes_in_id_order() -> None:
     assert (topology.slot_count, topology.replicas) == (4_096, 3)
 
 
+@pytest.mark.long
 def test_the_bytes_do_not_depend_on_the_order_of_nodes() -> None:
     again = found_topology("c1", "cities", [node(2), node(3), node(1)])
     assert encode_topology(again) == encode_topology(three())

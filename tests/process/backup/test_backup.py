@@ -394,6 +394,7 @@ def test_the_order_of_backups_counts_and_not_their_dates(fresh, tmp_path, monkey
         assert db.get("color") == "new"
 
 
+@pytest.mark.long
 def test_damage_and_unfinished_backups_are_noticed(fresh, tmp_path):
     folder = str(tmp_path)
     with kvstore.connect(fresh.url, timeout=60) as db:

@@ -98,6 +98,7 @@ def test_the_reason_of_an_engine_stays_text(cluster, db):
         assert r"\x1b[31mno memory" in command_here("models", "list", *name, url=cluster.url).stdout
 
 
+@pytest.mark.long
 def test_what_is_left_out_is_said_and_tags_stay_text(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

@@ -21,6 +21,7 @@ from tests.support.local_up import up
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.long
 def test_nodes_of_this_machine_are_asked_without_the_proxy(tmp_path, monkeypatch):
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # nobody listens

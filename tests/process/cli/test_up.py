@@ -47,6 +47,7 @@ def _answers(client: Any) -> bool:
     return False
 
 
+@pytest.mark.long
 def test_status_waits_until_all_keys_can_be_used(tmp_path):
     cluster = make_cluster(tmp_path, nodes=1)
     early = command_here("status", "--wait", "0.1", url=cluster.url)

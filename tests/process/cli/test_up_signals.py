@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.waiting import WAIT_S
 
 PROGRAM = """
@@ -16,5 +18,6 @@ stopping.wait()
 """
 
 
+@pytest.mark.long
 def test_a_signal_does_not_deadlock_while_the_stop_event_is_locked():
     assert subprocess.call([sys.executable, "-c", PROGRAM], timeout=WAIT_S) == 0

@@ -7,6 +7,8 @@ import json
 import struct
 from random import Random
 
+import pytest
+
 import kvstore
 from kvstore.models import AsyncRegistry, Registry
 from tests.support.waiting import WAIT_S
@@ -15,6 +17,7 @@ LARGE = Random(1).randbytes(2_500_000)
 HEADER = json.dumps({"bias": {"dtype": "U8", "shape": [2], "data_offsets": [1, 3]}}).encode()
 
 
+@pytest.mark.long
 async def test_from_publish_to_a_switch(cluster, db, tmp_path):
     tensors = struct.pack("<Q", len(HEADER)) + HEADER + b"012"
     async with kvstore.connect_async(cluster.url, timeout=WAIT_S) as client:

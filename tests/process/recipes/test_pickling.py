@@ -13,6 +13,7 @@ from kvstore import recipes
 from tests.support.waiting import WAIT_S
 
 
+@pytest.mark.long
 def test_a_spawned_worker_shares_a_queue_and_a_lock(db):
     queue, lock = recipes.queue(db, "spawned", ttl=WAIT_S), recipes.lock(db, "spawned", ttl=WAIT_S)
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as worker, lock:

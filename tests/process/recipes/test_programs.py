@@ -24,6 +24,7 @@ PROGRAMS = [
     [PROGRAMS[0], *(pytest.param(program, marks=pytest.mark.long) for program in PROGRAMS[1:])],
     ids=range(len(PROGRAMS)),
 )
+@pytest.mark.long
 def test_a_program_prints_what_the_page_says(program, cluster):
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", program["source"]],

@@ -101,6 +101,7 @@ def operator(tmp_path):
         pytest.param({"user_key": "other"}, "it refuses the login", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long
 def test_a_failed_login_names_each_machine(server, operator, client, advice):
     server.configure_client(**client)
     known = (server.folder / "known_hosts").read_text()

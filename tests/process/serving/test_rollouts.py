@@ -160,6 +160,7 @@ def test_a_replica_restarts_with_its_copy_of_a_revision_that_was_removed(service
     service.wait_until_it_serves(1, 2)
 
 
+@pytest.mark.long
 def test_a_share_for_an_unknown_model_gets_a_warning(service):
     done = command_here("models", "canary", "misspelt", "10", url=service.url)
     assert done.returncode == 0

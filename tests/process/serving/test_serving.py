@@ -150,6 +150,7 @@ def test_a_port_that_is_taken_is_refused(url, gateway):
         assert "cannot listen on" in done.stderr
 
 
+@pytest.mark.long
 def test_responses_whole_streamed_and_after_a_previous_one(client, openai):
     first = client.responses.create(model="chat", input="Tokyo")
     assert (first.output_text, first.model) == ("It is in Japan. ", "chat")
@@ -188,6 +189,7 @@ def test_a_request_that_makes_no_sense_is_refused(gateway, body, problem):
     assert error["type"] == "invalid_request_error"
 
 
+@pytest.mark.long
 def test_limits_and_use(url, db, client, openai):
     """Without tokens in the store, all callers are one."""
 
@@ -238,6 +240,7 @@ def test_metrics(gateway, client):
     assert 'kvstore_models_first_text_seconds_bucket{le="1.0",model="chat"}' in text
 
 
+@pytest.mark.long
 def test_pages_of_other_sites_may_not_ask(gateway):
     def status(**headers):
         request = urllib.request.Request(f"{gateway.url}/v1/models")
