@@ -306,7 +306,7 @@ def test_the_steps_of_an_upload_grow_on_a_fast_way_and_shrink_on_a_slow_one(
 
 
 def test_the_steps_of_parallel_uploads_stay_small(tmp_path, monkeypatch):
-    monkeypatch.setattr(uploads, "WINDOW_PARTS", 1)
+    monkeypatch.setattr(uploads, "PARALLEL_WINDOW_PARTS_MAX", 1)
     monkeypatch.setattr(uploads, "WINDOW_S", 1e6)
     with kvstore.open(tmp_path, durability="os", timeout=600) as db:
         plan_parallel_uploads(db)
