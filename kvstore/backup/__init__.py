@@ -4,6 +4,7 @@ From the operations down to the storage::
 
     copying, retention       take a backup from the `nodes`; delete old backups
     restoring, surplus       write a backup into a cluster; delete the keys that it lacks
+    preview, redis_keys      count what a restore would change; find renamed Redis collections
     checking, opened         verify a backup; use it as a read-only store
     reader                   the rows and large values of one backup
     catalog                  the backups of a folder

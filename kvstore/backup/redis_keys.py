@@ -1,0 +1,69 @@
+"""What a restore must know about the records of Redis databases (`redis.storage.records`).
+
+A large collection has a head under its name, and pages under an id. ``RENAME`` moves the head and
+keeps the pages. If a restore brought back the old name, two keys would share these pages, and a
+change of one would destroy the other. The collection's owner record has its current name.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import DecodeError
+
+from kvstore.redis.storage.records import HEAD, OWNER, Collection, decode_head
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
+
+REDIS: Final = b"{redis:"
+
+_DATABASE: Final = re.compile(rb"\{redis:\d+[:}]")
+_HEAD_KEY: Final = re.compile(rb"(\{redis:[^}]*\})" + HEAD + rb"(.*)", re.DOTALL)
+
+
+class Renamed(NamedTuple):
+    """A collection whose owner record in the cluster has another name than the backup."""
+
+    old_name: bytes
+    owner_key: bytes
+    owner_version: str
+    exists: bool
+    """False if the collection was deleted or has expired, and its pages are not yet removed."""
+
+
+def database_of(key: bytes) -> bytes | None:
+    """Return the prefix of the Redis database that ``key`` belongs to, if any.
+
+    >>> database_of(b"{redis:0}kcart"), database_of(b"{redis:1:000a}kcart")
+    (b'{redis:0}', b'{redis:1:')
+    """
+    found = _DATABASE.match(key)
+    return found[0] if found else None
+
+
+def find_renamed(client: Client, key: bytes, value: bytes) -> Renamed | None:
+    """Look up whether a backup's key and value are a collection that has been renamed since.
+
+    This takes one or two reads for the head of a collection with pages, and none for other keys.
+    """
+    parts = _HEAD_KEY.fullmatch(key)
+    if parts is None or not (pages_id := _pages_id(value)):
+        return None
+    tag, name = parts.groups()
+    owner_key = tag + OWNER + pages_id
+    owner = client.get_entry(owner_key)
+    if owner is None or owner.value == name:
+        return None
+    head = client.get(tag + HEAD + owner.value)
+    exists = isinstance(head, list) and Collection(*head).id == pages_id
+    return Renamed(name, owner_key, owner.version, exists)
+
+
+def _pages_id(value: bytes) -> bytes:
+    try:
+        head = decode_head(value)
+    except DecodeError:  # not written by a gateway
+        return b""
+    return head.id if isinstance(head, Collection) else b""

@@ -1,0 +1,116 @@
+"""What `kvstore restore` reports: the result of a dry run, skipped keys, and warnings."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+import click
+
+from kvstore.cli.backup_output import warn
+from kvstore.cli.output import print_json, print_rows
+from kvstore.client.lowlevel import shown, text_key
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Iterable
+
+    from kvstore.backup.preview import Preview
+    from kvstore.backup.restoring import Choice
+
+
+def print_preview(preview: Preview, backup_name: str, output: str) -> None:
+    """Print the changes that a restore would make, in the format of ``--output``."""
+    counts = preview.counts
+    groups = preview.groups()
+    if output == "json":
+        prefixes = [
+            {
+                "prefix": None if group.prefix is None else _text(group.prefix),
+                "change": group.change,
+                "keys": group.keys,
+                "examples": [*map(_text, group.examples)],
+            }
+            for group in groups
+        ]
+        print_json({"backup": backup_name, **counts, "prefixes": prefixes})
+    elif output == "name":
+        for prefix in sorted({group.prefix for group in groups if group.prefix}):
+            click.echo(_text(prefix))
+    elif groups:
+        rows = [
+            (
+                "(others)" if group.prefix is None else quoted(group.prefix),
+                group.change,
+                f"{group.keys:,}",
+                ", ".join(map(quoted, group.examples)),
+            )
+            for group in groups
+        ]
+        print_rows(output, ("prefix", "would_be", "keys", "examples"), rows)
+    click.echo(
+        f"dry run: nothing was written. The restore would create {keys_text(counts['created'])}, "
+        f"overwrite {counts['overwritten']:,} and delete {counts['deleted']:,}",
+        err=True,
+    )
+
+
+def report_skipped(counts: Counter[str], choice: Choice) -> None:
+    """Say how many of the selected keys are not restored, and why."""
+    kept = counts["kept"]
+    if kept and choice.replace:
+        click.echo(
+            f"lock fences left unchanged, because they must never decrease: {kept:,}", err=True
+        )
+    elif kept:
+        click.echo(
+            f"not restored: {kept:,} keys exist and were left unchanged "
+            "(--replace overwrites them)",
+            err=True,
+        )
+    if renamed := counts["renamed"]:
+        click.echo(
+            f"not restored: {renamed:,} Redis keys were renamed, and exist under their new names",
+            err=True,
+        )
+    if expired := counts["expired"]:
+        click.echo(f"not restored: {expired:,} keys have expired since the backup", err=True)
+
+
+def warn_of_no_keys(backup_name: str, prefix: bytes) -> None:
+    """Warn that the backup has no key with this prefix."""
+    below = f" with the prefix {quoted(prefix)}" if prefix else ""
+    message = (
+        f"{backup_name} has no keys{below}. To try an older backup, find it with "
+        "`kvstore backup --list FOLDER`, and choose it with --name"
+    )
+    if prefix and not prefix.startswith(b"{"):
+        tagged = shlex.quote("{" + _text(prefix))
+        message += f". If the keys begin with a tag, include its brace: --prefix {tagged}"
+    warn(message)
+
+
+def warn_of_redis(databases: Iterable[bytes], choice: Choice, *, is_exact: bool) -> None:
+    """Warn of each Redis database that is overwritten without being replaced as a whole."""
+    for database in sorted(databases):
+        is_whole = is_exact and database.startswith(choice.target)
+        if choice.replace and not is_whole:
+            warn(
+                "overwriting a part of a Redis database damages collections that were renamed "
+                "after the backup. Stop your programs and gateways, and restore the whole database "
+                f"with --exact --prefix '{_text(database)}'"
+            )
+
+
+def quoted(key: bytes) -> str:
+    """Format a key for a message."""
+    return shown(text_key(key))
+
+
+def keys_text(count: int) -> str:
+    """Format a number of keys."""
+    return f"{count:,} key{'' if count == 1 else 's'}"
+
+
+def _text(key: bytes) -> str:
+    return key.decode(errors="backslashreplace")
