@@ -13,7 +13,7 @@ FEW_EXPIRED_KEYS = scan.FEW_EXPIRED_KEYS
 
 @pytest.fixture(autouse=True)
 def small_sizes(monkeypatch):
-    monkeypatch.setattr(scan, "EXPIRY_TICK_KEYS_MAX", 8)
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 8)
     monkeypatch.setattr(scan, "FEW_EXPIRED_KEYS", 2)
 
 
@@ -66,7 +66,7 @@ def test_deleting_expired_keys_counts_as_work_but_not_as_results():
 
 
 def test_other_requests_are_served_after_each_page_of_expired_keys(monkeypatch):
-    monkeypatch.setattr(scan, "EXPIRY_TICK_KEYS_MAX", FEW_EXPIRED_KEYS)
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", FEW_EXPIRED_KEYS)
     assert work_of(with_expired_keys(), Scan(SLOT, b"", b"", 100, values=False)) >= SLICE_BYTES
 
 
@@ -96,3 +96,27 @@ def test_a_scan_lists_every_key_whatever_the_size_limit_of_its_pages(monkeypatch
             found += call.answer.keys
             more = call.answer.more
         assert found == sorted(KEYS[:10], reverse=reverse), page_bytes
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3])
+@pytest.mark.parametrize("live_count", [1, 2, 3, 4])
+def test_a_page_that_has_read_ahead_says_whether_more_keys_follow(monkeypatch, limit, live_count):
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 100)
+    live = KEYS[-live_count:]
+    c = with_expired_keys(live)
+    call = c.ask(1, Scan(SLOT, b"", b"", limit, values=False))
+    c.settle()
+    assert call.answer.keys == live[:limit]
+    assert call.answer.more == (live_count > limit)
+
+
+def test_r7_a_page_behind_expired_keys_is_answered_only_when_they_are_deleted(monkeypatch):
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 100)
+    live = KEYS[-1:]
+    c = with_expired_keys(live)
+    call = c.ask(1, Scan(SLOT, b"", b"", 1, values=False, unconfirmed=True))
+    assert call.answer is None
+    c.settle()
+    assert call.answer.keys == live
+    for node in c.nodes:
+        assert [key for key in KEYS if c.value(node, key) is not None] == live

@@ -96,7 +96,7 @@ def test_a_lock_is_not_written_if_its_waiting_line_cannot_be_read(monkeypatch) -
 
 def test_a_waiter_behind_many_expired_places_comes_before_a_newcomer(monkeypatch) -> None:
     monkeypatch.setattr(Expiry, "tick", lambda *_: None)
-    monkeypatch.setattr(scan, "EXPIRY_TICK_KEYS_MAX", 2)
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 2)
     cluster = CalmCluster(8)
     db, places = cluster.caller.client, "waiting:{job}:place:"
     cluster.call(db.put_many({f"{places}{number}": 0 for number in range(5)}, ttl=1))

@@ -8,7 +8,7 @@ import pytest
 import kvstore
 from kvstore.client import LargeValue
 from kvstore.client.scanning.walk import PAGE_KEYS
-from kvstore.cluster.limits import EXPIRY_TICK_KEYS_MAX
+from kvstore.cluster.limits import EXPIRY_PAGE_KEYS_MAX
 from kvstore.errors import BadRequest
 from tests.support.blocking import Blocking
 from tests.support.waiting import wait_for
@@ -86,7 +86,7 @@ def test_keys_of_all_slots_are_counted_and_deleted(db):
 
 def test_expired_keys_are_left_out_however_many_are_in_the_way(db):
     db.put_many({"{ttl}a": 1, "{ttl}b": 2})
-    db.put_many({f"{{ttl}}c{n}": 0 for n in range(3 * EXPIRY_TICK_KEYS_MAX)}, ttl=0.05)
+    db.put_many({f"{{ttl}}c{n}": 0 for n in range(3 * EXPIRY_PAGE_KEYS_MAX)}, ttl=0.05)
     db.put("the last to expire", 0, ttl=0.05)
     wait_for(lambda: db.get("the last to expire") is None, "the keys have expired")
     assert db.scan_page("{ttl}", reverse=True, limit=1).keys == ["{ttl}b"]

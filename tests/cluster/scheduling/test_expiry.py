@@ -276,7 +276,7 @@ def test_a_scan_shows_nothing_expired_and_ends_no_earlier() -> None:
 def test_a_scan_past_many_expired_keys_returns_empty_pages_and_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(scan, "EXPIRY_TICK_KEYS_MAX", 3)
+    monkeypatch.setattr(scan, "EXPIRY_PAGE_KEYS_MAX", 3)
     c = Cluster()
     fill(c, 7)
     c.put(1, b"z", 1)
