@@ -10,6 +10,7 @@ has only the type of the error.
 from __future__ import annotations
 
 import os
+from asyncio import CancelledError
 from collections.abc import Callable
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
@@ -45,6 +46,9 @@ _OPERATIONS: Final = {
     **dict.fromkeys(("get_many", "put_many", "delete_many", "batch", "transact"), ""),
 }
 """The traced methods, each with its first parameter if that is a key or a prefix."""
+
+_BATCHES: Final = {"batch": "puts", "put_many": "items", "get_many": "keys", "delete_many": "keys"}
+"""The methods that send one operation for each key, each with its first parameter."""
 
 _RETRY_CONFLICTS: Final = ("transact", "update")
 """Methods for which `VersionConflict` is a failure. For the others it answers a condition."""
@@ -157,7 +161,10 @@ class _Call:
     async def iterate_async(self, pairs: AsyncIterator[Any]) -> AsyncIterator[Any]:
         with self._span():
             async for pair in pairs:
-                yield pair
+                try:
+                    yield pair
+                except CancelledError:  # an ending event loop closes an abandoned scan this way
+                    return
 
     @contextmanager
     def _span(self) -> Iterator[trace.Span]:
@@ -169,7 +176,9 @@ class _Call:
             self._kwargs["function"] = _counting_attempts(self._kwargs["function"], span)
         try:
             yield span
-        except Exception as error:
+        except GeneratorExit:  # the caller has left a scan early
+            raise
+        except BaseException as error:
             if name in _RETRY_CONFLICTS or not isinstance(error, VersionConflict):
                 span.set_attribute("error.type", type(error).__qualname__)
                 span.set_status(trace.StatusCode.ERROR)
@@ -186,13 +195,21 @@ class _Call:
             if not isinstance(address, LocalAddress):
                 with suppress(ValueError):  # a store in this process has no port
                     attributes["server.address"], attributes["server.port"] = split_address(address)
+        if parameter := _BATCHES.get(self._operation.name):
+            with suppress(TypeError):  # an iterator has no length, and must not be consumed here
+                size = len(self._first_argument(parameter)) + len(self._kwargs.get("deletes", ()))
+                if size != 1:  # by the conventions, a single operation is not a batch
+                    attributes["db.operation.batch.size"] = size
         if parameter := self._operation.captured:
-            key = self._args[0] if self._args else self._kwargs.get(parameter)
+            key = self._first_argument(parameter)
             if isinstance(key, str):  # exporters fail on lone surrogates
                 key = key.encode(errors="backslashreplace")
             if isinstance(key, bytes):
                 attributes[f"ringkv.{parameter}"] = key.decode(errors="backslashreplace")
         return attributes
+
+    def _first_argument(self, name: str) -> Any:
+        return self._args[0] if self._args else self._kwargs.get(name)
 
 
 def _counting_attempts(function: _Method, span: trace.Span) -> _Method:

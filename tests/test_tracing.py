@@ -172,3 +172,38 @@ def test_opentelemetry_is_imported_only_by_its_launcher(tmp_path):
     assert spans.count('"db.system.name": "ringkv"') == 2
     assert '"ringkv.transaction.attempts": 1' in spans
     assert '"ringkv.key": "a"' in spans
+
+
+def test_batches_have_their_size(db, traces):
+    traces.start()
+    db.put_many(items={"a": 1, "b": 2})
+    db.batch({"{t}a": 1}, deletes=["{t}b", "{t}c"], if_absent=["{t}d"])
+    db.get_many([])
+    db.get_many(["a"])
+    assert db.get_many(iter("ab")) == {"a": 1, "b": 2}
+    db.delete_many({"a", "b"})
+    assert traces.attribute("db.operation.batch.size") == [2, 3, 0, None, None, 2]
+
+
+async def test_a_cancelled_call_has_a_failed_span(tmp_path, traces):
+    async with kvstore.open_async(tmp_path) as db:
+        traces.start()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await db.transact(lambda tx: asyncio.Event().wait())
+    (span,) = traces.spans()
+    assert span.attributes["error.type"] == "CancelledError"
+    assert not span.status.is_ok
+
+
+def test_a_scan_that_is_abandoned_as_the_event_loop_ends_has_not_failed(tmp_path, traces):
+    async def main():
+        async with kvstore.open_async(tmp_path) as db:
+            await db.put_many({"a": 1, "b": 2})
+            traces.start()
+            pairs = db.scan("")
+            await anext(pairs)
+
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(main())
+    assert traces.attribute("error.type") == [None]
