@@ -107,3 +107,27 @@ def test_a_comment_that_is_taken_for_the_header_names_the_option(comment):
     with pytest.raises(BadRequest, match="--comment '#'"):
         read(text, "id")
     assert read(text, "id", comment="#")[0].keys() == {"1"}
+
+
+@pytest.mark.parametrize("top", ["#id,name\n", "# id, old\n\n# id,name\n\n", '# "id","name"\r\n'])
+@pytest.mark.parametrize("delimiter", [",", "\t"])
+def test_the_last_comment_above_the_rows_can_be_the_header(top, delimiter):
+    text = f"{top}1,Ada\n# id,other\n2,Zoë\n".replace(",", delimiter)
+    assert read(text, "id", comment="#") == (PEOPLE, {})
+
+
+def test_all_rows_below_a_header_in_a_comment_keep_their_content_and_line_numbers():
+    rows = "".join(f"{number},x\n" for number in range(100))
+    good, bad = read(f'# key,value\na,"1\n\n# 2"\nshort\n{rows}short\n', comment="#")
+    assert good == {"a": "1\n\n# 2"} | dict.fromkeys(map(str, range(100)), "x")
+    assert [*bad] == [5, 106]
+
+
+def test_a_header_below_a_title_is_preferred_to_a_comment():
+    assert read("# id,other\nPeople\nid,name\n1,Ada\n2,Zoë\n", "id", comment="#") == (PEOPLE, {})
+
+
+@pytest.mark.parametrize("text", ["# id,name\n# by id\n1,Ada\n", "1,Ada\n# id,name\n2,Zoë\n"])
+def test_no_other_comment_is_the_header(text):
+    with pytest.raises(BadRequest, match="no column 'id'"):
+        read(text, "id", comment="#")
