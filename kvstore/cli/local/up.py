@@ -264,6 +264,7 @@ def print_welcome(cluster: LocalCluster, cities: int) -> None:
     click.echo()
     for node in running:
         click.echo(f"  {node.name}  kv://{node.address}  http://127.0.0.1:{node.http_port}")
+    click.echo(f"\n  dashboard: http://127.0.0.1:{first.http_port}/")
     if cities:
         click.echo(f"\n  {cities:,} cities under city:<id>  (GeoNames, CC BY 4.0)")
     click.echo("\nTry these commands in another terminal:")

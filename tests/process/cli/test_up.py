@@ -34,6 +34,7 @@ def test_programs_for_redis_find_the_cluster(tmp_path: Path) -> None:
     port = free_ports(1)
     with up(tmp_path / "var", "--nodes", "1", "--redis", str(port)) as running:
         running.wait_for("Try these")
+        assert f"dashboard: {running.page}" in running.text
         with redis.Redis(port=port) as client:
             wait_for(lambda: _answers(client), "the gateway listens")
             assert client.incr("visits") == 1
