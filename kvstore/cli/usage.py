@@ -17,6 +17,7 @@ from rich.text import Text
 from kvstore.cli.data import key_argument, shown, write_line
 from kvstore.cli.files.bulk import Bar
 from kvstore.cli.help_layout import Command
+from kvstore.cli.local.keyboard import Keyboard, can_press_keys
 from kvstore.cli.output import (
     cluster_options,
     connect,
@@ -28,7 +29,7 @@ from kvstore.cli.output import (
 from kvstore.client import connect_async
 from kvstore.client.lowlevel import async_run_flow, run_flow
 from kvstore.client.scanning.walk import checked_prefix
-from kvstore.client.usage.load import ORDERS, Load, sample_nodes
+from kvstore.client.usage.load import ORDERS, Load, find_owners, sample_nodes
 from kvstore.client.usage.reports import GROUPS_MAX, ROWS_DEFAULT, ROWS_MAX, report_json
 from kvstore.client.usage.sizes import measure
 from kvstore.common.units import human_bytes
@@ -36,14 +37,16 @@ from kvstore.errors import Unavailable
 from kvstore.wire.samples import SAMPLE_S
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Sequence
+    from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 
-    from kvstore.client.usage.load import LoadReport, Rates, Round
+    from kvstore.client.usage.load import LoadReport, Owners, Rates, Round
     from kvstore.client.usage.reports import MissingNode
     from kvstore.client.usage.sizes import Size, SizeReport
 
 ROUNDS_DEFAULT: Final = 3
 """Seconds that the live table averages over, and that a report without --seconds covers."""
+
+_KEYBOARD_POLL_S: Final = 0.05
 
 _LIVE_OTHER_LINES: Final = 9
 """Lines of the live screen that are not rows of its three tables."""
@@ -88,14 +91,15 @@ def top(
 ) -> None:
     """Show the busiest keys, prefixes and clients of all nodes, or only those under PREFIX.
 
-    On a terminal, the table is updated until Ctrl-C. Otherwise one 3-second report is printed.
+    On a terminal, the table is updated until q or Ctrl-C. Otherwise one 3-second report is printed.
     The rates are estimates from a random sample. A secure cluster requires an admin token.
     """
     raw_prefix = checked_prefix(key_argument(prefix))
     # The report names the nodes that fail, so the client's log would only disturb the screen.
     logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
     if seconds is None and output in ("table", "wide") and is_terminal():
-        asyncio.run(_show_live(_rounds(url, timeout, inf), raw_prefix, sort, limit))
+        showing = _show_live(_rounds(url, timeout, inf), raw_prefix, sort, limit)
+        asyncio.run(_until_q(showing) if can_press_keys() else showing)
         return
     load = Load(raw_prefix, sort)
     asyncio.run(_collect(_rounds(url, timeout, seconds or ROUNDS_DEFAULT), load))
@@ -105,33 +109,48 @@ def top(
     _print(output, report, _load_lines(report), [row.name for row in report.keys])
 
 
-async def _rounds(url: str, timeout: float, seconds: float) -> AsyncIterator[Round]:
+async def _rounds(url: str, timeout: float, seconds: float) -> AsyncIterator[tuple[Round, Owners]]:
     """Yield a round of samples each second, for that many seconds."""
     async with connect_async(url, timeout=timeout) as client:
         end = time.monotonic() + seconds - SAMPLE_S / 2
         while True:
             next_at = time.monotonic() + SAMPLE_S
-            yield await async_run_flow(client, sample_nodes)
+            samples = await async_run_flow(client, sample_nodes)
+            yield samples, await async_run_flow(client, find_owners, samples)
             await asyncio.sleep(next_at - time.monotonic())  # all nodes may have failed at once
             if time.monotonic() > end:
                 return
 
 
-async def _collect(rounds: AsyncIterator[Round], load: Load) -> None:
-    async for samples in rounds:
-        load.add(samples)
+async def _collect(rounds: AsyncIterator[tuple[Round, Owners]], load: Load) -> None:
+    async for samples, owners in rounds:
+        load.add(samples, owners)
 
 
-async def _show_live(rounds: AsyncIterator[Round], prefix: bytes, sort: str, limit: int) -> None:
+async def _until_q(work: Coroutine[None, None, None]) -> None:
+    """Run ``work``, and cancel it when the user presses q."""
+    with Keyboard() as keyboard:
+        task = asyncio.create_task(work)
+        while not task.done():
+            if keyboard.read(timeout_s=0).lower() == "q":
+                task.cancel()
+            await asyncio.wait([task], timeout=_KEYBOARD_POLL_S)
+    if not task.cancelled():
+        task.result()
+
+
+async def _show_live(
+    rounds: AsyncIterator[tuple[Round, Owners]], prefix: bytes, sort: str, limit: int
+) -> None:
     """Show the load of the last seconds, until the user interrupts."""
     console = Console()
-    recent: deque[Round] = deque(maxlen=ROUNDS_DEFAULT)
+    recent: deque[tuple[Round, Owners]] = deque(maxlen=ROUNDS_DEFAULT)
     with Live(Text("Sampling ..."), console=console, auto_refresh=False) as live:
         async for samples in rounds:
             recent.append(samples)
             load = Load(prefix, sort)
             for each in recent:
-                load.add(each)
+                load.add(*each)
             rows_that_fit = max(1, (console.height - _LIVE_OTHER_LINES) // 3)
             report = load.report(min(limit, rows_that_fit))
             lines = [*_missing_lines(report.missing), *_load_lines(report)]

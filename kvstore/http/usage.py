@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.client.usage.load import Load
+from kvstore.client.usage.load import Load, find_owners
 from kvstore.client.usage.reports import ROWS_DEFAULT, report_json
 from kvstore.client.usage.sizes import measure
 from kvstore.errors import BadRequest, CorruptValue
@@ -18,7 +18,10 @@ from kvstore.http.problems import ProblemError
 async def top(call: Call) -> Answer:
     """Sample all nodes for a second, and report the busiest keys, prefixes and clients."""
     load = Load(prefix_of(call.query))
-    load.add(await call.context.overview.samples())
+    samples = await call.context.overview.samples()
+    client = call.context.client
+    deadline = client.core.now() + call.timeout_s
+    load.add(samples, await client.run(find_owners(client.core, deadline, samples)))
     return Answer(body=report_json(load.report(ROWS_DEFAULT)), headers={"Content-Type": JSON})
 
 

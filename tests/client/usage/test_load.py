@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.client.lowlevel import async_run_flow
-from kvstore.client.usage.load import LARGE_VALUES, Load, sample_nodes
+from kvstore.client.usage.load import LARGE_VALUES, Load, find_owners, sample_nodes
 from kvstore.cluster.operations import Get
 from kvstore.node.ports.sampler import OPERATIONS_MAX, Sampler
 from kvstore.security.access import Access
@@ -109,3 +109,26 @@ async def test_a_forwarded_call_counts_once_and_a_stopped_node_is_named(tmp_path
         report = report_of(await async_run_flow(db, sample_nodes))
         assert [each.node for each in report.missing] == ["n3"]
         assert report.keys == []
+
+
+async def test_the_bytes_of_a_large_value_count_under_its_key():
+    async with (
+        running() as harness,
+        kvstore.connect_async(f"kv://{HOST}:{harness.port}", timeout=WAIT_S) as db,
+        aiohttp.ClientSession(f"http://{HOST}:{harness.http_port}") as http,
+    ):
+        asking = asyncio.ensure_future(http.get("/v1/cluster/top"))
+        await until(lambda: harness.node.sampler.is_on, "sampling")
+        taking = asyncio.ensure_future(async_run_flow(db, sample_nodes))
+        await db.put("file:big", bytes(2_000_000))
+        await db.get("file:big")
+        samples = await taking
+        load = Load(b"file:")
+        load.add(samples, await async_run_flow(db, find_owners, samples))
+        async with await asking as answer:
+            by_http = await answer.json()
+    (row,) = load.report(5).keys
+    assert counts([row]) == {"file:big": (1, 1, 0)}
+    assert row.bytes_per_s == pytest.approx(4_000_000, rel=0.05)
+    assert by_http["keys"][0]["bytes_per_s"] == row.bytes_per_s
+    assert [prefix["name"] for prefix in by_http["prefixes"]] == ["file:"]
