@@ -138,3 +138,19 @@ def test_listings_without_values_read_few_values_twice(large, pages, monkeypatch
     monkeypatch.setattr("kvstore.client.scanning.walk.WINDOW_BYTES", page_bytes)
     assert large.count() == len(paged(large, "", values=False, limit=50)) == 400
     assert sum(len(page.keys) for page in pages) < 3 * 400
+
+
+@pytest.mark.long
+def test_an_unordered_scan_reads_few_keys_twice(tmp_path, pages):
+    count = 40_000
+    with kvstore.open(tmp_path, durability="os", timeout=60) as db:
+        db.put_many({f"k{number}": 1 for number in range(count)})
+        scans = {
+            "count": db.count,
+            "scan": lambda: len([*db.scan()]),
+            "pages": lambda: len(paged(db, "", limit=1_000)),
+        }
+        for name, scan in scans.items():
+            pages.clear()
+            assert scan() == count
+            assert sum(len(page.keys) for page in pages) <= 1.3 * count, name
