@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.cli.data import shown
 from kvstore.cli.files.transfer import TransferBar
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import (
@@ -23,6 +22,7 @@ from kvstore.cli.output import (
 from kvstore.cli.rollouts import Served, promoting, served, wait_for_replicas, wait_options
 from kvstore.cli.serving import gateway, serve
 from kvstore.cli.serving_status import canary, limit, replicas, usage
+from kvstore.cli.text import shown
 from kvstore.common.setting_values import user_path
 from kvstore.common.units import human_bytes
 from kvstore.errors import BadRequest, SetupError

@@ -14,8 +14,6 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from kvstore.cli.data import key_argument, shown, write_line
-from kvstore.cli.files.bulk import Bar
 from kvstore.cli.help_layout import Command
 from kvstore.cli.local.keyboard import Keyboard, can_press_keys
 from kvstore.cli.output import (
@@ -26,6 +24,8 @@ from kvstore.cli.output import (
     output_option,
     stderr_console,
 )
+from kvstore.cli.progress import Bar
+from kvstore.cli.text import key_argument, shown, write_line
 from kvstore.client import connect_async
 from kvstore.client.lowlevel import async_run_flow, run_flow
 from kvstore.client.scanning.walk import checked_prefix

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.cli.data import key_argument, preview, shown, write_line
 from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import cluster_options, connect, output_option
+from kvstore.cli.text import key_argument, preview, shown, write_line
 from kvstore.client.scanning.walk import slots_named
 from kvstore.errors import BadRequest, CorruptValue, SetupError
 from kvstore.values.json import dump_json

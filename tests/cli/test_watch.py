@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import kvstore
 from kvstore.cli import watch as command
-from kvstore.cli.data import write_line
+from kvstore.cli.text import write_line
 from kvstore.client import Watch
 from kvstore.errors import CorruptValue, SetupError
 from tests.support.waiting import WAIT_S

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from kvstore.cli.data import key_argument
 from kvstore.cli.files.transfer import TransferBar, download, upload
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import ExitStatus, cluster_options, connect
+from kvstore.cli.text import key_argument
 from kvstore.errors import BadRequest
 from kvstore.models.files import files_below
 from kvstore.system.files import can_be_path, ignores_case

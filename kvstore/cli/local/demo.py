@@ -5,7 +5,8 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Final
 
-from kvstore.cli.files.bulk import Bar, Pace
+from kvstore.cli.files.bulk import Pace
+from kvstore.cli.progress import Bar
 from kvstore.errors import SetupError
 
 if TYPE_CHECKING:
