@@ -1,6 +1,6 @@
 """The program of docs/use/fastapi.md and its tests, saved and started as the page says.
 
-The example of docs/use/testing.md runs with these tests.
+The first example of docs/use/testing.md runs with these tests.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def programs(tmp_path):
 
 @pytest.mark.long
 def test_the_tests_of_the_page_pass_with_the_fixture(programs):
-    (example,) = BLOCK.finditer((ROOT / "docs/use/testing.md").read_text())
+    example = BLOCK.search((ROOT / "docs/use/testing.md").read_text())
     (programs / "test_example.py").write_text(example["source"])
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     without = {name: value for name, value in os.environ.items() if name != "KVSTORE_URL"}
