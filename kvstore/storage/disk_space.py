@@ -11,9 +11,8 @@ content may use half of the reserve; the other half is for deletes and the engin
 load the engine falls behind, and its next compaction needs more: then that space does not count as
 free. Otherwise RocksDB would fill the disk and compact nothing more, so deletes would free nothing.
 
-RocksDB frees the space of deleted records when it compacts, not when they are deleted. It compacts
-once its files show that enough was deleted, so they have to be written first: see `Engine.flush`
-(`views.health`).
+RocksDB frees the space of deleted records when it compacts, not when they are deleted. On a nearly
+full disk, `views.health` makes it compact sooner (`Engine.limit_waste`).
 """
 
 from __future__ import annotations
@@ -103,6 +102,18 @@ class DiskSpace:
         The disk counts as full when less than `reserve_bytes` is free.
         """
         return max(0, self.free_bytes - self.reserve_bytes)
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the disk is full or nearly full: less than twice the reserve is free."""
+        return self.free_bytes < 2 * self.reserve_bytes
+
+    @property
+    def waste_bytes_max(self) -> int | None:
+        """How much space deleted records may keep; None while there is enough room."""
+        if self.full:
+            return 0
+        return self.reserve_bytes // _HYSTERESIS_DIVISOR if self.is_short else None
 
     def describe(self) -> str:
         """Return a suffix for messages, in parentheses: how much space is free and reserved."""

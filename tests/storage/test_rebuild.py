@@ -148,7 +148,7 @@ def test_a_bad_block_in_a_replaced_copy_stops_writes_but_costs_no_slot(directory
         batch.delete_range(Table.RECORDS, record_prefix(1, 0), record_prefix(1, 1))
         batch.put(Table.META, keyspace.meta_slot_key(1), row(7, 8, 9, generation=1))
         engine.write(batch)
-        engine._compact()
+        engine._db.compact_range(None, None)
         batch = engine.batch()
         batch.put(Table.RECORDS, key(0, 0), b"")
         with pytest.raises(TableDamage):
