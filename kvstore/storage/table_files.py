@@ -92,7 +92,7 @@ def split_keys(files: list[TableFile], step_bytes: int) -> list[KeyRange]:
 def tiny_file_ranges(files: list[TableFile]) -> list[KeyRange]:
     """Return the ranges that have many adjacent tiny files."""
     ranges = []
-    # Files of records end where the first byte changes (`rocksdb_defaults`), however small they are.
+    # Files of records end where the first byte changes (`rocksdb_defaults`), even tiny ones.
     for (_, _, is_tiny), group in groupby(
         files, lambda file: (file.level, file.last[:1], file.size_bytes < TINY_FILE_BYTES)
     ):

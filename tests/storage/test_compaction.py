@@ -1,0 +1,163 @@
+"""The work of compaction follows the change, and wasted space returns."""
+
+import os
+import shutil
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+import kvstore
+from kvstore.storage import compaction
+from kvstore.storage.disk_space import MIB
+from kvstore.storage.engine import Table
+from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.table_files import KeyRange, TableFile, split_keys, tiny_file_ranges
+from kvstore.storage.waste import Waste
+from tests.support.disks import copy_open_store, flip_in_tables
+from tests.support.waiting import WAIT_S, wait_for
+
+KEYS = [b"%06d" % number for number in range(100)]
+VALUE_BYTES = 80_000
+
+
+@pytest.fixture(autouse=True)
+def close_waits_for_compactions(monkeypatch):
+    monkeypatch.setattr(compaction, "CLOSE_S", WAIT_S)
+
+
+def opened(path):
+    engine = RocksEngine(path)
+    engine.resume_compactions()
+    return closing(engine)
+
+
+def write(engine, keys, size):
+    """Put random values of this size, or delete the keys if it is None."""
+    batch = engine.batch()
+    batch.change(Table.RECORDS, [(key, size and os.urandom(size)) for key in keys])
+    engine.write(batch)
+
+
+def values_on_disk(path):
+    return sum(file.stat().st_size for file in path.glob("*.sst")) // VALUE_BYTES
+
+
+def compact(engine):
+    engine.compact()
+    wait_for(lambda: engine.compaction_status().state != "running", "the compaction ends")
+    return engine.compaction_status()
+
+
+@pytest.fixture
+def store(tmp_path):
+    with opened(tmp_path / "db") as engine:
+        write(engine, KEYS, VALUE_BYTES)
+        engine._db.compact_range(None, None)
+    return tmp_path / "db"
+
+
+def test_a_few_small_deletes_rewrite_nothing(store):
+    files = set(store.glob("*.sst"))
+    with opened(store) as engine:
+        sessions = [key + b"s" for key in KEYS[::5]]
+        write(engine, sessions, 10)
+        write(engine, sessions, None)
+        engine._db.flush(True)
+        assert not engine._db.property_int_value("rocksdb.compaction-pending")
+        assert not engine._db.property_int_value("rocksdb.num-running-compactions")
+    assert files <= set(store.glob("*.sst"))
+
+
+@pytest.mark.parametrize(("new_size", "left"), [(None, 75), (1, 75), (VALUE_BYTES, 100)])
+def test_a_quarter_of_waste_is_freed_beside_small_writes(store, new_size, left):
+    with opened(store) as engine:
+        write(engine, [b"views%d" % number for number in range(300)], 1)
+        write(engine, KEYS[:33] if new_size == VALUE_BYTES else KEYS[:25], new_size)
+        engine.flush()
+        limit = (left + 10) * VALUE_BYTES
+        wait_for(lambda: engine.stats().disk_bytes < limit, "the space is free")
+
+
+def test_the_waste_of_several_runs_and_of_a_killed_one_adds_up(store, tmp_path):
+    with opened(store) as engine:
+        write(engine, KEYS[:15], None)
+    assert values_on_disk(store) == 100
+    with opened(store) as engine:
+        write(engine, KEYS[15:25], None)
+        killed = copy_open_store(store, tmp_path / "killed")
+    with opened(killed):
+        pass
+    assert values_on_disk(killed) == values_on_disk(store) == 75
+
+
+def test_waste_is_not_forgotten_when_a_close_cancels_the_compaction(store, monkeypatch):
+    with monkeypatch.context() as patch, opened(store) as engine:
+        patch.setattr(compaction, "CLOSE_S", 0)
+        write(engine, KEYS[:50], None)
+    with opened(store):
+        pass
+    assert values_on_disk(store) == 50
+
+
+@pytest.mark.long
+def test_a_full_disk_needs_less_waste(tmp_path, monkeypatch):
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        for key in KEYS:
+            db.put(key, os.urandom(VALUE_BYTES))
+    disk = SimpleNamespace(total=1 << 40, free=400 * MIB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        db.delete_many(KEYS[:15])
+    assert values_on_disk(tmp_path / "db") == 85
+
+
+@pytest.mark.long
+def test_short_runs_leave_few_files(store):
+    for run in range(30):
+        with opened(store) as engine:
+            write(engine, [b"result%03d" % run], 1)
+    assert len(list(store.glob("*.sst"))) < 20
+
+
+@pytest.mark.long
+def test_the_tiny_files_of_earlier_releases_are_merged(tmp_path):
+    with closing(RocksEngine(tmp_path)) as engine:
+        for key in KEYS[:30]:
+            write(engine, [key], 1)
+            engine._db.compact_range(key, key)
+    assert len(list(tmp_path.glob("*.sst"))) >= 30
+    with opened(tmp_path) as engine:
+        assert all(engine.get_many(Table.RECORDS, KEYS[:30]))
+    assert len(list(tmp_path.glob("*.sst"))) == 1
+
+
+def test_a_requested_compaction_stops_if_the_disk_lacks_room(store, monkeypatch):
+    files = set(store.glob("*.sst"))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 40, free=MIB))
+    with opened(store) as engine:
+        assert "more free space" in compact(engine).error
+    assert files == set(store.glob("*.sst"))
+
+
+def test_a_requested_compaction_reports_a_bad_block(store):
+    with opened(store) as engine:
+        value = engine.get(Table.RECORDS, KEYS[50])
+    flip_in_tables(store, value)
+    with opened(store) as engine:
+        assert "damaged" in compact(engine).error
+
+
+def test_the_estimate_is_close_for_a_periodic_workload():
+    waste = Waste(0, lambda key: 1_000 if key == b"large" else 0)
+    for _ in range(4_000):
+        waste.add([b"large", b"a", b"b", b"c"] * 16, [])
+    assert waste.size_bytes == pytest.approx(64_000_000, rel=0.15)
+
+
+def test_steps_cover_all_keys_and_are_bounded():
+    files = [TableFile(6, b"k%03d" % n, b"k%03dz" % n, 10) for n in range(150)]
+    assert split_keys([], 1) == [KeyRange()]
+    assert split_keys(files, 1_000) == [(None, b"k099z"), (b"k099z\0", None)]
+    assert tiny_file_ranges(files) == [(b"k000", b"k127z"), (b"k128", b"k149z")]
+    assert not tiny_file_ranges([TableFile(6, bytes([n]), bytes([n]), 10) for n in range(128)])
