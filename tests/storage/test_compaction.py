@@ -69,12 +69,19 @@ def test_a_few_small_deletes_rewrite_nothing(store):
     assert files <= set(store.glob("*.sst"))
 
 
+def test_a_periodic_flush_leaves_small_changes_in_the_write_buffer(store):
+    with opened(store) as engine:
+        write(engine, [b"session"], None)
+        engine.flush(MIB)
+        assert engine._db.property_int_value("rocksdb.num-entries-active-mem-table") == 1
+
+
 @pytest.mark.parametrize(("new_size", "left"), [(None, 75), (1, 75), (VALUE_BYTES, 100)])
 def test_a_quarter_of_waste_is_freed_beside_small_writes(store, new_size, left):
     with opened(store) as engine:
         write(engine, [b"views%d" % number for number in range(300)], 1)
         write(engine, KEYS[:33] if new_size == VALUE_BYTES else KEYS[:25], new_size)
-        engine.flush()
+        engine.flush(MIB)
         limit = (left + 10) * VALUE_BYTES
         wait_for(lambda: engine.stats().disk_bytes < limit, "the space is free")
 
