@@ -76,7 +76,7 @@ def pairs_in(folder):
 
 
 def slot_files(backup):
-    return {slot.name for slot in backup.formats.slots if slot is not None}
+    return {slot.name for slot in backup.slots if slot is not None}
 
 
 def take(url, folder, show=lambda _: None):
