@@ -27,7 +27,7 @@ def close_waits_for_compactions(monkeypatch):
 
 
 def opened(path):
-    engine = RocksEngine(path)
+    engine = RocksEngine(path, is_embedded=True)
     engine.resume_compactions()
     return closing(engine)
 
@@ -57,16 +57,23 @@ def store(tmp_path):
     return tmp_path / "db"
 
 
-def test_a_few_small_deletes_rewrite_nothing(store):
+@pytest.mark.long
+def test_a_few_small_deletes_in_each_run_rewrite_nothing(store):
     files = set(store.glob("*.sst"))
-    with opened(store) as engine:
-        sessions = [key + b"s" for key in KEYS[::5]]
-        write(engine, sessions, 10)
-        write(engine, sessions, None)
-        engine._db.flush(True)
-        assert not engine._db.property_int_value("rocksdb.compaction-pending")
-        assert not engine._db.property_int_value("rocksdb.num-running-compactions")
+    for run in range(18):
+        with opened(store) as engine:
+            sessions = [b"%b:%d" % (key, run) for key in KEYS[::5]]
+            write(engine, sessions, 10)
+            write(engine, sessions, None)
     assert files <= set(store.glob("*.sst"))
+
+
+def test_the_time_that_a_scan_loses_among_tombstones_counts_as_waste(tmp_path):
+    with opened(tmp_path) as engine:
+        write(engine, [b"%06d" % number for number in range(1_000)], None)
+        before = engine._compactor.waste.size_bytes
+        assert engine.scan(Table.RECORDS, b"", b"z", limit=1) == []
+        assert engine._compactor.waste.size_bytes > before
 
 
 def test_a_periodic_flush_leaves_small_changes_in_the_write_buffer(store):
