@@ -184,6 +184,23 @@ def test_subclasses_are_stored_as_their_plain_type(value: Any, back: Any) -> Non
     assert types_of(found) == types_of(back)
 
 
+@dataclass
+class Visit:
+    at: datetime
+
+
+@pytest.mark.parametrize("text", ["2024-01-01T05:00:00", "2024-01-01T05:00:00.120000"])
+def test_a_field_stores_a_naive_subclass_like_a_datetime(text: str) -> None:
+    """Under freezegun, `datetime.now()` returns such a subclass."""
+    expected = pack_value(Visit(datetime.fromisoformat(text)))
+    assert pack_value(Visit(Moment.fromisoformat(text))) == expected
+
+
+def test_a_field_does_not_drop_nanoseconds() -> None:
+    with pytest.raises(BadRequest):
+        pack_value(Visit(Moment(2024, 1, 1, nanosecond=1)))
+
+
 @pytest.mark.parametrize(
     ("value", "words"),
     [
