@@ -84,6 +84,28 @@ def test_a_field_can_hold_the_frozen_date(frozen, caplog):
     assert "Visit" not in caplog.text
 
 
+@pytest.mark.parametrize("frozen", LIBRARIES)
+def test_annotations_can_be_evaluated_while_the_time_is_frozen(frozen):
+    """Under freezegun, they then name its subclasses of date and datetime."""
+    with kvstore.open(":memory:", timeout=WAIT_S) as db:
+        with frozen(PAST):
+
+            @dataclass
+            class Order:
+                day: date
+                aware: datetime
+                naive: datetime | None
+
+            now = datetime.now(UTC)
+            order = Order(now.date(), now, now.replace(tzinfo=None))
+            db.put("order", order)
+            assert db.get("order", type=Order) == order
+        assert db.get("order", type=Order) == order
+        db.put("order", {"day": "Monday", "aware": PAST, "naive": None})
+        with pytest.raises(kvstore.WrongType, match=r"\$\.day"):
+            db.get("order", type=Order)
+
+
 def test_a_time_before_1970_counts_as_1970():
     with kvstore.open(":memory:", timeout=WAIT_S) as db, with_mock(PAST.replace(year=1955)):
         db.put("session", "ada", ttl=60)
