@@ -26,8 +26,9 @@ ROOT: Final = Path(__file__).parents[1]
 DIST: Final = ROOT / "dist"
 LOCK: Final = ROOT / "requirements.lock"
 START_TIMEOUT_S: Final = 100
-IMAGE: Final = "docker.io/library/ringkv"
-"""What ``ringkv`` means to Docker and Kubernetes. To Podman it is ``localhost/ringkv``."""
+IMAGE_NAMES: Final = ("docker.io/library/ringkv", "localhost/ringkv")
+"""What ``ringkv`` means to Docker, and to Podman. The image has both names, so that loading it
+replaces an earlier release in either tool."""
 
 
 def build() -> tuple[Path, Path]:
@@ -79,8 +80,9 @@ def check_node(kvstore: Sequence[str], port: int) -> None:
 def build_image(wheel: Path, tool: str, base: str) -> Path:
     """Build the container image from the wheel and the lock file, and save it as a file."""
     version = ".".join(platform.python_version_tuple()[:2])
-    name = f"{IMAGE}:{wheel.name.split('-')[1].replace('+', '-')}"
-    options = ["--build-arg", f"PYTHON={version}", "--tag", name, "--tag", f"{IMAGE}:latest"]
+    release = wheel.name.split("-")[1].replace("+", "-")
+    tags = [f"{name}:{tag}" for name in IMAGE_NAMES for tag in (release, "latest")]
+    options = ["--build-arg", f"PYTHON={version}", *(f"--tag={tag}" for tag in tags)]
     if base:
         options += ["--build-arg", f"BASE={base}"]
     if tool == "podman":
@@ -89,8 +91,8 @@ def build_image(wheel: Path, tool: str, base: str) -> Path:
         for file in (wheel, LOCK, ROOT / "deploy" / "healthy.py"):
             shutil.copy(file, folder)
         _run(tool, "build", *options, "--file", ROOT / "deploy" / "Containerfile", folder)
-    image = DIST / f"ringkv-{name.partition(':')[2]}-image.tar"
-    _run(tool, "save", "--output", image, name, f"{IMAGE}:latest")
+    image = DIST / f"ringkv-{release}-image.tar"
+    _run(tool, "save", "--output", image, *tags)
     return image
 
 
