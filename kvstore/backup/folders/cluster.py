@@ -1,29 +1,48 @@
-"""A backup folder in the keys of another cluster."""
+"""A backup folder in the keys of another cluster.
+
+Deleting files and publishing metadata are transactions that check the folder's lock. A condition on
+the file's version would not do, because a newer backup reuses a file without changing it.
+
+A cluster refuses such a transaction if it has nodes of a release before 0.6, if it is the first one
+and a node is down, or if it exceeds 1 MiB. Then the lock is checked before and after the change.
+"""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import IO, TYPE_CHECKING
+from functools import partial
+from typing import IO, TYPE_CHECKING, Final
 
 from kvstore import recipes
+from kvstore.backup.folders.names import SUBFOLDERS
+from kvstore.backup.folders.protocol import lock_lost
 from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import SetupError
-from kvstore.recipes import NotAcquired
+from kvstore.errors import BadRequest, SetupError, Unavailable
+from kvstore.recipes import Lease, LeaseLost, NotAcquired
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
-    from kvstore.client import Client
+    from kvstore.client import Client, Transaction
+
+    _Change = Callable[[Client | Transaction], None]
+
+DELETES_PER_TRANSACTION: Final = 50
 
 
 class ClusterFolder:
     """A `BackupFolder` in a cluster: each file is stored as the key ``prefix + name``."""
 
     reads_at_once = 1
+    reads_are_billed = False
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(
+        self, client: Client, prefix: str, warn: Callable[[str], None] = lambda _: None
+    ) -> None:
+        self._warn = warn
         self._client = client
         self.prefix = prefix
+        self._lock: Lease | None = None
 
     def __str__(self) -> str:
         return f"{self.prefix} in the cluster"
@@ -61,15 +80,67 @@ class ClusterFolder:
 
     def write(self, name: str, content: Iterable[bytes]) -> None:
         """Store a file as the value of its key."""
-        self._client.put(self.prefix + name, iter(content))
+        if name.startswith(SUBFOLDERS):
+            self._client.put(self.prefix + name, iter(content))
+            return
+        metadata = b"".join(content)
+
+        def publish(store: Client | Transaction) -> None:
+            store.put(self.prefix + name, metadata)
+
+        if not self._try_transaction(publish):
+            self._change_between_checks(publish)
 
     def settle(self) -> None:
         """Do nothing, because each file was already durable when its `write` returned."""
 
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
+        can_transact = True
+        for start in range(0, len(names), DELETES_PER_TRANSACTION):
+            delete = partial(self._delete, names[start : start + DELETES_PER_TRANSACTION])
+            can_transact = can_transact and self._try_transaction(delete)
+            if not can_transact:
+                self._change_between_checks(delete)
+        if not can_transact:
+            self._warn(
+                f"files of {self} were deleted without a transaction, because nodes are down or "
+                "run a release before 0.6. If this backup was suspended, run `kvstore backup "
+                "--check`"
+            )
+
+    def _delete(self, names: Iterable[str], store: Client | Transaction) -> None:
         for name in names:
-            self._client.delete(self.prefix + name)
+            store.delete(self.prefix + name)
+
+    def _try_transaction(self, change: _Change) -> bool:
+        """Commit a change only while the lock is held; return False if the cluster refuses."""
+
+        def change_if_locked(tx: Transaction) -> None:
+            if self._lock is not None:
+                self._lock.check(tx=tx)
+            change(tx)
+
+        try:
+            self._client.transact(change_if_locked)
+        except LeaseLost:
+            raise lock_lost(self) from None
+        except (BadRequest, Unavailable):
+            return False
+        return True
+
+    def _change_between_checks(self, change: _Change) -> None:
+        self._check_lock()
+        change(self._client)
+        self._check_lock()
+
+    def _check_lock(self) -> None:
+        if (lock := self._lock) is not None:
+            try:
+                lock.change(self._client.get(lock.key))  # a renewal, so the cluster decides
+                lock.check()
+            except LeaseLost:
+                raise lock_lost(self) from None
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -79,9 +150,11 @@ class ClusterFolder:
             lock.acquire(timeout=0)
         except NotAcquired:
             raise SetupError(f"another backup is being written to {self}") from None
+        self._lock = lock
         try:
             yield
         finally:
+            self._lock = None
             lock.release()
 
     def close(self) -> None:

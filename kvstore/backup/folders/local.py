@@ -11,6 +11,7 @@ from uuid import uuid4
 from filelock import FileLock, Timeout
 
 from kvstore.backup.folders.names import SUBFOLDERS, UNFINISHED, is_generated
+from kvstore.backup.folders.protocol import lock_lost
 from kvstore.errors import SetupError
 from kvstore.system.files import release_pages, sync_file, sync_folder
 
@@ -22,12 +23,14 @@ class LocalFolder:
     """A `BackupFolder` in a local directory."""
 
     reads_at_once = 1
+    reads_are_billed = False
 
     def __init__(self, path: Path) -> None:
         self._name = str(path)
         # Resolved once, so that a switched symlink or `chdir` does not lead to another folder.
         self._path = Path(os.path.realpath(path))
         self.cluster_id = ""
+        self._lock_file: os.stat_result | None = None
 
     def __str__(self) -> str:
         return self._name
@@ -64,6 +67,8 @@ class LocalFolder:
                 # Only a sync of the file itself reliably reports a write error. Sync before the
                 # rename: the next backup reuses any file with a final name, even if this one fails.
                 sync_file(file.fileno())
+            if not name.startswith(SUBFOLDERS):
+                self._check_lock()
             part.replace(path)
         except BaseException:
             part.unlink(missing_ok=True)
@@ -78,6 +83,7 @@ class LocalFolder:
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
         for name in names:
+            self._check_lock()
             (self._path / name).unlink(missing_ok=True)
 
     @contextmanager
@@ -87,12 +93,24 @@ class LocalFolder:
         try:
             self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
             with lock:
+                self._lock_file = Path(lock.lock_file).stat()
                 self._remove_unfinished()
                 yield
         except Timeout:
             raise SetupError(f"another backup is being written to {self}") from None
         except OSError as error:
             raise SetupError(f"{self} cannot be written: {error.strerror}") from None
+        finally:
+            self._lock_file = None
+
+    def _check_lock(self) -> None:
+        """Raise `LockLost` if the locked file was deleted, which lets another backup start."""
+        if self._lock_file is None:
+            return
+        with suppress(FileNotFoundError):
+            if os.path.samestat(self._lock_file, (self._path / "lock").stat()):
+                return
+        raise lock_lost(self)
 
     def _remove_unfinished(self) -> None:
         """Delete the temporary files that a killed backup has left."""

@@ -20,10 +20,14 @@ if TYPE_CHECKING:
     from kvstore.backup.folders.protocol import BackupFolder
 
 
-def open_folder(place: str, warn: Callable[[str], None] = lambda _: None) -> BackupFolder:
+def open_folder(
+    place: str, warn: Callable[[str], None] = lambda _: None, *, waits: bool = True
+) -> BackupFolder:
     """Open a folder by its path, ``file:///PATH``, ``s3://BUCKET/PATH`` or ``kv://HOST/PREFIX``.
 
-    ``warn`` is called if an earlier release has written backups for this URL into a local folder.
+    ``warn`` is called if an earlier release has written backups for this URL into a local folder,
+    and for problems of the folder's server. With ``waits``, requests to a bucket are retried for a
+    minute during an outage.
 
     Raises:
         KVError: the address is not valid, or the cluster does not answer.
@@ -32,7 +36,7 @@ def open_folder(place: str, warn: Callable[[str], None] = lambda _: None) -> Bac
         return _open_local(place)
     scheme = place.partition("://")[0]  # errors omit the rest, which may contain a password
     if scheme == "kv":
-        return _open_in_cluster(place)
+        return _open_in_cluster(place, warn)
     hint = ""
     if os.path.isdir(place):
         hint = (
@@ -46,7 +50,11 @@ def open_folder(place: str, warn: Callable[[str], None] = lambda _: None) -> Bac
         )
     if hint:
         warn(hint)
-    return _open_in_bucket(place) if scheme == "s3" else _open_local(parse_file_url(place))
+    return (
+        _open_in_bucket(place, warn, waits=waits)
+        if scheme == "s3"
+        else _open_local(parse_file_url(place))
+    )
 
 
 def _open_local(path: str) -> BackupFolder:
@@ -57,7 +65,7 @@ def _open_local(path: str) -> BackupFolder:
     return LocalFolder(user_path(path))
 
 
-def _open_in_bucket(url: str) -> BackupFolder:
+def _open_in_bucket(url: str, warn: Callable[[str], None], *, waits: bool) -> BackupFolder:
     bucket, prefix = parse_bucket_url(url)
     try:
         from kvstore.backup.folders.bucket import BucketFolder
@@ -65,11 +73,11 @@ def _open_in_bucket(url: str) -> BackupFolder:
         raise SetupError(
             f"s3:// needs an optional package ({error}): pip install 'ringkv[s3]'"
         ) from None
-    return BucketFolder(bucket, prefix)
+    return BucketFolder(bucket, prefix, warn, waits=waits)
 
 
-def _open_in_cluster(place: str) -> BackupFolder:
+def _open_in_cluster(place: str, warn: Callable[[str], None]) -> BackupFolder:
     address, _, options = place.partition("?")
     hosts, _, prefix = address.removeprefix("kv://").partition("/")
     client = connect(f"kv://{hosts}" + (f"/?{options}" if options else ""))
-    return ClusterFolder(client, prefix.rstrip("/") + "/" if prefix else "backup/")
+    return ClusterFolder(client, prefix.rstrip("/") + "/" if prefix else "backup/", warn)

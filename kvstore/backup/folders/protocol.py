@@ -22,6 +22,18 @@ class FolderUnavailable(Unavailable):
     """The server of a backup folder has failed, also after retries."""
 
 
+class LockLost(SetupError):
+    """Another backup may have locked the folder since this backup did."""
+
+
+def lock_lost(folder: object) -> LockLost:
+    """Return the error for a backup that must stop because it has lost the folder's lock."""
+    return LockLost(
+        f"this backup has lost its lock on {folder}, and stops. Start it again when no other "
+        "backup writes there"
+    )
+
+
 class BackupFolder(Protocol):
     """A place that stores backup files. Each file is written atomically.
 
@@ -30,6 +42,9 @@ class BackupFolder(Protocol):
 
     reads_at_once: int
     """How many files `read_ahead` reads concurrently."""
+
+    reads_are_billed: bool
+    """Whether reading may cost money. Then a backup reuses pieces without verifying them."""
 
     @property
     def cluster_id(self) -> str:
@@ -59,6 +74,9 @@ class BackupFolder(Protocol):
 
     def locked(self) -> AbstractContextManager[object]:
         """Return a context manager that locks the folder against other backups.
+
+        If the lock is lost during the block, `remove` raises `LockLost`, and so does `write` for a
+        file outside the subfolders. Writing a data file is harmless, and need not fail.
 
         Raises:
             SetupError: another backup holds the lock.

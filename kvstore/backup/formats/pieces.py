@@ -151,11 +151,13 @@ class PieceWriter:
         self._pieces: list[StoredPiece] = []
 
     def add(self, rows: list[Row]) -> None:
-        """Write ``rows`` as one backup file, unless the folder already has an intact copy of it."""
+        """Write ``rows`` as one backup file, unless the folder already has that file."""
         content = encode_rows(rows)
         piece = StoredPiece(rows[0][0], sha256(content).digest())
         self._pieces.append(piece)
         if piece.name in self._existing:
+            if self._folder.reads_are_billed:
+                return
             # Verify the file before reusing it, or all later backups would inherit its damage.
             with suppress(CorruptValue):
                 piece.content(self._folder)

@@ -1,0 +1,122 @@
+"""Outages, refusals and the peculiarities of other S3 servers, imitated by a proxy."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from scripts.common.cluster import free_ports
+from tests.support.s3_proxy import Response, s3_error
+from tests.support.s3_server import (
+    S3Server,
+)
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.usefixtures("long_timeouts", "server"),
+    pytest.mark.xdist_group("buckets"),
+    pytest.mark.parametrize("server", [S3Server], indirect=True),
+]
+
+PLAIN_404 = Response(404, b"404 page not found\n")
+CONDITIONS = {"If-Match", "If-None-Match"}
+DENIED = s3_error(403, "AccessDenied")
+
+
+def refuses_quoted_etags(proxy, request):
+    return "If-Match" in request.headers and s3_error(412, "PreconditionFailed")
+
+
+def lacks_optional_features(proxy, request):
+    needs_one = CONDITIONS & request.headers.keys() or "?uploads" in request.path
+    return needs_one and s3_error(501, "NotImplemented")
+
+
+def hides_absent_objects(proxy, request):
+    response = proxy.forward(request)
+    return DENIED if response.status == 404 else response
+
+
+def repeats_writes(proxy, request):
+    """Imitate a lost response to the first conditional write of each object."""
+    conditional = [each for each in proxy.requests if CONDITIONS & each.headers.keys()]
+    if [each for each in conditional if each.path == request.path] == [request]:
+        proxy.forward(request)
+
+
+@pytest.mark.parametrize(
+    ("behaviour", "takes_old_lock"),
+    [
+        (refuses_quoted_etags, False),
+        (lacks_optional_features, False),
+        (hides_absent_objects, True),
+        pytest.param(repeats_writes, True, marks=pytest.mark.longest),
+    ],
+)
+def test_backups_work_on_a_server_that(proxy, run, bucket, behaviour, takes_old_lock):
+    proxy.intercept = lambda request: behaviour(proxy, request)
+    for _ in range(2):
+        run("backup --keep 1")
+    names = list(bucket.names(""))
+    assert sum(name.endswith(".backup") for name in names) == 1
+    assert ("lock" in names) == takes_old_lock
+
+
+def test_backup_and_restore_wait_for_the_end_of_an_outage(proxy, run, node_db, monkeypatch):
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    proxy.intercept = lambda request: "/pieces/" in request.path and next(failures, None)
+    for command in ("backup", "restore"):
+        failures = iter([s3_error(503, "Unavailable"), Response(502, b"<html></html>"), PLAIN_404])
+        assert run(command).count("retrying for up to 60 s") == 1
+        assert node_db.get("key:1") == 1
+        node_db.delete("key:1")
+
+
+def test_a_wrong_address_is_not_waited_for(proxy, run, monkeypatch):
+    proxy.intercept = lambda _: PLAIN_404
+    assert "check AWS_ENDPOINT_URL" in run("backup", status=2)
+    assert len(proxy.requests) == 1
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{free_ports(1)}")
+    (line,) = run("backup", status=3).splitlines()
+    assert "cannot be reached" in line
+
+
+def test_files_that_cannot_be_fetched_are_not_called_damaged(proxy, run, node_db, monkeypatch):
+    node_db.put("large", bytes(2 << 20))
+    run("backup")
+    monkeypatch.setattr("kvstore.backup.folders.s3.RETRY_S", 0)
+
+    def check(subfolder, response, status):
+        proxy.intercept = lambda request: subfolder in request.path and response
+        return run("backup --check", status)
+
+    for subfolder in ("/pieces/", "/values/"):
+        assert "plain 404" in check(subfolder, PLAIN_404, status=3)
+        assert "is archived" in check(subfolder, s3_error(403, "InvalidObjectState"), status=2)
+
+
+def test_a_wrong_clock_is_named(run, monkeypatch):
+    yesterday = datetime.now(UTC) - timedelta(days=1)
+    monkeypatch.setattr("botocore.auth.get_current_datetime", lambda: yesterday)
+    assert "the clocks of this machine and the server differ" in run("backup", status=2)
+
+
+@pytest.mark.longest
+def test_the_advice_for_refused_checksums_works(proxy, run, monkeypatch):
+    refusal = s3_error(403, "SignatureDoesNotMatch")
+    proxy.intercept = lambda request: "x-amz-sdk-checksum-algorithm" in request.headers and refusal
+    assert "AWS_REQUEST_CHECKSUM_CALCULATION=when_required" in run("backup", status=2)
+    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
+    for _ in range(2):
+        run("backup --keep 1")
+
+
+@pytest.mark.longest
+def test_policies_that_forbid_deletes_or_presigned_requests(proxy, run, bucket):
+    proxy.intercept = lambda request: request.method == "DELETE" and DENIED
+    run("backup")
+    assert "leave out --keep" in run("backup --keep 1", status=2)
+    proxy.intercept = lambda request: "X-Amz-Expires" in request.path and DENIED
+    assert "refuses presigned deletes" in run("backup --keep 1")
+    assert sum(name.endswith(".backup") for name in bucket.names("")) == 1
