@@ -9,6 +9,7 @@ import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from scripts.bootstrap.administrator import Administrator
@@ -33,7 +34,6 @@ from scripts.bootstrap.services import BACKUP_FOLDER, BUCKET_VARIABLES, Services
 
 if TYPE_CHECKING:
     from collections.abc import Collection
-    from pathlib import Path
 
 WOULD_BE: Final = {
     "started": "would be started",
@@ -556,6 +556,8 @@ class Bootstrap:
             environment["FOLDER"] = options.backup or BACKUP_FOLDER
         if options.backup.startswith("s3://"):
             given = {name: os.environ[name] for name in BUCKET_VARIABLES if os.environ.get(name)}
+            if "AWS_CA_BUNDLE" in given and not _is_readable_file(given["AWS_CA_BUNDLE"]):
+                print(f"AWS_CA_BUNDLE is ignored: {given.pop('AWS_CA_BUNDLE')} cannot be read")
             environment |= given
             print(f"{node.name} gets these variables for the bucket: {', '.join(given) or 'none'}")
         if is_new and self._certs is not None:
@@ -640,3 +642,8 @@ def own_kvstore(root: Path) -> list[str]:
         return [str(own)]
     # In such a path pip's launcher is a shell script, which expands a $ in the path.
     return [str(own.with_name("python")), "-m", "kvstore"]
+
+
+def _is_readable_file(name: str) -> bool:
+    path = Path(name).expanduser()
+    return os.access(path, os.R_OK) and path.is_file()

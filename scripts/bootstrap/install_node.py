@@ -25,7 +25,7 @@ import tempfile
 import time
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Final, Literal, NotRequired, TypedDict
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,6 +55,8 @@ class Plan(TypedDict):
     or write them and restart the service."""
     backup: dict[str, str] | None
     """Variables for the backup service. With them, the plan is about nothing else."""
+    bucket_ca: NotRequired[str]
+    """The content of the operator's ``AWS_CA_BUNDLE``."""
 
 
 class Steps:
@@ -185,6 +187,10 @@ class Steps:
         file = SETTINGS / "backup.env"
         before = read_environment(file.read_text() if file.exists() else "")
         environment = backup_environment(before, changes)
+        if "bucket_ca" in self._plan:
+            bundle = SETTINGS / "bucket-ca.crt"
+            self._write(bundle, self._plan["bucket_ca"].encode())
+            environment["AWS_CA_BUNDLE"] = str(bundle)
         text = environment_file(environment)
         self._write(file, text.encode())
         folder = environment["FOLDER"]
@@ -214,7 +220,7 @@ class Steps:
             new.chmod(mode)
             new.replace(file)
 
-        is_secret = file.parent.name == "certs" or file.suffix == ".env"
+        is_secret = file.parent.name == "certs" or file.suffix in (".crt", ".env")
         lines = content.decode().splitlines() if self._dry_run and not is_secret else []
         self._step("\n    ".join([f"write {file}", *lines]), write)
         return True

@@ -36,8 +36,8 @@ quote words as in a shell.
                         were started without it become services one by one, with their data
   --dry-run             show each step and change nothing
   --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a URL
-                        [/var/backups/ringkv]. For s3://BUCKET/PATH, n1 gets the access key, region
-                        and endpoint from your AWS_* variables
+                        [/var/backups/ringkv]. For s3://BUCKET/PATH, n1 gets the access key, region,
+                        endpoint and CA bundle from your AWS_* variables
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
                         It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
   --group NAME          with --hosts: use only this group of the inventory; `all` is every machine

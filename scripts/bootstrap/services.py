@@ -34,6 +34,7 @@ BACKUP_FOLDER: Final = "/var/backups/ringkv"
 BUCKET_VARIABLES: Final = (
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"),
     *("AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
+    *("AWS_CA_BUNDLE", "AWS_REQUEST_CHECKSUM_CALCULATION"),
 )
 """The operator's variables that the nightly backup gets for a folder in a bucket."""
 
@@ -167,6 +168,8 @@ class Services:
         """Let a node's machine save a backup each night, with these variables changed."""
         plan = self._plan(node, Setup())
         plan["backup"] = environment
+        if bundle := environment.get("AWS_CA_BUNDLE"):
+            plan["bucket_ca"] = Path(bundle).expanduser().read_text("utf-8", errors="replace")
         return self._install(node, plan, None)
 
     def has_backup(self, node: Node) -> bool:

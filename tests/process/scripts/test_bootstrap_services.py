@@ -177,7 +177,8 @@ def test_processes_get_new_certificates_and_become_services(tmp_path):
 @pytest.mark.skipif(not shutil.which("weed"), reason="needs SeaweedFS")
 def test_the_nightly_backup_goes_to_a_bucket(tmp_path, tmp_path_factory, monkeypatch, request):
     server = S3Server(tmp_path_factory.mktemp("s3"))
-    use_endpoint(monkeypatch, server.endpoint)
+    use_endpoint(monkeypatch, server.https_endpoint)
+    monkeypatch.setenv("AWS_CA_BUNDLE", server.ca_bundle)
     with SystemdMachines(tmp_path, 1) as machines:
         (host,) = machines.hosts
         server.launch(machines.network.prefix(1))  # on the machine's loopback
@@ -191,4 +192,5 @@ def test_the_nightly_backup_goes_to_a_bucket(tmp_path, tmp_path_factory, monkeyp
         output = operator.run("--service", "--backup", place, host, "--", "--slot-count", "16")
         assert SECRET not in output + machines.run(host, "journalctl; systemctl show ringkv-backup")
         assert machines.run(host, "stat -c %a /etc/ringkv/backup.env") == "640\n"
+        assert "=/etc/ringkv/bucket-ca.crt" in machines.run(host, "cat /etc/ringkv/backup.env")
         subprocess.run([*python, "-m", "kvstore", "backup", "--check", place], check=True)
