@@ -12,18 +12,22 @@ These functions know nothing about stores: they receive the call as an argument.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import shutil
 import subprocess
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
+from functools import cache
 from math import ceil
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from scripts.common.figures import Timing, timing_of
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+T = TypeVar("T")
 
 Call = Callable[[], Awaitable[object]]
 CallContext = AbstractAsyncContextManager[Call]
@@ -96,13 +100,31 @@ def at_rate(opened: CallContext, per_second: float, seconds: float) -> Timing:
     return _run(run(), seconds)
 
 
+def run_async(work: Awaitable[T], timeout_s: float | None = None) -> T:
+    """Run work on the event loop of all phases, so that connections can stay open between them."""
+    return _runner().run(asyncio.wait_for(work, timeout_s))
+
+
+@cache
+def _runner() -> asyncio.Runner:
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    atexit.register(runner.close)
+    return runner
+
+
 def _run(phase: Coroutine[Any, Any, Timing], seconds: float) -> Timing:
-    """Run a phase on an event loop of its own.
+    """Run a phase, and end its tasks even if it fails.
 
     Raises:
         TimeoutError: The client of a store hangs.
     """
-    return asyncio.run(asyncio.wait_for(phase, seconds + HANG_S))
+    try:
+        return run_async(phase, seconds + HANG_S)
+    finally:
+        if left := asyncio.all_tasks(_runner().get_loop()):
+            for task in left:
+                task.cancel()
+            run_async(asyncio.wait(left))
 
 
 async def _closed(call: Call, seconds: float, tasks: int) -> Timing:

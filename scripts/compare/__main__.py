@@ -20,11 +20,12 @@ from scripts.common.machine import examine
 from scripts.common.runner import dir_option, measuring
 from scripts.compare import plots
 from scripts.compare.bulk import run_bulk
-from scripts.compare.cases import CASES, MAIN, SIZES
+from scripts.compare.cases import CASES, MAIN, SIZES, YCSB
 from scripts.compare.etcd import Etcd
 from scripts.compare.faults import measure_faults
 from scripts.compare.large import measure
 from scripts.compare.memcached import Memcached
+from scripts.compare.postgres import Postgres
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.report import Comparison, page
 from scripts.compare.ringkv import RingKV
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 STORES: Final[dict[str, Callable[[Path], Store]]] = {
     "ringkv": RingKV,
+    "postgres": Postgres,
     "redis": RedisCluster,
     "etcd": Etcd,
     "memcached": Memcached,
@@ -49,7 +51,7 @@ BULK_STORES: Final[dict[str, Callable[[Path], BulkStore]]] = {
     "ringkv": RingKV,
     "redis": RedisCluster,
 }
-PARTS: Final = ("main", "sizes", "bulk", "large", "faults")
+PARTS: Final = ("main", "ycsb", "sizes", "bulk", "large", "faults")
 LARGE_MIB: Final = 1_024
 
 
@@ -67,8 +69,9 @@ LARGE_MIB: Final = 1_024
     "parts",
     type=click.Choice(PARTS),
     multiple=True,
-    help="Run only this part; repeatable. main: 100-byte values; sizes: other sizes, and keys of "
-    "different popularity; bulk: very many keys; large: a value of 1 GiB; "
+    help="Run only this part; repeatable. main: 100-byte values; ycsb: YCSB A to F; "
+    "sizes: other sizes, and keys of different popularity; bulk: very many keys; "
+    "large: a value of 1 GiB; "
     "faults: a server that dies or freezes.",
 )
 @click.option(
@@ -127,7 +130,7 @@ def compare(
     fault_runs: int,
     parent: Path | None,
 ) -> None:
-    """Compare ringkv with Redis Cluster, etcd and memcached on this machine."""
+    """Compare ringkv with PostgreSQL, Redis Cluster, etcd and memcached on this machine."""
     console = Console(stderr=True)
     begun = time.monotonic()
     chosen = [part for part in PARTS if part in parts or not (parts or names)]
@@ -170,7 +173,8 @@ def compare(
 
 def choose_cases(parts: list[str], names: tuple[str, ...]) -> list[Case]:
     """Return the cases of these parts, and the cases with these names."""
-    of_parts = [*(MAIN if "main" in parts else []), *(SIZES if "sizes" in parts else [])]
+    by_part = {"main": MAIN, "ycsb": YCSB, "sizes": SIZES}
+    of_parts = [case for part in parts for case in by_part.get(part, [])]
     return [case for case in CASES.values() if case in of_parts or case.name in names]
 
 

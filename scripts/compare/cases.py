@@ -1,7 +1,7 @@
 """The cases of the comparison: an operation with a size of values and a popularity of keys.
 
 The main cases have values of 100 bytes, and all keys are equally popular. The other cases change
-one of the two. Every store gets the same keys and values, which are made from one seed.
+one of the two, and those of YCSB both. Every store gets the same keys and values, from one seed.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ STORED_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes of values to store. Otherwise, storing large values would take an hour."""
 STORED_KEYS_MIN: Final = 200
 PAGE_KEYS: Final = 100
+YCSB_TASKS: Final = 32
+YCSB_VALUE_BYTES: Final = 1_000
 PUTS_A_SECOND: Final = 200
 GETS_A_SECOND: Final = 500
 """Calls at a rate that every store can serve without a queue."""
@@ -40,6 +42,8 @@ class Case:
     operation: str
     value_bytes: int = 100
     zipf: bool = False
+    has_tag: bool = False
+    """Whether all keys share a tag, so that ringkv stores them in one slot."""
     during_compaction: bool = False
     """Whether large values are written first, so that the store compacts its files meanwhile."""
 
@@ -54,6 +58,7 @@ class Case:
         return self.operation.startswith("http-")
 
 
+SORTED_PAGE: Final = f"sorted-page-{PAGE_KEYS}"
 MAIN: Final = [
     Case(name, name)
     for name in (
@@ -61,7 +66,6 @@ MAIN: Final = [
         "get",
         "put_many-100",
         "get_many-100",
-        f"sorted-page-{PAGE_KEYS}",
         f"put-{TASKS}-tasks",
         f"get-{TASKS}-tasks",
         f"incr-one-key-{TASKS}-tasks",
@@ -75,7 +79,19 @@ MAIN: Final = [
         "get-half-peak",
         f"put-{PUTS_A_SECOND}-a-second",
         f"get-{GETS_A_SECOND}-a-second",
+        SORTED_PAGE,
     )
+] + [Case(f"{SORTED_PAGE}-one-tag", SORTED_PAGE, has_tag=True)]
+YCSB: Final = [
+    Case(
+        name=f"ycsb-{workload}{callers}",
+        operation=f"ycsb-{workload[0]}{callers}",
+        value_bytes=YCSB_VALUE_BYTES,
+        zipf=True,
+        has_tag=workload.endswith("one-tag"),
+    )
+    for callers in ("", f"-{YCSB_TASKS}-tasks")
+    for workload in ("A", "B", "C", "D", "E", "E-one-tag", "F")
 ]
 VARIED: Final = ("get", f"get-{TASKS}-tasks", "put", f"put-{TASKS}-tasks")
 """Gets come first, so that they do not run during the compaction that the puts cause."""
@@ -86,7 +102,7 @@ SIZES: Final = [
     Case("put-during-compaction", "put", during_compaction=True),
 ]
 """In the order of the run. Large values come last, because their compaction takes longest."""
-CASES: Final = {case.name: case for case in (*MAIN, *SIZES)}
+CASES: Final = {case.name: case for case in (*MAIN, *YCSB, *SIZES)}
 
 
 @cache
@@ -95,15 +111,28 @@ def make_load(case: Case, keys: int) -> Load:
     rng = random.Random(SEED)
     count = max(STORED_KEYS_MIN, min(keys, STORED_BYTES_MAX // case.value_bytes))
     prefix = "bench" if case.value_bytes == 100 else f"bench{case.value_bytes}"
+    if case.has_tag:
+        prefix = f"{{{prefix}}}"
     stored = [f"{prefix}:{number:06}" for number in range(count)]
     rng.shuffle(stored)
     value = rng.randbytes(case.value_bytes)
     if not case.zipf:
         return Load(stored, stored, value)
-    weights = list(accumulate(1 / rank**ZIPF_EXPONENT for rank in range(1, count + 1)))
+    weights = zipf_weights(count)
     return Load(stored, rng.choices(stored, cum_weights=weights, k=ZIPF_DRAWS), value)
+
+
+@cache
+def zipf_weights(count: int) -> list[float]:
+    """Return the cumulative weights of this many keys, the most popular key first."""
+    return list(accumulate(1 / rank**ZIPF_EXPONENT for rank in range(1, count + 1)))
+
+
+def prefix_of(key: str) -> str:
+    """Return the prefix that a key shares with the other keys of its load."""
+    return key.partition(":")[0] + ":"
 
 
 def page_starts(stored: Sequence[str]) -> tuple[str, list[str]]:
     """Return the prefix of the stored keys, and those at which a full sorted page can begin."""
-    return stored[0].partition(":")[0] + ":", sorted(stored)[: 1 - PAGE_KEYS]
+    return prefix_of(stored[0]), sorted(stored)[: 1 - PAGE_KEYS]

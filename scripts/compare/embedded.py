@@ -17,7 +17,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import psutil
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 VALUE: Final = {"name": "x" * 60, "n": 12_345}
 KEYS: Final = [f"k{number * 7_919 % 2_000:05}" for number in range(2_000)]
+PAGE_KEYS: Final = 20
 
 SCRIPT: Final = """
 import sys
@@ -78,8 +79,10 @@ def script_cpu_seconds(name: str, folder: str) -> float:
     return seconds
 
 
-def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dict[str, Measure]:
-    """Open and fill a kind of store; returns how to measure each row of the table."""
+def measures_of(
+    name: str, folder: str, seconds: float, stack: ExitStack
+) -> dict[str, Measure | None]:
+    """Open and fill a kind of store; return how to measure each row, if the store has its call."""
     synced, unsynced = (
         stack.enter_context(closing(STORES[name](f"{folder}/{name}-{durability}", durability)))
         for durability in ("disk", "os")
@@ -89,6 +92,17 @@ def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dic
         assert store.get(KEYS[7]) == VALUE
     script_cpu_seconds(name, folder)
     keys = cycle(KEYS)
+    last_start = sorted(KEYS)[-PAGE_KEYS]
+
+    def transfer(get: Callable[[str], Any], put: Callable[[str, Any], object]) -> None:
+        payer, payee = islice(keys, 2)
+        balances = get(payer)["n"], get(payee)["n"]
+        put(payer, VALUE | {"n": balances[0] - 1})
+        put(payee, VALUE | {"n": balances[1] + 1})
+
+    def read_page() -> None:
+        assert synced.sorted_page is not None
+        assert len(synced.sorted_page(min(next(keys), last_start), PAGE_KEYS)) == PAGE_KEYS
 
     def timed(call: Callable[[], object], durability: str = "disk") -> Measure:
         def clock() -> float:
@@ -104,8 +118,19 @@ def measures_of(name: str, folder: str, seconds: float, stack: ExitStack) -> dic
         "100 puts in a call": timed(
             lambda: synced.put_many(dict.fromkeys(islice(keys, 100), VALUE))
         ),
+        "a transaction on two keys": timed(lambda: synced.transact(transfer)),
+        f"a sorted page of {PAGE_KEYS} keys": timed(read_page) if synced.sorted_page else None,
         "a script that opens, puts and closes": lambda: script_cpu_seconds(name, folder),
     }
+
+
+def measure_row(measures: dict[str, Measure | None], rounds: int) -> list[str]:
+    """Return a cell for each store, and one with the ratio of ringkv to sqlite3."""
+    supported = {name: measure for name, measure in measures.items() if measure is not None}
+    results = [{name: measure() for name, measure in supported.items()} for _ in range(rounds)]
+    cells = {name: f"{1e6 * median(each[name] for each in results):,.0f}" for name in supported}
+    ratio = median(each["ringkv"] / each["sqlite3"] for each in results)
+    return [*(cells.get(name, "-") for name in measures), f"{ratio:.1f}"]
 
 
 @click.command()
@@ -120,11 +145,9 @@ def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:
         folder = os.path.abspath(relative)
         measures = {name: measures_of(name, folder, seconds, stack) for name in STORES}
         for row in measures["ringkv"]:
-            results = [{name: measures[name][row]() for name in STORES} for _ in range(rounds)]
-            cells = [f"{1e6 * median(each[name] for each in results):,.0f}" for name in STORES]
-            ratio = median(each["ringkv"] / each["diskcache"] for each in results)
-            rows.append([row, *cells, f"{ratio:.1f}"])
-    headings = ["CPU time in µs", *STORES, "ringkv ÷ diskcache"]
+            of_row = {name: measures[name][row] for name in STORES}
+            rows.append([row, *measure_row(of_row, rounds)])
+    headings = ["CPU time in µs", *STORES, "ringkv ÷ sqlite3"]
     publish(page, "embedded", table(headings, rows), f"Medians of {rounds} rounds.")
 
 

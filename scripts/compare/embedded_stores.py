@@ -7,10 +7,14 @@ Each store is imported when it is opened, so that a script pays only for its own
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    Body = Callable[[Callable[[str], Any], Callable[[str, Any], object]], None]
+    """The body of a transaction, which is called with the transaction's get and put."""
 
 
 class Embedded:
@@ -20,6 +24,9 @@ class Embedded:
     put: Callable[[str, Any], object]
     get_many: Callable[[list[str]], dict[str, Any]]
     put_many: Callable[[dict[str, Any]], object]
+    transact: Callable[[Body], object]
+    sorted_page: Callable[[str, int], list[Any]] | None = None
+    """Takes the first key and a limit, and returns keys with their values."""
     close: Callable[[], object]
 
 
@@ -32,6 +39,8 @@ class Ringkv(Embedded):
         db = kvstore.open(path, durability=durability, timeout=60, shared=shared)
         self.get, self.put, self.close = db.get, db.put, db.close
         self.get_many, self.put_many = db.get_many, db.put_many
+        self.transact = lambda body: db.transact(lambda tx: body(tx.get, tx.put))
+        self.sorted_page = lambda start, limit: [*db.scan(ordered=True, start=start, limit=limit)]
 
 
 class Diskcache(Embedded):
@@ -46,6 +55,11 @@ class Diskcache(Embedded):
         self.get, self.put, self.close = db.get, db.set, db.close
         self.get_many = lambda keys: {key: db.get(key) for key in keys}
         self.put_many = self._put_many
+        self.transact = self._transact
+
+    def _transact(self, body: Body) -> None:
+        with self._db.transact():
+            body(self.get, self.put)
 
     def _put_many(self, pairs: dict[str, Any]) -> None:
         with self._db.transact():
@@ -78,6 +92,16 @@ class Sqlite(Embedded):
                 for key, value in pairs.items():
                     put(key, value)
 
+        def transact(body: Body) -> None:
+            db.execute("begin immediate")
+            with db:
+                body(get, put)
+
+        def sorted_page(start: str, limit: int) -> list[Any]:
+            rows = db.execute("select k, v from kv where k>=? order by k limit ?", (start, limit))
+            return [(key, decode(value)) for key, value in rows]
+
+        self.transact, self.sorted_page = transact, sorted_page
         self.get, self.put, self.put_many, self.close = get, put, put_many, db.close
         self.get_many = lambda keys: {key: get(key) for key in keys}
 
@@ -105,6 +129,20 @@ class Lmdb(Embedded):
                 for key, value in pairs.items():
                     transaction.put(key.encode(), encode(value))
 
+        def transact(body: Body) -> None:
+            with db.begin(write=True) as transaction:
+                body(
+                    lambda key: decode(transaction.get(key.encode())),
+                    lambda key, value: transaction.put(key.encode(), encode(value)),
+                )
+
+        def sorted_page(start: str, limit: int) -> list[Any]:
+            with db.begin() as transaction:
+                cursor = transaction.cursor()
+                cursor.set_range(start.encode())
+                return [(key.decode(), decode(value)) for key, value in islice(cursor, limit)]
+
+        self.transact, self.sorted_page = transact, sorted_page
         self.get, self.get_many, self.put_many, self.close = get, get_many, put_many, db.close
         self.put = lambda key, value: put_many({key: value})
 

@@ -28,6 +28,7 @@ from scripts.common.loops import (
     repeat,
     run_wrk,
 )
+from scripts.compare import ycsb
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
 from scripts.compare.processes import Processes
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
@@ -208,9 +209,21 @@ class Etcd:
                     ),
                     "http-put": self._wrk_put,
                     "http-get": self._wrk_get,
+                    **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
             )
         ]
+
+    def _ycsb_calls(self) -> ycsb.Calls:
+        return ycsb_calls(self._kv, lambda request: pairs_of(self._kv.Range(request)))
+
+    @asynccontextmanager
+    async def _async_ycsb_calls(self) -> AsyncIterator[ycsb.Calls]:
+        async def read(request: Any) -> list[tuple[bytes, bytes]]:
+            return pairs_of(await kv.Range(request))
+
+        async with self.connect() as kv:
+            yield ycsb_calls(kv, read)
 
     def _put(self, load: Load, seconds: float) -> Timing:
         put = self._kv.Put
@@ -242,7 +255,7 @@ class Etcd:
             page = self._kv.Range(
                 get_request(random.choice(starts), range_end=end, limit=PAGE_KEYS)
             )
-            assert len([(one.key, one.value) for one in page.kvs]) == PAGE_KEYS
+            assert len(pairs_of(page)) == PAGE_KEYS
 
         return repeat(call, seconds, PAGE_KEYS)
 
@@ -330,6 +343,22 @@ def puts_request(keys: Iterable[str], value: bytes) -> Any:
     """Make a transaction, which is etcd's only way to write many keys in one request."""
     puts = [rpc.RequestOp(request_put=put_request(key, value)) for key in keys]
     return rpc.TxnRequest(success=puts)
+
+
+def pairs_of(response: Any) -> list[tuple[bytes, bytes]]:
+    """Return the keys and values that a read has found."""
+    return [(one.key, one.value) for one in response.kvs]
+
+
+def ycsb_calls(kv: Any, read: Callable[[Any], Any]) -> ycsb.Calls:
+    """Make YCSB's calls from a stub, and a function that returns the pairs for a read request."""
+    return ycsb.Calls(
+        get=lambda key: read(get_request(key)),
+        put=lambda key, value: kv.Put(put_request(key, value)),
+        scan=lambda prefix, start, limit: read(
+            get_request(start, range_end=above_prefix(prefix.encode()), limit=limit)
+        ),
+    )
 
 
 def transfer(kv: Any) -> None:

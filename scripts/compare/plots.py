@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 COLOURS: Final = {
     OURS: "#0b6e99",
+    "postgres": "#3f8f5b",
     "redis": "#d1495b",
     "redis + WAIT 1": "#8d2f3c",
     "redis MSET/MGET": "#edae49",
@@ -57,7 +58,7 @@ def draw(samples: Sequence[Sample], cases: Sequence[Case], out: Path, stem: str)
         axes.set_axisbelow(True)
         axes.spines[["top", "right"]].set_visible(False)
         handles = [axes.barh(0, 0, color=COLOURS[name], label=name) for name in names]
-        figure.legend(handles=handles, ncols=len(names), loc="outside upper center", frameon=False)
+        figure.legend(handles=handles, ncols=4, loc="outside upper center", frameon=False)
         axes.set_xlabel(
             "operations (keys) per second: median of the rounds, with a line from least to most"
             if drawer is points

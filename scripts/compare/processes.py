@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import pwd
 import signal
 import subprocess
 import time
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from scripts.common.cluster import stop
 from scripts.common.loops import PhaseFailed
@@ -23,9 +24,10 @@ LOG_LINES_SHOWN: Final = 5
 
 
 class Processes:
-    """The running server processes of one store."""
+    """The running server processes of one store, optionally under another user."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, user: str | None = None) -> None:
+        self._user = user
         self._directory = directory
         self._running: list[tuple[subprocess.Popen[bytes], Path]] = []
 
@@ -47,6 +49,7 @@ class Processes:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
+                **as_user(self._user),
             )
         self._running.append((process, log_path))
 
@@ -89,6 +92,13 @@ class Processes:
         for process, _ in self._running:
             process.wait()
         self._running.clear()
+
+
+def as_user(name: str | None) -> dict[str, Any]:
+    """Return the arguments with which `subprocess` runs a program as this user, if one is given."""
+    if name is None:
+        return {}
+    return {"user": name, "group": pwd.getpwnam(name).pw_gid, "extra_groups": []}
 
 
 @contextmanager

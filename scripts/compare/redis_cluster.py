@@ -7,6 +7,9 @@ for it.
 
 Neither way is a quorum. Replication is asynchronous, a failover may choose a replica that lacks the
 write, and a read may come from a master that has already been replaced.
+
+redis-py sets up the cluster, and is the client for faults and large values. The other measurements
+use valkey-glide (`redis_phases`).
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
+from importlib import import_module, metadata
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
@@ -21,8 +25,13 @@ from scripts.common.cluster import free_ports
 from scripts.common.loops import PhaseFailed
 from scripts.compare.processes import Processes
 from scripts.compare.redis_import import import_commands, write_import
-from scripts.compare.redis_phases import make_entrants, mset_groups, redis
+from scripts.compare.redis_phases import Clients, glide, mset_groups
 from scripts.compare.store import BULK_PREFIX, CALL_TIMEOUT_S, executable, library_missing
+
+try:
+    redis: Any = import_module("redis")
+except ImportError:  # reported as `Missing`
+    redis = None
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -57,11 +66,14 @@ class RedisCluster:
         self._cli = executable("redis-cli", PACKAGE)
         if redis is None:
             raise library_missing("redis", "redis[hiredis]")
+        if glide is None:
+            raise library_missing("redis", "valkey-glide")
         self._directory = directory
         self._processes = Processes(directory)
         first = free_ports(2 * NODES)
         self._ports = list(range(first, first + NODES))
         self._client: Any = None
+        self._measured = Clients(first)
 
     @property
     def client(self) -> Any:
@@ -70,10 +82,11 @@ class RedisCluster:
 
     @property
     def version(self) -> str:
-        """The versions of the server and the client."""
+        """The versions of the server and the clients."""
         output = subprocess.run([self._server, "--version"], capture_output=True, text=True)
         found = re.search(r"v=(\S+)", output.stdout)
-        return f"redis {found[1] if found else '?'}, redis-py {redis.__version__}"
+        clients = f"valkey-glide {metadata.version('valkey-glide')}, redis-py {redis.__version__}"
+        return f"redis {found[1] if found else '?'}, {clients}"
 
     @property
     def pids(self) -> list[int]:
@@ -88,6 +101,7 @@ class RedisCluster:
             self._create_cluster()
         self._processes.wait_until(lambda: all(map(self._serves, self._ports)), READY_TIMEOUT_S)
         self._client = redis.RedisCluster(host=HOST, port=self._ports[0])
+        self._measured.connect()
 
     def _start_one(self, port: int) -> bool:
         """Start a server, and return whether it has no data yet."""
@@ -142,12 +156,16 @@ class RedisCluster:
 
     def stop(self) -> None:
         """Stop all servers."""
-        if self._client is not None:
-            self._client.close()
-        self._processes.stop()
+        try:
+            self._measured.close()
+            if self._client is not None:
+                self._client.close()
+        finally:
+            self._processes.stop()
 
     def kill(self) -> None:
         """Kill all servers."""
+        self._measured.close()
         self._processes.kill()
 
     def caller(self) -> RedisCaller:
@@ -173,7 +191,7 @@ class RedisCluster:
     @property
     def entrants(self) -> list[Entrant]:
         """Three entrants: plain, with WAIT, and with keys that share a slot."""
-        return make_entrants(self._client, self._ports[0])
+        return self._measured.entrants()
 
     def prepare_import(self, entries: Iterable[tuple[str, bytes]]) -> None:
         """Write a file of commands for each master."""

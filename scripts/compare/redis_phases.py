@@ -1,39 +1,40 @@
-"""The phases of a Redis Cluster with redis-py: plain, with WAIT 1, and with keys of one slot.
+"""The phases of a Redis Cluster: plain, with WAIT 1, and with keys of one slot.
 
-SET and its WAIT are sent together, in one pipeline on the connection to the key's master. That
-needs one round trip and is the fastest way that the library offers. INCR works the same.
+The client is valkey-glide, because with many tasks redis-py would be the bottleneck. Tasks share
+one client, which multiplexes their commands. WAIT blocks its connection, so a task that waits takes
+a client of its own. It sends the write and the WAIT in one batch, which needs one round trip.
 """
 
 from __future__ import annotations
 
 import random
-from contextlib import asynccontextmanager
+from contextlib import nullcontext
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cli.local.local_cluster import HOST
-from scripts.common.loops import TASKS, PhaseFailed, at_half_of_peak, at_rate, in_tasks, repeat
+from scripts.common.loops import TASKS, PhaseFailed, repeat, run_async
+from scripts.compare import ycsb
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
 from scripts.compare.store import Entrant
+from scripts.compare.tasks import Pool, concurrent_phases, tasks_phase
 from scripts.speed.phases import COUNTER
 
 try:
-    redis: Any = import_module("redis")
-    redis_asyncio: Any = import_module("redis.asyncio")
+    glide: Any = import_module("glide")
+    glide_sync: Any = import_module("glide_sync")
 except ImportError:  # reported as `Missing`
-    redis = redis_asyncio = None
+    glide = glide_sync = None
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+    from collections.abc import Callable, Sequence
 
     from scripts.common.figures import Timing
-    from scripts.common.loops import CallContext
     from scripts.compare.store import Load, Phase
 
 BATCH_KEYS: Final = 100
 WAIT_MS: Final = 5_000
-CONNECTIONS_MAX: Final = 2 * TASKS
-"""The most connections of the asyncio client to one node."""
+TIMEOUT_MS: Final = 30_000
 
 
 def mset_groups(keys: Sequence[str]) -> list[list[str]]:
@@ -44,196 +45,159 @@ def mset_groups(keys: Sequence[str]) -> list[list[str]]:
     ]
 
 
-def make_entrants(client: Any, port: int) -> list[Entrant]:
-    """Make the entrants.
-
-    Args:
-        client: A `redis.RedisCluster`.
-        port: A server's port, for the asyncio client.
-    """
-    batch = f"-{BATCH_KEYS}"
-    tasks = f"-{TASKS}-tasks"
-    opened = _AsyncCalls(port)
-    return [
-        Entrant(
-            "redis",
-            client="redis-py RedisCluster with hiredis; asyncio: redis.asyncio",
-            promise="write: fsynced on 1 of 2, replicated later; read: not linearizable",
-            phases={
-                "put": lambda load, s: _put(client, load, s),
-                "get": lambda load, s: _get(client, load, s),
-                f"put_many{batch}": lambda load, s: _pipeline_put(client, load, s),
-                f"get_many{batch}": lambda load, s: _pipeline_get(client, load, s),
-                f"put{tasks}": _tasks(opened.put),
-                f"get{tasks}": _tasks(opened.get),
-                f"incr-one-key{tasks}": _tasks(opened.incr),
-                "put-half-peak": _half(opened.put),
-                "get-half-peak": _half(opened.get),
-                f"put-{PUTS_A_SECOND}-a-second": _steady(opened.put, PUTS_A_SECOND),
-                f"get-{GETS_A_SECOND}-a-second": _steady(opened.get, GETS_A_SECOND),
-            },
-        ),
-        Entrant(
-            "redis + WAIT 1",
-            client="the same; SET and WAIT in one pipeline",
-            promise="write: fsynced on 2 of 2, may still be lost in a failover",
-            phases={
-                "put": lambda load, s: _put_wait(client, load, s),
-                f"put_many{batch}": lambda load, s: _pipeline_put_wait(client, load, s),
-                f"put{tasks}": _tasks(opened.put_wait),
-                f"incr-one-key{tasks}": _tasks(opened.incr_wait),
-                "put-half-peak": _half(opened.put_wait),
-                f"put-{PUTS_A_SECOND}-a-second": _steady(opened.put_wait, PUTS_A_SECOND),
-            },
-        ),
-        Entrant(
-            "redis MSET/MGET",
-            client=f"redis-py RedisCluster; the {BATCH_KEYS} keys of a call share a slot",
-            promise="the same as redis; all keys of a call must have one tag",
-            phases={
-                f"put_many{batch}": lambda load, s: _mset(client, load, s),
-                f"get_many{batch}": lambda load, s: _mget(client, load, s),
-            },
-        ),
-    ]
-
-
-def _put(client: Any, load: Load, seconds: float) -> Timing:
-    keys, value = load.drawn, load.value
-    return repeat(lambda: client.set(random.choice(keys), value), seconds)
-
-
-def _get(client: Any, load: Load, seconds: float) -> Timing:
-    keys = load.drawn
-    return repeat(lambda: client.get(random.choice(keys)), seconds)
-
-
-def _put_wait(client: Any, load: Load, seconds: float) -> Timing:
-    keys, value = load.drawn, load.value
-
-    def call() -> None:
-        key = random.choice(keys)
-        node = client.get_redis_connection(client.get_node_from_key(key))
-        _, copies = node.pipeline(transaction=False).set(key, value).wait(1, WAIT_MS).execute()
-        check(copies)
-
-    return repeat(call, seconds)
-
-
-def check(copies: int) -> None:
-    """Check the answer of WAIT.
-
-    Raises:
-        PhaseFailed: No replica had the write in time.
-    """
-    if copies < 1:
-        raise PhaseFailed(f"no Redis replica had a write within {WAIT_MS} ms")
-
-
-def _pipeline_put(client: Any, load: Load, seconds: float) -> Timing:
-    def call() -> None:
-        pipeline = client.pipeline()
-        for key in load.draw(BATCH_KEYS):
-            pipeline.set(key, load.value)
-        pipeline.execute()
-
-    return repeat(call, seconds, BATCH_KEYS)
-
-
-def _pipeline_put_wait(client: Any, load: Load, seconds: float) -> Timing:
-    """Put many keys in one pipeline, followed by a WAIT to each master."""
-
-    def call() -> None:
-        pipeline = client.pipeline()
-        nodes = {}
-        for key in load.draw(BATCH_KEYS):
-            pipeline.set(key, load.value)
-            node = client.get_node_from_key(key)
-            nodes[node.name] = node
-        for node in nodes.values():
-            pipeline.execute_command("WAIT", 1, WAIT_MS, target_nodes=node)
-        for copies in pipeline.execute()[-len(nodes) :]:
-            check(copies)
-
-    return repeat(call, seconds, BATCH_KEYS)
-
-
-def _pipeline_get(client: Any, load: Load, seconds: float) -> Timing:
-    def call() -> None:
-        pipeline = client.pipeline()
-        for key in load.draw(BATCH_KEYS):
-            pipeline.get(key)
-        assert len(pipeline.execute()) == BATCH_KEYS
-
-    return repeat(call, seconds, BATCH_KEYS)
-
-
-def _mset(client: Any, load: Load, seconds: float) -> Timing:
-    groups = mset_groups(load.stored)
-
-    def call() -> None:
-        client.mset(dict.fromkeys(random.choice(groups), load.value))
-
-    return repeat(call, seconds, BATCH_KEYS)
-
-
-def _mget(client: Any, load: Load, seconds: float) -> Timing:
-    groups = mset_groups(load.stored)
-    return repeat(lambda: client.mget(random.choice(groups)), seconds, BATCH_KEYS)
-
-
-def _tasks(opened: Callable[[Load], CallContext]) -> Phase:
-    return lambda load, seconds: in_tasks(opened(load), seconds)
-
-
-def _half(opened: Callable[[Load], CallContext]) -> Phase:
-    return lambda load, seconds: at_half_of_peak(opened(load), seconds)
-
-
-def _steady(opened: Callable[[Load], CallContext], per_second: int) -> Phase:
-    return lambda load, seconds: at_rate(opened(load), per_second, seconds)
-
-
-class _AsyncCalls:
-    """The calls of the asyncio client, each in a context that connects it."""
+class Clients:
+    """The clients that are measured."""
 
     def __init__(self, port: int) -> None:
         self._port = port
+        self._blocking: Any = None
+        self._shared: Any = None
+        self._pool = Pool()
 
-    def put(self, load: Load) -> CallContext:
-        return self._calling(lambda client: client.set(random.choice(load.drawn), load.value))
+    def _create(self, library: Any) -> Any:
+        library.Logger.init(library.LogLevel.OFF)  # failed calls raise errors
+        configuration = library.GlideClusterClientConfiguration(
+            [library.NodeAddress(HOST, self._port)], request_timeout=TIMEOUT_MS
+        )
+        return library.GlideClusterClient.create(configuration)
 
-    def get(self, load: Load) -> CallContext:
-        return self._calling(lambda client: client.get(random.choice(load.drawn)))
+    def connect(self) -> None:
+        """Connect the blocking client, and the asyncio client that tasks share."""
+        self._blocking = self._create(glide_sync)
+        self._shared = run_async(self._create(glide))
 
-    def incr(self, load: Load) -> CallContext:
-        return self._calling(lambda client: client.incr(COUNTER))
+    def close(self) -> None:
+        """Close the clients that are connected."""
+        run_async(self._pool.close())
+        if self._shared is not None:
+            run_async(self._shared.close())
+        if self._blocking is not None:
+            self._blocking.close()
+        self._blocking = self._shared = None
 
-    def put_wait(self, load: Load) -> CallContext:
-        async def call(client: Any) -> None:
-            key = random.choice(load.drawn)
-            await with_wait(client, key, client.pipeline().set(key, load.value))
+    def entrants(self) -> list[Entrant]:
+        """Make the entrants."""
+        return [
+            Entrant(
+                "redis",
+                client="valkey-glide, blocking and asyncio; batches are pipelines",
+                promise="write: fsynced on 1 of 2, replicated later; read: not linearizable",
+                phases={
+                    "get": _repeated(lambda load: self._blocking.get(_key(load))),
+                    f"get_many-{BATCH_KEYS}": _repeated(
+                        lambda load: self.get_many(load.draw(BATCH_KEYS)), BATCH_KEYS
+                    ),
+                    f"put_many-{BATCH_KEYS}": _repeated(self._put_many, BATCH_KEYS),
+                    f"incr-one-key-{TASKS}-tasks": tasks_phase(
+                        lambda _: self._shared.incr(COUNTER)
+                    ),
+                    **concurrent_phases(
+                        "get", lambda load: self._shared.get(_key(load)), GETS_A_SECOND
+                    ),
+                    **self._phases_with_puts(
+                        lambda key, value: self._blocking.set(key, value),
+                        lambda key, value: self._shared.set(key, value),
+                    ),
+                },
+            ),
+            Entrant(
+                "redis + WAIT 1",
+                client="the same; a client for each writing task",
+                promise="write: fsynced on 2 of 2, may still be lost in a failover",
+                phases={
+                    f"put_many-{BATCH_KEYS}": _repeated(self._put_many_wait, BATCH_KEYS),
+                    f"incr-one-key-{TASKS}-tasks": tasks_phase(
+                        lambda _: self._write_wait_async("INCR", COUNTER)
+                    ),
+                    **self._phases_with_puts(
+                        lambda key, value: self._write_wait("SET", key, value),
+                        lambda key, value: self._write_wait_async("SET", key, value),
+                    ),
+                },
+            ),
+            Entrant(
+                "redis MSET/MGET",
+                client=f"the same; the {BATCH_KEYS} keys of a call share a slot",
+                promise="the same as redis; all keys of a call must have one tag",
+                phases={f"put_many-{BATCH_KEYS}": self._mset, f"get_many-{BATCH_KEYS}": self._mget},
+            ),
+        ]
 
-        return self._calling(call)
+    def _phases_with_puts(
+        self, put: Callable[[str, bytes], Any], put_async: Callable[[str, bytes], Any]
+    ) -> dict[str, Phase]:
+        return {
+            "put": _repeated(lambda load: put(_key(load), load.value)),
+            **concurrent_phases(
+                "put", lambda load: put_async(_key(load), load.value), PUTS_A_SECOND
+            ),
+            **ycsb.phases(
+                blocking=lambda: ycsb.Calls(self._blocking.get, put),
+                connect=lambda: nullcontext(ycsb.Calls(self._shared.get, put_async)),
+                has_scans=False,
+            ),
+        }
 
-    def incr_wait(self, load: Load) -> CallContext:
-        async def call(client: Any) -> None:
-            await with_wait(client, COUNTER, client.pipeline().incr(COUNTER))
+    def get_many(self, keys: Sequence[str | bytes]) -> list[bytes | None]:
+        """Get keys of any slots with a pipeline."""
+        batch = glide_sync.ClusterBatch(is_atomic=False)
+        for key in keys:
+            batch.get(key)
+        values: list[bytes | None] = self._blocking.exec(batch, raise_on_error=True)
+        assert len(values) == len(keys)
+        return values
 
-        return self._calling(call)
+    def _put_many(self, load: Load) -> None:
+        self._blocking.exec(_batch_of_sets(load), raise_on_error=True)
 
-    @asynccontextmanager
-    async def _calling(
-        self, call: Callable[[Any], Awaitable[object]]
-    ) -> AsyncIterator[Callable[[], Awaitable[object]]]:
-        async with redis_asyncio.RedisCluster(
-            host=HOST, port=self._port, max_connections=CONNECTIONS_MAX
-        ) as client:
-            yield lambda: call(client)
+    def _put_many_wait(self, load: Load) -> None:
+        batch = _batch_of_sets(load).wait(1, WAIT_MS)  # the client sends WAIT to each master
+        _check_wait(self._blocking.exec(batch, raise_on_error=True))
+
+    def _write_wait(self, *command: str | bytes) -> None:
+        _check_wait(_send_with_wait(glide_sync, self._blocking, command))
+
+    async def _write_wait_async(self, *command: str | bytes) -> None:
+        if not self._pool.idle:  # the pool grows during the warm-up
+            self._pool.idle.append(await self._create(glide))
+        _check_wait(await self._pool.use(lambda client: _send_with_wait(glide, client, command)))
+
+    def _mset(self, load: Load, seconds: float) -> Timing:
+        groups = mset_groups(load.stored)
+
+        def call() -> None:
+            self._blocking.mset(dict.fromkeys(random.choice(groups), load.value))
+
+        return repeat(call, seconds, BATCH_KEYS)
+
+    def _mget(self, load: Load, seconds: float) -> Timing:
+        groups = mset_groups(load.stored)
+        return repeat(lambda: self._blocking.mget(random.choice(groups)), seconds, BATCH_KEYS)
 
 
-async def with_wait(client: Any, key: str, pipeline: Any) -> None:
-    """Send a pipeline of writes to one master, and wait until its replica has them."""
-    node = client.get_node_from_key(key)
-    pipeline.execute_command("WAIT", 1, WAIT_MS, target_nodes=node)
-    check((await pipeline.execute())[-1])
+def _key(load: Load) -> str:
+    return random.choice(load.drawn)
+
+
+def _repeated(call: Callable[[Load], object], keys_per_call: int = 1) -> Phase:
+    return lambda load, seconds: repeat(lambda: call(load), seconds, keys_per_call)
+
+
+def _batch_of_sets(load: Load) -> Any:
+    batch = glide_sync.ClusterBatch(is_atomic=False)
+    for key in load.draw(BATCH_KEYS):
+        batch.set(key, load.value)
+    return batch
+
+
+def _send_with_wait(library: Any, client: Any, command: Sequence[str | bytes]) -> Any:
+    """Send a command and a WAIT to the master of the command's key."""
+    batch = library.ClusterBatch(is_atomic=False).custom_command([*command]).wait(1, WAIT_MS)
+    route = library.SlotKeyRoute(library.SlotType.PRIMARY, command[1])
+    return client.exec(batch, raise_on_error=True, options=library.ClusterBatchOptions(route=route))
+
+
+def _check_wait(answers: list[Any]) -> None:
+    """Raise `PhaseFailed` unless the WAIT at the end of a batch has counted a replica."""
+    if answers[-1] < 1:
+        raise PhaseFailed(f"no Redis replica had a write within {WAIT_MS} ms")

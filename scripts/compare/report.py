@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from scripts.common.page import table
-from scripts.compare.cases import MAIN, SIZES
+from scripts.compare.cases import MAIN, SIZES, YCSB
 from scripts.compare.ratios import OURS, ratio, spread
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from scripts.compare.store import Entrant
 
 INTRODUCTION: Final = """\
-# Compared with Redis Cluster, etcd and memcached
+# Compared with PostgreSQL, Redis Cluster, etcd and memcached
 
 `make bench` writes this page, and [Benchmarks](../benchmarks.md) explains the results.
 
@@ -34,18 +34,29 @@ MAIN_LEGEND: Final = """\
 Rates count keys or transfers, and *µs* is the CPU time for each. The last column says how
 many times better ringkv's median is. If its range includes 1, neither store won every round.
 
-- A *transfer* is a transaction that reads and writes two random keys (`Txn` in etcd). In *one-tag*,
-  both keys are in the same slot.
-- A *sorted-page* begins at a random key of a prefix without a tag. Its cost grows with the number
-  of slots in ringkv, and with the remaining keys of the prefix in etcd.
+- A *transfer* is a transaction that reads and writes two random keys (`Txn` in etcd,
+  serializable in PostgreSQL).
+- A *sorted-page* begins at a random key of a prefix. Its cost grows with the number of slots that
+  ringkv reads, and with the remaining keys of the prefix in etcd.
+- In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
 - *half-peak* loads each store with half of its own highest rate, and *a-second* gives all stores
   the same light load. For these two, the last column compares the p99 latency.
 """
+YCSB_LEGEND: Final = """\
+The table has operations a second. A few keys get most calls, and the data fits into memory. Unlike
+in YCSB itself, a record is one value of 1,000 bytes, which an update replaces.
+
+- *A*, *B* and *C* have 50, 95 and 100 % gets. The rest are updates.
+- *D* has 95 % gets, mostly of the newest records, and 5 % inserts.
+- *E* has 95 % sorted scans of 1 to 100 records, and 5 % inserts. Redis cannot scan keys in order.
+- *F* gets a record, and then updates it in half of the cases, without a transaction.
+"""
 SIZES_LEGEND: Final = """\
 The table has operations a second, and the [plots](#plots) add the latencies. In *zipf*, a few keys
 get most calls. *put-during-compaction* writes up to 128 MiB of large values, until ringkv compacts
-or Redis rewrites its log, and then measures small puts. etcd does not compact by itself.
+or Redis rewrites its log, and then measures small puts. etcd does not compact by itself, and
+PostgreSQL's vacuum may begin later.
 """
 BULK_LEGEND: Final = """\
 Values have 100 random bytes. The brackets say how many times faster ringkv is.
@@ -59,7 +70,7 @@ Values have 100 random bytes. The brackets say how many times faster ringkv is.
   limited to one slot.
 """
 LARGE_LEGEND: Final = """\
-One client uploads and downloads a value. Redis has no values of this size, so its client sends
+One client uploads and downloads a value. Redis has no values of this size, so redis-py sends
 pieces of 1 MiB in pipelines, and waits for one replica. The baseline, *the machine*, writes and
 syncs three files, and streams over loopback. Memory is the peak of a process.
 """
@@ -95,6 +106,8 @@ def page(comparison: Comparison, plots: Sequence[str]) -> str:
     if main := [case for case in MAIN if case.name in measured]:
         figures = table(HEADINGS, rows(main, comparison.samples))
         parts += ["## 100-byte values\n", MAIN_LEGEND, figures]
+    if ycsb := [case for case in YCSB if case.name in measured]:
+        parts += ["## YCSB\n", YCSB_LEGEND, rates_table(ycsb, comparison.samples)]
     if sizes := [case for case in SIZES if case.name in measured]:
         figures = rates_table(sizes, comparison.samples)
         parts += ["## Other values and keys\n", SIZES_LEGEND, figures]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import signal
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,14 +15,14 @@ from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate, repeat
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
-from scripts.compare import transfers
+from scripts.compare import transfers, ycsb
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
 from scripts.compare.imports import run_load, write_import
 from scripts.compare.store import BULK_PREFIX, Entrant
 from scripts.speed.phases import PHASES, Target, calling, one_get, one_put, store_all, tasks_incr
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import AsyncIterator, Callable, Iterable
     from pathlib import Path
 
     from kvstore.client import Client
@@ -102,9 +103,30 @@ class RingKV:
                 "ringkv",
                 client="kvstore.Client, kvstore.AsyncClient; wrk on node 1",
                 promise="write: fsynced on 2 of 3; read: linearizable",
-                phases={name: self._phase(phase) for name, phase in phases.items()},
+                phases={
+                    **{name: self._phase(phase) for name, phase in phases.items()},
+                    **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
+                },
             )
         ]
+
+    def _ycsb_calls(self) -> ycsb.Calls:
+        client = self._client
+        assert client is not None
+
+        def scan(prefix: str, start: str, limit: int) -> list[object]:
+            return [*client.scan(prefix, ordered=True, start=start, limit=limit)]
+
+        return ycsb.Calls(client.get, client.put, scan)
+
+    @asynccontextmanager
+    async def _async_ycsb_calls(self) -> AsyncIterator[ycsb.Calls]:
+        async def scan(prefix: str, start: str, limit: int) -> list[object]:
+            rows = client.scan(prefix, ordered=True, start=start, limit=limit)
+            return [row async for row in rows]
+
+        async with kvstore.connect_async(self.cluster.url, timeout=CLIENT_TIMEOUT_S) as client:
+            yield ycsb.Calls(client.get, client.put, scan)
 
     def _phase(self, phase: Callable[[Target, float], Timing]) -> Phase:
         return lambda load, seconds: phase(self.target(load), seconds)
@@ -135,7 +157,7 @@ class RingKV:
 
 
 def sorted_page(target: Target, seconds: float) -> Timing:
-    """Read a page in key order, from a random key of a prefix without a tag."""
+    """Read a page in key order, from a random key."""
     prefix, starts = page_starts(target.keys)
 
     def call() -> None:

@@ -99,36 +99,45 @@ def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None
     """Store the keys of the cases, unless the store still has them from the last round."""
     if again and store.keeps:
         return
-    for case in {case.value_bytes: case for case in cases}.values():
+    operations = {operation for entrant in store.entrants for operation in entrant.phases}
+    supported = [case for case in cases if case.operation in operations]
+    for case in {(case.value_bytes, case.has_tag): case for case in supported}.values():
         store.fill(make_load(case, keys))
 
 
 def wait_until_idle(store: Store) -> None:
     """Wait until background work has ended, such as a compaction or a rewrite of Redis's log."""
-    servers = [psutil.Process(pid) for pid in store.pids]
     for _ in range(IDLE_LOOKS_MAX):
         before = cpu_s(*store.pids)
         os.sync()
         time.sleep(IDLE_LOOK_S)
         used_s = cpu_s(*store.pids) - before
-        if used_s < IDLE_CPU_SHARE * IDLE_LOOK_S and not any(one.children() for one in servers):
+        if used_s < IDLE_CPU_SHARE * IDLE_LOOK_S and not has_temporary_child(store):
             return
 
 
 def cause_compaction(store: Store, put: Phase, large: Load) -> None:
     """Put large values until the store begins a compaction, or until the limit is reached."""
     written_bytes = 0
-    while written_bytes < LARGE_PUTS_BYTES_MAX and not any(map(is_compacting, store.pids)):
+    while written_bytes < LARGE_PUTS_BYTES_MAX and not is_compacting(store):
         written_bytes += put(large, LARGE_PUTS_STEP_S).operations * len(large.value)
 
 
-def is_compacting(pid: int) -> bool:
-    """Whether a compaction thread of RocksDB runs, or a child with which Redis rewrites its log."""
-    for thread in Path(f"/proc/{pid}/task").glob("*/stat"):
-        with suppress(OSError):  # the thread has ended
-            if "(rocksdb:low) R" in thread.read_text():
-                return True
-    return bool(psutil.Process(pid).children())
+def is_compacting(store: Store) -> bool:
+    """Whether a compaction thread of RocksDB runs, or a child process with a similar job."""
+    for pid in store.pids:
+        for thread in Path(f"/proc/{pid}/task").glob("*/stat"):
+            with suppress(OSError):  # the thread has ended
+                if "(rocksdb:low) R" in thread.read_text():
+                    return True
+    return has_temporary_child(store)
+
+
+def has_temporary_child(store: Store) -> bool:
+    """Whether a server has started a process, as for Redis's log rewrite or PostgreSQL's vacuum."""
+    pids = set(store.pids)
+    others = [process for process in psutil.process_iter(["ppid"]) if process.pid not in pids]
+    return any(process.info["ppid"] in pids for process in others)
 
 
 def measure(

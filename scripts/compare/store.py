@@ -8,13 +8,17 @@ because stores that promise less are faster.
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from scripts.common.figures import Timing
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 BULK_PREFIX: Final = "bulk:"
 """Prefix of the imported keys."""
@@ -126,13 +130,13 @@ class FaultStore(Store, Protocol):
         """Return the id of a process that callers need."""
 
 
-def executable(name: str, package: str) -> str:
-    """Return the path of a command.
+def executable(name: str, package: str, also_in: Sequence[Path] = ()) -> str:
+    """Return the path of a command, which is on the PATH or in one of the folders ``also_in``.
 
     Raises:
         Missing: The command is not installed.
     """
-    found = shutil.which(name)
+    found = shutil.which(name, path=os.pathsep.join([*os.get_exec_path(), *map(str, also_in)]))
     if found is None:
         raise Missing(f"{name} is not installed: apt-get install {package}")
     return found

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import random
 import re
 import subprocess
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 from threading import Event
 
 import pytest
 
 from scripts.common.figures import Timing
+from scripts.common.loops import PhaseFailed
 from scripts.common.machine import Machine
 from scripts.common.page import with_markdown
-from scripts.compare import faults
+from scripts.compare import faults, ycsb
 from scripts.compare.__main__ import STORES, choose_cases, make_stores
 from scripts.compare.bulk import BulkRow
-from scripts.compare.cases import CASES, MAIN, SIZES, make_load
+from scripts.compare.cases import CASES, MAIN, SIZES, YCSB, make_load
 from scripts.compare.faults import PAUSE_S, Writer
 from scripts.compare.imports import values
 from scripts.compare.ratios import Spread, ratio, spread
@@ -99,8 +102,8 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
     samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
     comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
     kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)], 1)
-    assert "| **3,000** / **3,000** | 900 / 900 | - / - |" in readme_table(comparison, kills)
-    assert "`kill -9` | 0.25 s | - | - |" in readme_table(comparison, kills)
+    assert "| **3,000** / **3,000** | 900 / 900 |\n" in readme_table(comparison, kills)
+    assert "`kill -9` | 0.25 s | - |\n" in readme_table(comparison, kills)
     assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
 
 
@@ -109,7 +112,59 @@ def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
     samples = [sample(name, 0, rate, 1.0, "put_many-100") for name, rate in rates.items()]
     comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
     text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
-    assert "| 30 / - | - / - | 20 / - (**50** / - in one slot) |" in text
+    assert "| 30 / - | 20 / - (**50** / - in one slot) |" in text
+
+
+def test_the_summary_has_postgresql_and_sorted_scans() -> None:
+    tagged, untagged = "sorted-page-100-one-tag", "sorted-page-100"
+    samples = [sample("ringkv", 0, 70, 1.0, tagged), sample("ringkv", 0, 10, 1.0, untagged)]
+    samples += [sample("postgres", 0, 50, 1.0, case) for case in (tagged, untagged)]
+    comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
+    text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
+    assert "| ringkv | PostgreSQL |" in text
+    assert "with / without a tag | **70** / 10 | 50 / **50** |" in text
+
+
+@pytest.mark.parametrize(
+    ("letter", "shares"),
+    [
+        ("A", {"get": 0.5, "update": 0.5}),
+        ("B", {"get": 0.95, "update": 0.05}),
+        ("C", {"get": 1}),
+        ("D", {"get": 0.95, "insert": 0.05}),
+        ("E", {"scan": 0.95, "insert": 0.05}),
+        ("F", {"get": 1, "update": 0.5}),
+    ],
+)
+def test_a_workload_has_the_mix_of_ycsb(letter, shares, monkeypatch) -> None:
+    monkeypatch.setattr(ycsb, "random", random.Random(1))
+    load = make_load(CASES["get"], 1_000)
+    stored = set(load.stored)
+    made = Counter()
+
+    def read(kind, key):
+        made[kind] += 1
+        return key in stored
+
+    def put(key, value):
+        made["update" if key in stored else "insert"] += 1
+        stored.add(key)
+
+    calls = ycsb.Calls(lambda key: read("get", key), put, lambda _, key, __: read("scan", key))
+    workload = ycsb.Workload(letter, load, calls)
+    for _ in range(4_000):
+        workload.run()
+    assert {kind: count / 4_000 for kind, count in made.items()} == pytest.approx(shares, abs=0.02)
+
+
+def test_a_workload_fails_if_a_stored_record_is_missing() -> None:
+    async def nothing(*arguments):
+        return None
+
+    phases = ycsb.phases(None, lambda: nullcontext(ycsb.Calls(nothing, nothing)))
+    assert set(phases) == {case.operation for case in YCSB}
+    with pytest.raises(PhaseFailed, match="a get did not find"):
+        phases["ycsb-C-32-tasks"](make_load(CASES["get"], 1_000), 1.0)
 
 
 def test_other_sizes_have_a_column_for_each_store() -> None:
@@ -175,11 +230,12 @@ def test_a_writer_repeats_failed_writes_and_finds_lost_keys() -> None:
 def test_missing_stores_are_noted_with_the_command_to_install_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shutil.which", lambda name: None)
+    monkeypatch.setattr("shutil.which", lambda name, path: None)
     found = Comparison(MACHINE, "")
     stores = make_stores(list(STORES), tmp_path, found)
     assert [one.name for one in stores] == ["ringkv"]
     assert found.notes == [
+        "postgres: not compared. postgres is not installed: apt-get install postgresql",
         "redis: not compared. redis-server is not installed: apt-get install redis-server",
         "etcd: not compared. etcd is not installed: apt-get install etcd-server",
         "memcached: not compared. memcached is not installed: apt-get install memcached",

@@ -1,0 +1,135 @@
+"""The phases of PostgreSQL, on a table of keys and values and a table of numbers.
+
+asyncpg prepares each statement once for each connection. It has no blocking interface, so a single
+caller is one task.
+"""
+
+from __future__ import annotations
+
+import random
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+from kvstore.cluster.operations import above_prefix
+from scripts.common.loops import TASKS
+from scripts.compare import ycsb
+from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
+from scripts.compare.tasks import concurrent_phases, tasks_phase
+from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
+from scripts.speed.phases import COUNTER
+
+try:
+    asyncpg: Any = import_module("asyncpg")
+except ImportError:  # reported as `Missing`
+    asyncpg = None
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from scripts.common.figures import Timing
+    from scripts.compare.store import Load, Phase
+    from scripts.compare.tasks import LoadCall, Pool
+
+BATCH_KEYS: Final = 100
+
+CREATE: Final = "create table if not exists {} (k text primary key, v {}) with (fillfactor = 80)"
+"""The free space in each page lets most updates leave the index unchanged."""
+OR_REPLACE: Final = "on conflict (k) do update set v = excluded.v"
+GET: Final = "select v from kv where k = $1"
+GET_MANY: Final = "select k, v from kv where k = any($1::text[])"
+PUT: Final = f"insert into kv values ($1, $2) {OR_REPLACE}"
+PUT_MANY: Final = f"insert into kv select * from unnest($1::text[], $2::bytea[]) {OR_REPLACE}"
+SCAN: Final = "select k, v from kv where k >= $1 and k < $2 order by k limit $3"
+FILL_NUMBERS: Final = "insert into numbers select unnest($1::text[]), $2 on conflict do nothing"
+INCR: Final = "update numbers set v = v + 1 where k = $1 returning v"
+GET_BALANCE: Final = "select v from numbers where k = $1"
+SET_BALANCES: Final = (
+    "update numbers set v = case k when $1 then $3::bigint else $4::bigint end where k in ($1, $2)"
+)
+
+
+class Tables:
+    """The operations of the comparison as SQL statements."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    def fetch(self, statement: str, *arguments: object) -> Awaitable[Any]:
+        """Run a statement as a transaction of its own, and return its rows."""
+        return self._pool.use(lambda connection: connection.fetch(statement, *arguments))
+
+    async def fill(self, load: Load) -> None:
+        """Create the tables if they are missing, and store the keys, accounts and counter."""
+        await self.fetch(CREATE.format("kv", "bytea"))
+        await self.fetch(CREATE.format("numbers", "bigint"))
+        await self.fetch(FILL_NUMBERS, [*ACCOUNTS, COUNTER], BALANCE)
+        await self.fetch(PUT_MANY, load.stored, [load.value] * len(load.stored))
+        await self.fetch("vacuum analyze kv, numbers")
+
+    def phases(self) -> dict[str, Phase]:
+        """Return the phases by the names of their operations."""
+        calls = ycsb.Calls(
+            get=lambda key: self.fetch(GET, key),
+            put=lambda key, value: self.fetch(PUT, key, value),
+            scan=self._scan,
+        )
+        return {
+            "put": _one_caller(self._put),
+            "get": _one_caller(self._get),
+            f"put_many-{BATCH_KEYS}": _one_caller(self._put_many, BATCH_KEYS),
+            f"get_many-{BATCH_KEYS}": _one_caller(self._get_many, BATCH_KEYS),
+            f"sorted-page-{PAGE_KEYS}": self._sorted_page,
+            f"incr-one-key-{TASKS}-tasks": tasks_phase(lambda _: self.fetch(INCR, COUNTER)),
+            "transfer": _one_caller(self._transfer),
+            f"transfer-{TRANSFER_TASKS}-tasks": tasks_phase(self._transfer, TRANSFER_TASKS),
+            **concurrent_phases("put", self._put, PUTS_A_SECOND),
+            **concurrent_phases("get", self._get, GETS_A_SECOND),
+            **ycsb.phases(blocking=None, connect=lambda: nullcontext(calls)),
+        }
+
+    def _put(self, load: Load) -> Awaitable[object]:
+        return self.fetch(PUT, random.choice(load.drawn), load.value)
+
+    def _get(self, load: Load) -> Awaitable[object]:
+        return self.fetch(GET, random.choice(load.drawn))
+
+    def _put_many(self, load: Load) -> Awaitable[object]:
+        return self.fetch(PUT_MANY, load.draw(BATCH_KEYS), [load.value] * BATCH_KEYS)
+
+    async def _get_many(self, load: Load) -> None:
+        assert len(await self.fetch(GET_MANY, load.draw(BATCH_KEYS))) == BATCH_KEYS
+
+    def _scan(self, prefix: str, start: str, limit: int) -> Awaitable[Any]:
+        return self.fetch(SCAN, start, above_prefix(prefix.encode()).decode(), limit)
+
+    def _sorted_page(self, load: Load, seconds: float) -> Timing:
+        prefix, starts = page_starts(load.stored)
+
+        async def call(_: Load) -> None:
+            assert len(await self._scan(prefix, random.choice(starts), PAGE_KEYS)) == PAGE_KEYS
+
+        return _one_caller(call, PAGE_KEYS)(load, seconds)
+
+    def _transfer(self, _: Load) -> Awaitable[object]:
+        return self._pool.use(transfer)
+
+
+async def transfer(connection: Any) -> None:
+    """Read two random accounts and write both in a serializable transaction, with retries."""
+    keys = any_two()
+    while True:
+        with suppress(asyncpg.SerializationError, asyncpg.DeadlockDetectedError):
+            async with connection.transaction(isolation="serializable"):
+                payer, payee = [await connection.fetchval(GET_BALANCE, key) for key in keys]
+                await connection.execute(SET_BALANCES, *keys, payer - AMOUNT, payee + AMOUNT)
+            return
+
+
+def _one_caller(call: LoadCall, keys_per_call: int = 1) -> Phase:
+    def phase(load: Load, seconds: float) -> Timing:
+        timing = tasks_phase(call, tasks=1)(load, seconds)
+        return replace(timing, operations=timing.operations * keys_per_call)
+
+    return phase

@@ -1,0 +1,55 @@
+"""Phases with many tasks, for stores whose asyncio connections stay open between phases."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from scripts.common.loops import TASKS, at_half_of_peak, at_rate, in_tasks
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from scripts.compare.store import Load, Phase
+
+    LoadCall = Callable[[Load], Awaitable[object]]
+
+
+class Pool:
+    """Connections that serve one task at a time. There must be one for each task.
+
+    A library's own pool would add work to each call: that of asyncpg sends a reset on release.
+    """
+
+    def __init__(self) -> None:
+        self.idle: list[Any] = []
+
+    async def use(self, call: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Call a function with an idle connection, and return its result."""
+        connection = self.idle.pop()
+        try:
+            return await call(connection)
+        finally:
+            self.idle.append(connection)
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        while self.idle:
+            await self.idle.pop().close()
+
+
+def tasks_phase(call: LoadCall, tasks: int = TASKS) -> Phase:
+    """Make a phase in which each task repeats a call."""
+    return lambda load, seconds: in_tasks(nullcontext(partial(call, load)), seconds, tasks)
+
+
+def concurrent_phases(name: str, call: LoadCall, per_second: int) -> dict[str, Phase]:
+    """Make the phases of a call at its highest rate, at half of that, and at a fixed rate."""
+    return {
+        f"{name}-{TASKS}-tasks": tasks_phase(call),
+        f"{name}-half-peak": lambda load, s: at_half_of_peak(nullcontext(partial(call, load)), s),
+        f"{name}-{per_second}-a-second": lambda load, s: at_rate(
+            nullcontext(partial(call, load)), per_second, s
+        ),
+    }
