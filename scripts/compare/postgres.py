@@ -21,10 +21,9 @@ import psutil
 from kvstore.cli.local.local_cluster import HOST
 from scripts.common.cluster import free_ports
 from scripts.common.loops import TASKS, PhaseFailed, run_async
-from scripts.compare.postgres_phases import Tables, asyncpg
+from scripts.compare.postgres_phases import Pool, Tables, asyncpg
 from scripts.compare.processes import Processes, as_user
 from scripts.compare.store import Entrant, executable, library_missing
-from scripts.compare.tasks import Pool
 
 if TYPE_CHECKING:
     from scripts.compare.store import Load

@@ -26,11 +26,11 @@ except ImportError:  # reported as `Missing`
     asyncpg = None
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
+    from collections.abc import Awaitable, Callable
 
     from scripts.common.figures import Timing
     from scripts.compare.store import Load, Phase
-    from scripts.compare.tasks import LoadCall, Pool
+    from scripts.compare.tasks import LoadCall
 
 BATCH_KEYS: Final = 100
 
@@ -48,6 +48,29 @@ GET_BALANCE: Final = "select v from numbers where k = $1"
 SET_BALANCES: Final = (
     "update numbers set v = case k when $1 then $3::bigint else $4::bigint end where k in ($1, $2)"
 )
+
+
+class Pool:
+    """Connections that serve one task at a time. There must be one for each task.
+
+    asyncpg's own pool would add work to each call, such as a reset of the connection.
+    """
+
+    def __init__(self) -> None:
+        self.idle: list[Any] = []
+
+    async def use(self, call: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Call a function with an idle connection, and return its result."""
+        connection = self.idle.pop()
+        try:
+            return await call(connection)
+        finally:
+            self.idle.append(connection)
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        while self.idle:
+            await self.idle.pop().close()
 
 
 class Tables:

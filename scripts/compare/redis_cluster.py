@@ -8,8 +8,8 @@ for it.
 Neither way is a quorum. Replication is asynchronous, a failover may choose a replica that lacks the
 write, and a read may come from a master that has already been replaced.
 
-redis-py sets up the cluster, and is the client for faults and large values. The other measurements
-use valkey-glide (`redis_phases`).
+redis-py sets up the cluster, and is the client for faults, full scans and large values.
+`redis_phases` has the clients of the other measurements.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """The phases of a Redis Cluster: plain, with WAIT 1, and with keys of one slot.
 
-The client is valkey-glide, because with many tasks redis-py would be the bottleneck. Tasks share
-one client, which multiplexes their commands. WAIT blocks its connection, so a task that waits takes
-a client of its own. It sends the write and the WAIT in one batch, which needs one round trip.
+The client is valkey-glide, which needs less CPU time than redis-py for batches and for many tasks.
+The exception is WAIT from many tasks: it would block the one connection that valkey-glide has to
+each server, and redis-py's pool is faster than a client for each task. A write and its WAIT are
+sent in one pipeline, which needs one round trip.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from scripts.common.loops import TASKS, PhaseFailed, repeat, run_async
 from scripts.compare import ycsb
 from scripts.compare.cases import GETS_A_SECOND, PUTS_A_SECOND
 from scripts.compare.store import Entrant
-from scripts.compare.tasks import Pool, concurrent_phases, tasks_phase
+from scripts.compare.tasks import concurrent_phases, tasks_phase
 from scripts.speed.phases import COUNTER
 
 try:
     glide: Any = import_module("glide")
     glide_sync: Any = import_module("glide_sync")
+    redis_asyncio: Any = import_module("redis.asyncio")
 except ImportError:  # reported as `Missing`
-    glide = glide_sync = None
+    glide = glide_sync = redis_asyncio = None
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -52,7 +54,7 @@ class Clients:
         self._port = port
         self._blocking: Any = None
         self._shared: Any = None
-        self._pool = Pool()
+        self._pooled: Any = None
 
     def _create(self, library: Any) -> Any:
         library.Logger.init(library.LogLevel.OFF)  # failed calls raise errors
@@ -62,18 +64,23 @@ class Clients:
         return library.GlideClusterClient.create(configuration)
 
     def connect(self) -> None:
-        """Connect the blocking client, and the asyncio client that tasks share."""
+        """Connect all clients."""
         self._blocking = self._create(glide_sync)
         self._shared = run_async(self._create(glide))
+        self._pooled = redis_asyncio.RedisCluster(
+            host=HOST, port=self._port, max_connections=2 * TASKS
+        )
+        run_async(self._pooled.initialize())
 
     def close(self) -> None:
         """Close the clients that are connected."""
-        run_async(self._pool.close())
+        if self._pooled is not None:
+            run_async(self._pooled.aclose())
         if self._shared is not None:
             run_async(self._shared.close())
         if self._blocking is not None:
             self._blocking.close()
-        self._blocking = self._shared = None
+        self._blocking = self._shared = self._pooled = None
 
     def entrants(self) -> list[Entrant]:
         """Make the entrants."""
@@ -84,9 +91,7 @@ class Clients:
                 promise="write: fsynced on 1 of 2, replicated later; read: not linearizable",
                 phases={
                     "get": _repeated(lambda load: self._blocking.get(_key(load))),
-                    f"get_many-{BATCH_KEYS}": _repeated(
-                        lambda load: self.get_many(load.draw(BATCH_KEYS)), BATCH_KEYS
-                    ),
+                    f"get_many-{BATCH_KEYS}": _repeated(self._get_many, BATCH_KEYS),
                     f"put_many-{BATCH_KEYS}": _repeated(self._put_many, BATCH_KEYS),
                     f"incr-one-key-{TASKS}-tasks": tasks_phase(
                         lambda _: self._shared.incr(COUNTER)
@@ -102,7 +107,7 @@ class Clients:
             ),
             Entrant(
                 "redis + WAIT 1",
-                client="the same; a client for each writing task",
+                client="the same; tasks write with redis-py, which is faster here",
                 promise="write: fsynced on 2 of 2, may still be lost in a failover",
                 phases={
                     f"put_many-{BATCH_KEYS}": _repeated(self._put_many_wait, BATCH_KEYS),
@@ -110,14 +115,14 @@ class Clients:
                         lambda _: self._write_wait_async("INCR", COUNTER)
                     ),
                     **self._phases_with_puts(
-                        lambda key, value: self._write_wait("SET", key, value),
+                        self._put_wait,
                         lambda key, value: self._write_wait_async("SET", key, value),
                     ),
                 },
             ),
             Entrant(
                 "redis MSET/MGET",
-                client=f"the same; the {BATCH_KEYS} keys of a call share a slot",
+                client=f"valkey-glide; the {BATCH_KEYS} keys of a call share a slot",
                 promise="the same as redis; all keys of a call must have one tag",
                 phases={f"put_many-{BATCH_KEYS}": self._mset, f"get_many-{BATCH_KEYS}": self._mget},
             ),
@@ -138,14 +143,11 @@ class Clients:
             ),
         }
 
-    def get_many(self, keys: Sequence[str | bytes]) -> list[bytes | None]:
-        """Get keys of any slots with a pipeline."""
+    def _get_many(self, load: Load) -> None:
         batch = glide_sync.ClusterBatch(is_atomic=False)
-        for key in keys:
+        for key in load.draw(BATCH_KEYS):
             batch.get(key)
-        values: list[bytes | None] = self._blocking.exec(batch, raise_on_error=True)
-        assert len(values) == len(keys)
-        return values
+        assert len(self._blocking.exec(batch, raise_on_error=True)) == BATCH_KEYS
 
     def _put_many(self, load: Load) -> None:
         self._blocking.exec(_batch_of_sets(load), raise_on_error=True)
@@ -154,13 +156,17 @@ class Clients:
         batch = _batch_of_sets(load).wait(1, WAIT_MS)  # the client sends WAIT to each master
         _check_wait(self._blocking.exec(batch, raise_on_error=True))
 
-    def _write_wait(self, *command: str | bytes) -> None:
-        _check_wait(_send_with_wait(glide_sync, self._blocking, command))
+    def _put_wait(self, key: str, value: bytes) -> None:
+        batch = glide_sync.ClusterBatch(is_atomic=False).set(key, value).wait(1, WAIT_MS)
+        master = glide_sync.SlotKeyRoute(glide_sync.SlotType.PRIMARY, key)
+        options = glide_sync.ClusterBatchOptions(route=master)
+        _check_wait(self._blocking.exec(batch, raise_on_error=True, options=options))
 
-    async def _write_wait_async(self, *command: str | bytes) -> None:
-        if not self._pool.idle:  # the pool grows during the warm-up
-            self._pool.idle.append(await self._create(glide))
-        _check_wait(await self._pool.use(lambda client: _send_with_wait(glide, client, command)))
+    async def _write_wait_async(self, command: str, key: str, *arguments: bytes) -> None:
+        pipeline = self._pooled.pipeline().execute_command(command, key, *arguments)
+        master = self._pooled.get_node_from_key(key)
+        pipeline.execute_command("WAIT", 1, WAIT_MS, target_nodes=master)
+        _check_wait(await pipeline.execute())
 
     def _mset(self, load: Load, seconds: float) -> Timing:
         groups = mset_groups(load.stored)
@@ -188,13 +194,6 @@ def _batch_of_sets(load: Load) -> Any:
     for key in load.draw(BATCH_KEYS):
         batch.set(key, load.value)
     return batch
-
-
-def _send_with_wait(library: Any, client: Any, command: Sequence[str | bytes]) -> Any:
-    """Send a command and a WAIT to the master of the command's key."""
-    batch = library.ClusterBatch(is_atomic=False).custom_command([*command]).wait(1, WAIT_MS)
-    route = library.SlotKeyRoute(library.SlotType.PRIMARY, command[1])
-    return client.exec(batch, raise_on_error=True, options=library.ClusterBatchOptions(route=route))
 
 
 def _check_wait(answers: list[Any]) -> None:

@@ -66,7 +66,7 @@ Values have 100 random bytes. The brackets say how many times faster ringkv is.
 - *MiB per node* is the resident memory after the load. A Redis master and its replica count as one.
 - *restart* is the time until a read is answered, after all processes were killed.
 - *get* is p50 / p99 in ms for one client, before and after the load.
-- *scan* reads every key and value. Redis uses `SCAN` with pipelined `GET`s, because `MGET` is
+- *scan* reads every key and value. redis-py sends `SCAN` and pipelined `GET`s, because `MGET` is
   limited to one slot.
 """
 LARGE_LEGEND: Final = """\

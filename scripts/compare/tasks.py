@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate, in_tasks
 
@@ -14,29 +14,6 @@ if TYPE_CHECKING:
     from scripts.compare.store import Load, Phase
 
     LoadCall = Callable[[Load], Awaitable[object]]
-
-
-class Pool:
-    """Connections that serve one task at a time. There must be one for each task.
-
-    A library's own pool would add work to each call: that of asyncpg sends a reset on release.
-    """
-
-    def __init__(self) -> None:
-        self.idle: list[Any] = []
-
-    async def use(self, call: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Call a function with an idle connection, and return its result."""
-        connection = self.idle.pop()
-        try:
-            return await call(connection)
-        finally:
-            self.idle.append(connection)
-
-    async def close(self) -> None:
-        """Close the idle connections."""
-        while self.idle:
-            await self.idle.pop().close()
 
 
 def tasks_phase(call: LoadCall, tasks: int = TASKS) -> Phase:
