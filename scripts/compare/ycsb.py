@@ -92,6 +92,8 @@ class Workload:
             case "scan":
                 assert calls.scan is not None
                 yield "scan", calls.scan(prefix_of(key), key, random.randint(1, SCAN_KEYS_MAX))
+            case unknown:
+                raise AssertionError(unknown)
 
 
 def _check(kind: str, result: object) -> None:
