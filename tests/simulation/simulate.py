@@ -10,6 +10,7 @@ import gc
 import logging
 import sys
 import time
+from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,7 @@ import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from tests.simulation.plan import draw_whole_plan
+from tests.simulation.points import with_points
 from tests.simulation.shrink import Shrinker, run, story
 
 RUN_SEEDS = 10
@@ -43,12 +45,14 @@ class Summary(NamedTuple):
     transactions: int
     """Batches across slots that have committed."""
     backups: int
+    points: Counter[str]
+    """See `Points.counts`."""
 
 
 def run_seed(seed: int) -> Summary:
     """Run one seed and return its result."""
     began = time.process_time()
-    plan = draw_whole_plan(seed)
+    plan = with_points(seed, draw_whole_plan(seed))
     world, fault = run(seed, plan)
     if seed % AGAIN_SEEDS == 0 and (again := run(seed, plan)[0].trace) != world.trace:
         fault = f"not one run: its trace is {world.trace} and then {again}\n{fault}"
@@ -67,6 +71,7 @@ def run_seed(seed: int) -> Summary:
         world.equal_seconds,
         len(world.steps.committed),
         world.backups.checked,
+        world.points.counts if world.points else Counter(),
     )
 
 
@@ -116,7 +121,7 @@ def main(seeds: str, jobs: int, shrink: bool, log: Path | None) -> None:
 def _show(seed: int, *, shrink: bool, log: Path | None) -> int:
     """Run one seed and print its log."""
     quiet()
-    world, fault = run(seed, draw_whole_plan(seed), logging=True)
+    world, fault = run(seed, with_points(seed, draw_whole_plan(seed)), logging=True)
     if fault and shrink:
         shrinker = Shrinker(seed, fault, world.plan)
         plan = shrinker.shrink()
@@ -135,6 +140,7 @@ def _show(seed: int, *, shrink: bool, log: Path | None) -> int:
 def _total(summaries: list[Summary], seconds: float) -> str:
     bad = sum(bool(s.fault) for s in summaries)
     virtual = sum(s.virtual_seconds for s in summaries)
+    points = sum((s.points for s in summaries), Counter[str]())
     cpu_s = sum(s.cpu_seconds for s in summaries)
     return (
         f"{len(summaries):,} seeds, {bad} violations; {sum(s.faults for s in summaries):,} faults, "
@@ -143,7 +149,9 @@ def _total(summaries: list[Summary], seconds: float) -> str:
         f"{sum(s.answered for s in summaries):,} answered; "
         f"{sum(s.transactions for s in summaries):,} commits across slots in "
         f"{sum(s.transactions > 0 for s in summaries):,} seeds, "
-        f"{sum(s.backups for s in summaries):,} backups; healed: served within "
+        f"{sum(s.backups for s in summaries):,} backups, {points['points']:,} points "
+        f"({points['failovers']:,} slots proven across a failover, "
+        f"{points['unproven']:,} unproven); healed: served within "
         f"{max(s.serving_seconds for s in summaries):.1f} s, equal within "
         f"{max(s.equal_seconds for s in summaries):.1f} s; {virtual:,.0f} s simulated by "
         f"{cpu_s:,.0f} s of CPU ({virtual / cpu_s:.0f} x) in {seconds:,.0f} s"

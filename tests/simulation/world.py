@@ -10,11 +10,12 @@ healed, every slot must be where the topology wants it, and all replicas must be
 may have happened twice, and nothing may still be waiting. The answers to clients must be
 linearizable, a scan must have returned every permanent key exactly once, and watchers must have
 heard everything. With transactions across slots, the bank must be whole, also in every backup.
+Each point of a continuous backup must equal a full read of its snapshot.
 """
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,7 @@ from tests.simulation.network import Network
 from tests.simulation.observer import Observer
 from tests.simulation.phantoms import Phantoms, faults_of
 from tests.simulation.plan import draw_plan, rng_of
+from tests.simulation.points import PlanWithPoints, Points
 from tests.simulation.process_loop import Universe, Violation
 from tests.simulation.steps import Steps
 from tests.simulation.workload import ODD_JOBS, TTL_S, Customer, History
@@ -49,6 +51,8 @@ STARTS_S_MAX = 10.0
 EQUAL_S_MAX = 60.0
 """Limit from the last fault until all moves have ended and all replicas are equal."""
 CLIENTS_S_MAX = 30.0
+POINT_S_MAX = 120.0
+"""Limit for the last point, whose requests may have been lost."""
 SLOT_COUNT = 8
 ODD_JOBS_SHARE = 0.2
 """Share of seeds with a customer for the rarer operations."""
@@ -106,6 +110,7 @@ class World:
         self.phantoms = Phantoms(root, self.bank.faults)
         self._phantom_state: dict[str, Any] = {}
         self.backups = Backups(self)
+        self.points: Points | None = None
         self._last_look = 0
         self._healed_at = 0.0
         self.serving_seconds = 0.0
@@ -140,8 +145,9 @@ class World:
             first_round = -self.universe.now % self.plan.round_seconds
             self.universe.run(self.universe.now + first_round)
             tasks = self._start_customers()
-            self._suffer()
-            self._heal(tasks)
+            with self._taking_points():
+                self._suffer()
+                self._heal(tasks)
             self._look_back()
             self._judge()
         return self.trace
@@ -209,6 +215,21 @@ class World:
         )
         self.customers.append(customer)
         return caller.process.spawn(customer.run())
+
+    @contextmanager
+    def _taking_points(self) -> Iterator[None]:
+        """Run a continuous backup meanwhile, if the plan has one."""
+        if not isinstance(self.plan, PlanWithPoints):
+            yield
+            return
+        caller = self._caller(200, self.plan.timeout_s, balanced=False)
+        self.points = Points(self.machines, caller)
+        task = caller.process.spawn(self.points.run(self.plan.point_seconds))
+        yield
+        self.points.stopping = True
+        if not self.universe.run(self.universe.now + POINT_S_MAX, task.done):
+            raise Violation("the continuous backup does not end")
+        task.result()
 
     def _suffer(self) -> None:
         universe = self.universe
