@@ -77,7 +77,18 @@ FILES: Final = (
 PASSED_MIN: Final = 822
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-CORRECTED: Final[dict[str, str]] = {}
+CORRECTED: Final[dict[str, str]] = {
+    **{
+        f"tests/recipes/test_queue.py::{test}": "a counter that has gone back repeats job numbers"
+        for test in (
+            "test_the_pauses_of_a_failing_job_grow",
+            "test_a_pause_has_an_end",
+        )
+    },
+    "tests/test_keys.py::test_too_few_parts_and_invalid_tags_are_refused[prefix]": (
+        "a prefix that ends inside a tag is refused"
+    ),
+}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
 Nothing else excuses a failure.
