@@ -157,6 +157,9 @@ class ClusterFolder:
             self._lock = None
             lock.release()
 
+    def stop_retrying(self) -> None:
+        """Do nothing, because the client's timeout limits its retries."""
+
     def close(self) -> None:
         """Close the client."""
         self._client.close()

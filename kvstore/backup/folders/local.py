@@ -119,6 +119,9 @@ class LocalFolder:
                 if name.endswith(UNFINISHED) and is_generated(name):
                     self.remove(name)
 
+    def stop_retrying(self) -> None:
+        """Do nothing, because a local folder has no server."""
+
     def close(self) -> None:
         """Do nothing, because a local folder has no connections."""
 

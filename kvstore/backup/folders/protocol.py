@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
 from kvstore.backup.folders.names import ENDING, SUBFOLDERS
@@ -82,8 +84,21 @@ class BackupFolder(Protocol):
             SetupError: another backup holds the lock.
         """
 
+    def stop_retrying(self) -> None:
+        """Stop waiting for a failed server in all threads, because the command was interrupted."""
+
     def close(self) -> None:
         """Release connections."""
+
+
+@contextmanager
+def interruptible(folder: BackupFolder) -> Iterator[None]:
+    """On Ctrl-C, end the retries of the threads that use the folder, so that they can be joined."""
+    try:
+        yield
+    except (KeyboardInterrupt, CancelledError):
+        folder.stop_retrying()
+        raise
 
 
 def read_ahead(folder: BackupFolder, read: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
@@ -91,7 +106,7 @@ def read_ahead(folder: BackupFolder, read: Callable[[T], R], items: Iterable[T])
     if folder.reads_at_once == 1:
         yield from map(read, items)
         return
-    with ThreadPoolExecutor(folder.reads_at_once) as threads:
+    with ThreadPoolExecutor(folder.reads_at_once) as threads, interruptible(folder):
         running: deque[Future[R]] = deque()
         for item in items:
             running.append(threads.submit(read, item))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -71,6 +73,24 @@ def test_backup_and_restore_wait_for_the_end_of_an_outage(proxy, run, node_db, m
         assert run(command).count("retrying for up to 60 s") == 1
         assert node_db.get("key:1") == 1
         node_db.delete("key:1")
+
+
+@pytest.mark.longest
+@pytest.mark.parametrize("command", ["backup", "backup --check", "restore"])
+def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, request, command):
+    def fail_and_interrupt(sent):
+        if "/indexes/" in sent.path:
+            if once.acquire(blocking=False):
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            return s3_error(503, "Unavailable")
+
+    once = threading.Lock()
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler)
+    request.addfinalizer(lambda: signal.signal(signal.SIGINT, handler))
+    run("backup")
+    monkeypatch.setattr("kvstore.backup.folders.s3.RETRY_S", 1_000)  # beyond the test's time limit
+    proxy.intercept = fail_and_interrupt
+    run(command, status=130)
 
 
 def test_a_wrong_address_is_not_waited_for(proxy, run, monkeypatch):
