@@ -68,6 +68,12 @@ groups:
       - alert: RingkvBackupOld
         expr: time() - max by (job) (kvstore_backup_timestamp_seconds) > 2 * 86400
         labels: {severity: ticket}
+      - alert: RingkvBackupPointOld
+        expr: >-
+          time() - max by (job) (kvstore_backup_point_timestamp_seconds > 0)
+          > 2 * max by (job) (kvstore_backup_point_interval_seconds) + 300
+        for: 1m
+        labels: {severity: ticket}
       - alert: RingkvProblem
         expr: max by (job) (kvstore_problems) > 0
         for: 30m

@@ -17,6 +17,9 @@ from tests.support.paths import ROOT
 
 RULES = ROOT / "deploy/prometheus/ringkv-rules.yml"
 
+POINT_TIME = "kvstore_backup_point_timestamp_seconds"
+POINT_INTERVAL = "kvstore_backup_point_interval_seconds"
+
 HEALTHY = {
     "up": "1",
     "kvstore_ready": "1",
@@ -32,6 +35,8 @@ HEALTHY = {
     'kvstore_refused_total{reason="overloaded"}': "5",
     "kvstore_loop_stall_longest_seconds": "0.1",
     "kvstore_backup_timestamp_seconds": "0",
+    POINT_TIME: "0",
+    POINT_INTERVAL: "0",
     "kvstore_problems": "0",
     'kvstore_problems_by_kind{kind="clocks"}': "0",
     'kvstore_problems_by_kind{kind="cut-links"}': "0",
@@ -58,6 +63,7 @@ FAULTS = {  # how many of three nodes say something else, and what
     "RingkvOverloaded": (1, {'kvstore_refused_total{reason="overloaded"}': "0+60x70"}),
     "RingkvBusy": (1, {"kvstore_loop_stall_longest_seconds": "0.7"}),
     "RingkvBackupOld": (3, {"kvstore_backup_timestamp_seconds": "-200000"}),
+    "RingkvBackupPointOld": (3, {POINT_TIME: "1", POINT_INTERVAL: "10"}),
     "RingkvClockWrong": (1, {'kvstore_problems_by_kind{kind="clocks"}': "1"}),
     "RingkvLinkCut": (1, {'kvstore_problems_by_kind{kind="cut-links"}': "1"}),
     "RingkvKeysBlocked": (1, {'kvstore_problems_by_kind{kind="blocked-keys"}': "1"}),
@@ -68,6 +74,8 @@ FAULTS = {  # how many of three nodes say something else, and what
 }
 
 HARMLESS = {
+    "points are on time": (3, {POINT_TIME: "1+60x70", POINT_INTERVAL: "10"}),
+    "the next hourly point is not late yet": (3, {POINT_TIME: "1", POINT_INTERVAL: "3600"}),
     "an import takes a quarter of the room": (
         3,
         {"kvstore_disk_free_bytes": "50000000000-200000000x70"},

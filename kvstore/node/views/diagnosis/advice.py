@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.units import human_time
 from kvstore.node.views.cluster_report import Diagnosis
 from kvstore.node.views.diagnosis.running_nodes import reported_advice
 from kvstore.node.views.diagnosis.wording import join_names, share_of_keys
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
 COPIES_MIN: Final = 3
 """The fewest copies, nodes and machines with which the loss of one stops no key."""
 
+POINT_DELAY_MS_MAX: Final = 300_000
+"""A point is too old after two intervals and this time, as in the alert RingkvBackupPointOld."""
+
 _MORE_COPIES: Final = f"`kvstore rebalance --copies {COPIES_MIN}`"
 _BY_MACHINE: Final = "`kvstore rebalance --by-machine`"
 
@@ -23,10 +27,28 @@ _BY_MACHINE: Final = "`kvstore rebalance --by-machine`"
 def find_advice(report: ClusterReport) -> list[Diagnosis]:
     """Return all advice that follows from the cluster report."""
     return [
+        *_old_point(report),
         *_one_copy(report),
         *_one_machine(report),
         *_authorities(report),
         *reported_advice(report),
+    ]
+
+
+def _old_point(report: ClusterReport) -> list[Diagnosis]:
+    """Give advice if continuous backups have stopped storing points."""
+    point = report.backup_point
+    if point is None or point.age_ms <= 2 * point.every_ms + POINT_DELAY_MS_MAX:
+        return []
+    return [
+        Diagnosis(
+            "old-backup-point",
+            "advice",
+            f"The newest point of the continuous backup is {human_time(point.age_ms)} old",
+            "Later writes cannot be restored",
+            "check the log of `kvstore backup --every`. If you stopped it on purpose, run "
+            "`kvstore backup --stopped`",
+        )
     ]
 
 
