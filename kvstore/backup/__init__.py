@@ -2,11 +2,14 @@
 
 From the operations down to the storage::
 
+    continuous/              write, prune and verify the points of `backup --every`
     copying, retention       take a backup from the `nodes`; delete old backups
     restoring, surplus       write a backup into a cluster; delete the keys that it lacks
     preview, redis_keys      count what a restore would change; find renamed Redis collections
     checking, opened         verify a backup; use it as a read-only store
     reader                   the rows and large values of one backup
+    overlay                  a point as a backup: its base with the later changes
+    history                  the points of a continuous backup
     catalog                  the backups of a folder
     formats/                 what is in the files
     folders/                 where the files are, their names, and the lock

@@ -25,7 +25,13 @@ def report_damage(damage: list[CorruptValue], found: Backup) -> ExitStatus:
     """Print the errors of a backup's damaged files, and return the exit status."""
     for error in damage[:ERRORS_SHOWN_MAX]:
         click.echo(f"kvstore: {error}", err=True)
-    if damage:
+    if damage and found.point:
+        click.echo(
+            f"{found.name} is damaged: {len(damage):,} of its files. `kvstore backup --check` "
+            "shows which other points are affected.",
+            err=True,
+        )
+    elif damage:
         click.echo(
             f"{found.name} is damaged: {len(damage):,} of its files. If you delete them, the next "
             "backup writes them again, provided that the cluster still has their content.",

@@ -8,13 +8,15 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.backup.continuous.verifying import verify
 from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.folders.names import is_generated
 from kvstore.backup.folders.protocol import data_files
+from kvstore.backup.history import History
 from kvstore.errors import CorruptValue
 from tests.support.archives import AS_DATA
 
-BACKUPS = sorted((Path(__file__).parent / "backups").glob("*.tar.xz"))
+BACKUPS = sorted((Path(__file__).parent / "backups").glob("format-[12].tar.xz"))
 
 
 @pytest.mark.parametrize("archive", BACKUPS, ids=lambda path: path.name.partition(".")[0])
@@ -37,3 +39,22 @@ def test_a_backup_of_each_format_can_be_read(archive, tmp_path):
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with kvstore.open(folder, read_only=True) as db, pytest.raises(CorruptValue, match="damaged"):
         db.get("large")
+
+
+def test_each_point_of_format_3_can_be_read(tmp_path):
+    with tarfile.open(BACKUPS[0].with_name("format-3.tar.xz")) as packed:
+        packed.extractall(tmp_path, **AS_DATA)
+    folder = tmp_path / "format-3"
+    log = bytes(range(256)) * 5_000
+    states = {
+        2: {"user:1": "Ada", "user:2": "Bob"},  # a base; point 1 has expired
+        3: {"user:1": "Ada", "log": log},  # a deletion and a value file
+        4: {"user:1": "Ada", "log": log + b"tail"},
+        5: {"user:3": "Cy", "log": log + b"tail"},  # a whole slot, after a gap
+    }
+    for number, state in states.items():
+        with kvstore.open(folder, read_only=True, at=number) as db:
+            assert {key: db.get(key) for key, _ in db.scan()} == state
+    history = History(LocalFolder(folder))
+    assert [[point.number for point in points] for points in history.ranges()] == [[2, 3, 4], [5]]
+    assert verify(history, lambda _: None) == []

@@ -94,6 +94,9 @@ class ClusterFolder:
     def settle(self) -> None:
         """Do nothing, because each file was already durable when its `write` returned."""
 
+    def forget_failures(self) -> None:
+        """Do nothing, because a failed write does not affect later calls."""
+
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
         can_transact = True

@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from filelock import FileLock, Timeout
 
-from kvstore.backup.folders.names import SUBFOLDERS, UNFINISHED, is_generated
+from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED, is_generated
 from kvstore.backup.folders.protocol import lock_lost
 from kvstore.errors import SetupError
 from kvstore.system.files import release_pages, sync_file, sync_folder
@@ -76,9 +76,12 @@ class LocalFolder:
 
     def settle(self) -> None:
         """Sync the directories, so that the names of the written files are durable too."""
-        for folder in ("", *SUBFOLDERS):
+        for folder in self._folders():
             with suppress(FileNotFoundError):
                 sync_folder(self._path / folder)
+
+    def forget_failures(self) -> None:
+        """Do nothing, because a failed write does not affect later calls."""
 
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
@@ -103,6 +106,11 @@ class LocalFolder:
         finally:
             self._lock_file = None
 
+    def _folders(self) -> list[str]:
+        """Return the folders that are written. Without `MARKER`, `CHANGES` is another program's."""
+        changes = [CHANGES] if (self._path / MARKER).exists() else []
+        return ["", *SUBFOLDERS, *changes]
+
     def _check_lock(self) -> None:
         """Raise `LockLost` if the locked file was deleted, which lets another backup start."""
         if self._lock_file is None:
@@ -114,7 +122,7 @@ class LocalFolder:
 
     def _remove_unfinished(self) -> None:
         """Delete the temporary files that a killed backup has left."""
-        for folder in ("", *SUBFOLDERS):
+        for folder in self._folders():
             for name in self._files(folder):
                 if name.endswith(UNFINISHED) and is_generated(name):
                     self.remove(name)

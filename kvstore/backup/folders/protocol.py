@@ -8,7 +8,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, Protocol, TypeVar
 
-from kvstore.backup.folders.names import ENDING, SUBFOLDERS
+from kvstore.backup.folders.names import ENDING, MARKER, SUBFOLDERS
 from kvstore.errors import SetupError, Unavailable
 
 if TYPE_CHECKING:
@@ -70,6 +70,9 @@ class BackupFolder(Protocol):
 
     def settle(self) -> None:
         """Make all files written so far durable."""
+
+    def forget_failures(self) -> None:
+        """Make the folder usable after a failed write. Files not yet settled may be missing."""
 
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
@@ -136,6 +139,7 @@ def backup_names(folder: BackupFolder, *endings: str) -> list[str]:
         SetupError: the folder cannot be read.
     """
     try:
-        return sorted(name for name in folder.names() if name.endswith((ENDING, *endings)))
+        names = folder.names() - {MARKER}
+        return sorted(name for name in names if name.endswith((ENDING, *endings)))
     except OSError as error:
         raise SetupError(f"{folder} cannot be read: {error.strerror}") from None
