@@ -94,6 +94,102 @@ def test_audits_end_beside_steady_writers_and_these_go_on(count, absent, audits,
     writers.stop()
 
 
+@pytest.mark.parametrize("is_shuffled", [False, True])
+def test_a_loop_of_gets_ends_beside_steady_writers(cluster, is_shuffled):
+    accounts, runs = open_accounts(cluster, 12), []
+    writers = SteadyWriters(cluster, accounts, transferring=1)
+
+    async def add_up(tx):
+        runs.append(1)
+        assert len(runs) <= 25
+        keys = Random(len(runs)).sample(accounts, 12) if is_shuffled else accounts
+        return sum([await asyncio.sleep(0.01) or await tx.get(key) for key in keys])
+
+    assert cluster.call(cluster.db.transact(add_up)) == 12 * BALANCE
+    writers.stop()
+
+
+@pytest.mark.parametrize("tag", ["", "{t}"])
+class TestThirdRun:
+    """Two runs fail at the keys `a` and `b`. The third gets `a`, and then `b` changes to 3."""
+
+    def run(self, cluster, tag, rest):
+        other, runs = cluster.another_caller(), []
+        self.a, self.b, self.c = (tag + cluster.key_in(slot) for slot in range(3))
+
+        async def function(tx):
+            runs.append(1)
+            await tx.get(self.a)
+            keys = [self.a, self.b] if len(runs) < 3 else [self.b, self.c]
+            if len(runs) <= 3:
+                other.process.spawn(other.client.batch(dict.fromkeys(keys, len(runs))))
+                await asyncio.sleep(0.2)
+            return await (tx.get(self.b) if len(runs) < 3 else rest(tx))
+
+        return cluster.call(cluster.db.transact(function)), len(runs)
+
+    def test_reads_from_its_snapshot(self, cluster, tag):
+        assert self.run(cluster, tag, lambda tx: tx.get(self.b)) == (2, 3)
+
+    def test_an_unused_key_is_no_condition(self, cluster, tag):
+        async def rest(tx):
+            tx.put(self.a, 0)
+
+        assert self.run(cluster, tag, rest) == (None, 3)
+
+    def test_a_used_key_is_a_condition(self, cluster, tag):
+        async def rest(tx):
+            tx.put(self.a, await tx.get(self.b))
+
+        assert self.run(cluster, tag, rest) == (None, 4)
+
+    @pytest.mark.parametrize("read", ["get", "scan"])
+    def test_a_moved_snapshot_has_no_old_record(self, cluster, tag, read):
+        async def rest(tx):
+            await getattr(tx, read)(self.c)
+            return await tx.get(self.b)
+
+        assert self.run(cluster, tag, rest) == (3, 3)
+
+    def test_sees_its_write_through_the_client(self, cluster, tag):
+        async def rest(tx):
+            await cluster.db.put(self.b, 7)
+            return await tx.get(self.b)
+
+        assert self.run(cluster, tag, rest) == (7, 3)
+
+
+@pytest.mark.parametrize(("days", "seconds_max"), [(40, 0.02), (20, 0.05)])
+def test_scans_of_separate_ranges_commit_together(cluster, days, seconds_max):
+    async def book(number, tx):
+        day = f"{{room}}:{number % days:02}"
+        if not await tx.scan("{room}:", start=day, stop=day + "~"):
+            tx.put(f"{day}:{number}", True)
+
+    tasks = [cluster.caller.process.spawn(cluster.db.transact(partial(book, n))) for n in range(40)]
+    cluster.run_until(lambda: all(task.done() for task in tasks), seconds_max)
+    assert cluster.call(cluster.db.count("{room}:")) == days
+
+
+def test_callers_that_take_the_first_key_of_a_range_take_turns(cluster):
+    async def take(tx):
+        for key, _ in await tx.scan("{jobs}:", limit=1):
+            tx.delete(key)
+            return True
+        return False
+
+    async def work():
+        taken = 0
+        while await cluster.db.transact(take):
+            taken += 1
+        return taken
+
+    cluster.call(cluster.db.put_many({f"{{jobs}}:{n}": n for n in range(80)}))
+    tasks = [cluster.caller.process.spawn(work()) for _ in range(8)]
+    cluster.run_until(lambda: all(task.done() for task in tasks))
+    assert min(task.result() for task in tasks) >= 9
+
+
 def test_writers_go_on_although_the_end_of_a_pause_is_lost(cluster):
     accounts = open_accounts(cluster, 20)
     writers = SteadyWriters(cluster, accounts)

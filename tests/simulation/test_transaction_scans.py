@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from kvstore import DeadlineExceeded
+from kvstore import DeadlineExceeded, OutcomeUnknown
 from kvstore.client.transactions import read_set, scans
 from kvstore.client.transactions.scan_queue import SCANS_MAX
 from kvstore.cluster.replication import validation
@@ -131,7 +131,8 @@ def test_the_range_is_also_named_if_the_function_writes_the_changing_key(c):
         await c.meanwhile(c.rival.incr("seat:busy"))
 
     c.call(c.db.put("seat:busy", 0))
-    with pytest.raises(DeadlineExceeded, match="range 'seat:' changed"):
+    # The time may also run out during a commit.
+    with pytest.raises((DeadlineExceeded, OutcomeUnknown), match="range 'seat:' changed"):
         c.transact(drain, timeout=0.3)
 
 

@@ -44,7 +44,7 @@ def test_conflicts_until_the_deadline():
     async def add(tx):
         number = await tx.get("n", 0)
         other.process.spawn(other.client.incr("n"))
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.3)  # the time ends during the fourth run, whatever the backoff
         tx.put("n", number + 1)
 
     cluster = CalmCluster(4)
