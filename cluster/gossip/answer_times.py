@@ -19,6 +19,8 @@ from statistics import median_high
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from kvstore.cluster.ballot import NodeId
 
 PING_EXPIRY_MS: Final = 2_000
@@ -40,6 +42,7 @@ class AnswerTimes:
         self._deviation_ms = 0.0
         self._pinged_ms: dict[tuple[NodeId, int], int] = {}
         self._quickest_ms: dict[NodeId, int] = {}
+        self._latest_ms: dict[NodeId, int] = {}
         self.distance_ms = 0
         """The median, over all members, of the fastest round trip to each."""
 
@@ -50,6 +53,10 @@ class AnswerTimes:
         It is 0 if the measured response times fit within the configured timeout.
         """
         return max(0, int(self._smoothed_ms + 4 * self._deviation_ms) - self._probe_timeout_ms)
+
+    def slowest_ms(self, nodes: Iterable[NodeId]) -> int:
+        """Return the longest time that one of these nodes took for its latest answer."""
+        return max([self._latest_ms.get(node, 0) for node in nodes], default=0)
 
     def note_ping(self, node: NodeId, number: int, now_ms: int) -> None:
         """Record the time at which the ping with this number is sent to the node."""
@@ -65,6 +72,7 @@ class AnswerTimes:
         pinged_ms = self._pinged_ms.pop((node, number), None)
         if pinged_ms is None:
             return
+        self._latest_ms[node] = min(now_ms - pinged_ms, PING_EXPIRY_MS)
         if now_ms - pinged_ms < self._quickest_ms.get(node, PING_EXPIRY_MS):
             self._quickest_ms[node] = now_ms - pinged_ms
             self.distance_ms = median_high(self._quickest_ms.values())
@@ -75,3 +83,4 @@ class AnswerTimes:
     def forget(self, node: NodeId) -> None:
         """Forget the round-trip time of a node that has left the cluster."""
         self._quickest_ms.pop(node, None)
+        self._latest_ms.pop(node, None)

@@ -125,6 +125,10 @@ class Swim:
         """The network round-trip time to a typical cluster member, excluding delays from load."""
         return self._answers.distance_ms
 
+    def slowest_ms(self, nodes: set[NodeId]) -> int:
+        """Return the latest round-trip time to the slowest of these members."""
+        return self._answers.slowest_ms(nodes)
+
     def members(self) -> dict[NodeId, Member]:
         """Return all members, this node included; the caller must not change them."""
         return self._members

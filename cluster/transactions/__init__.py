@@ -1,4 +1,4 @@
-"""Transactions across slots: rules 22 to 33 of docs/internals/protocol.md.
+"""Transactions across slots: rules 22 to 34 and 36 of docs/internals/protocol.md.
 
 Two-phase commit with presumed abort (Mohan, Lindsay and Obermarck, 1986). The coordinator and the
 participants are slots, so each of them is replicated and survives the loss of a node.
@@ -7,6 +7,7 @@ participants are slots, so each of them is replicated and survives the loss of a
 `transactions.transactions`        the entrance: steps, timers, and reports
 `transactions.backlog`             the limit on a node's open coordinations (22)
 `transactions.coordinator`         the home, up to the decision (22, 24, 25)
+`transactions.one_step`            the commit in slots without other copies (36)
 `transactions.ranges`              the home's validation of scanned ranges (33)
 `transactions.decisions`           the home, after the decision (26 to 28)
 `transactions.participant`         intents: `Lock`, `Finish`, `Inquire` (22, 26, 28)

@@ -17,6 +17,8 @@ from kvstore.cluster.operations import (
 )
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from kvstore.cluster.operations import Atomic, Validation
     from kvstore.cluster.replication.coordinations import Coordination
     from kvstore.cluster.replication.locks import Obstacle
@@ -112,9 +114,9 @@ def range_unreachable(slot: int, condition: Validation, host: Host) -> Failed:
     return Failed(Code.UNAVAILABLE, detail, RETRY_AFTER_MS, PARTICIPANT)
 
 
-def not_validated(coordination: Coordination) -> Failed:
+def not_validated(ranges: Sequence[Validation]) -> Failed:
     """Return the error for a transaction whose ranges could not be validated in time."""
-    prefixes = ", ".join(_show(each.prefix) for each in coordination.ranges)
+    prefixes = ", ".join(_show(each.prefix) for each in ranges)
     detail = f"a node did not validate the scan of {prefixes} in time; nothing was written"
     return Failed(Code.UNAVAILABLE, detail, RETRY_AFTER_MS, PARTICIPANT)
 

@@ -96,7 +96,8 @@ class Slots(Cluster):
         return [m.body for m in messages if type(m) is Step and type(m.body) is kind]
 
     def leader(self, number):
-        roles = {me: node.table.slots[number].role for me, node in self.nodes.items()}
+        slots = {me: node.table.slots[number] for me, node in self.nodes.items()}
+        roles = {me: slot.role for me, slot in slots.items() if slot is not None}
         return max((role.ballot, me) for me, role in roles.items() if type(role) is Primary)[1]
 
     def send(self, op):

@@ -33,20 +33,24 @@ class Calls(NamedTuple):
 
 
 class CalmCluster:
-    """Three machines that serve, and a client."""
+    """Machines that serve, and a client."""
 
     def __init__(
-        self, slot_count: int, machine: type[Machine] = Machine, delay_seconds: float = 0.0002
+        self,
+        slot_count: int,
+        machine: type[Machine] = Machine,
+        delay_seconds: float = 0.0002,
+        nodes: int = NODES,
     ) -> None:
         rng = Random(1)
         self.universe = Universe()
         network = Network(self.universe, rng, delay_seconds=delay_seconds, slow_chance=0.0)
         settings = MachineSettings(slot_count, 0.001, 0.0, BYTES_PER_S_DEFAULT)
         self.machines = [
-            machine(self.universe, network, number, NODES, settings, rng)
-            for number in range(1, NODES + 1)
+            machine(self.universe, network, number, nodes, settings, rng)
+            for number in range(1, nodes + 1)
         ]
-        self.caller = Caller(self.universe, network, 1, NODES, 30.0, rng)
+        self.caller = Caller(self.universe, network, 1, nodes, 30.0, rng)
         for each in self.machines:
             each.start()
         end = self.universe.now + READY_S
@@ -66,7 +70,8 @@ class CalmCluster:
         """Return a further client, in a process of its own."""
         network = self.caller.process.network
         rng = Random(number)
-        return Caller(self.universe, network, number, NODES, 30.0, rng, balanced=balanced)
+        nodes = len(self.machines)
+        return Caller(self.universe, network, number, nodes, 30.0, rng, balanced=balanced)
 
     def call(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Let the client do this, and return its result."""

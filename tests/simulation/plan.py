@@ -52,6 +52,9 @@ SCANS_SHARE = 0.3
 PHANTOMS_SHARE = 0.35
 """Shares of the seeds with transactions; see `_with_overload` and `_with_scans`."""
 
+ONE_NODE_SHARE = 0.12
+"""Share of the seeds with transactions whose cluster begins with one node (R36)."""
+
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
 LONG_LOGS_SHARE = 0.75
@@ -251,7 +254,21 @@ def draw_whole_plan(seed: int) -> Plan:
     knobs = plan.knobs._replace(scrub_bytes_per_s=131_072) if "rot" in allowed else plan.knobs
     faults = tuple(sorted((*plan.faults, *at_steps)))
     plan = replace(plan, transactions=work, faults=faults, knobs=knobs)
+    plan = _with_one_node(plan, rng_of(seed, "one node"))
     return _with_overload(_with_scans(plan, rng_of(seed, "scans")), rng_of(seed, "overload"))
+
+
+def _with_one_node(plan: Plan, rng: Random) -> Plan:
+    """In some seeds, begin with one node. It loses power during commits, and others may join."""
+    if rng.random() >= ONE_NODE_SHARE:
+        return plan
+    kinds = rng.choice((("power",), ("power", "join")))
+    rounds = range(0, int(plan.chaos_seconds), int(plan.round_seconds))
+    more = [
+        Fault(at, rng.choice(kinds), len(plan.faults) + n, step="Lock")
+        for n, at in enumerate(rounds)
+    ]
+    return replace(plan, nodes=1, faults=tuple(sorted((*plan.faults, *more))))
 
 
 def _with_scans(plan: Plan, rng: Random) -> Plan:

@@ -1,4 +1,4 @@
-"""Bugs to plant in the transactions across slots (rules 22 to 32).
+"""Bugs to plant in the transactions across slots (rules 22 to 34 and 36).
 
 `test_planted_transactions` names the test that notices each one.
 """
@@ -31,7 +31,14 @@ from kvstore.cluster.replication.store import Damage
 from kvstore.cluster.replication.validation import Validator
 from kvstore.cluster.scheduling import expiry
 from kvstore.cluster.slot_table import SlotTable
-from kvstore.cluster.transactions import coordinator, deadlocks, participant, ranges, transactions
+from kvstore.cluster.transactions import (
+    coordinator,
+    deadlocks,
+    one_step,
+    participant,
+    ranges,
+    transactions,
+)
 from kvstore.cluster.transactions.coordinator import Coordinator
 from kvstore.cluster.transactions.decisions import Decisions
 from kvstore.cluster.transactions.participant import Participant
@@ -616,7 +623,7 @@ def home_not_locked(patch):
 def validation_before_locks(patch):
     """R33: the home validates the ranges first, and then locks and decides."""
     waiting, validated = {}, set()
-    patch.setattr(ranges, "validate_at_once", lambda coordination, reads: True)
+    patch.setattr(ranges, "validate_at_once", lambda *_, owner: True)
 
     def after_validation(step, self, coordination):
         if not coordination.ranges or coordination in validated:
@@ -687,3 +694,15 @@ def wrong_counter_is_skipped(patch):
     def _(incr, op, version, *rest):
         changes, _ = incr(op, version, *rest)
         return changes or [], Done(version)
+
+
+@plant
+def one_step_in_separate_writes(patch):
+    """R36: each part is a write of its own, in a way that the assertion does not notice."""
+
+    @wrap(patch, one_step, "propose")
+    def _(propose, *arguments, **named):
+        propose(*arguments, **named)
+        if named:  # a participant
+            store = named["ctx"].store
+            with_value(store, "written_total", 0, store.flush)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from kvstore.cluster.replication.steps import Finish
+from kvstore.cluster.transactions import one_step
 from kvstore.cluster.transactions.delivery import Delivery
 from tests.simulation.plan import rng_of
 
@@ -38,13 +39,17 @@ class Steps:
         self._waiting: list[tuple[str, Hit]] = []
         self._finishes_at = 0.0
         self._send = Delivery.send
-        self.committed: set[CoordinationId] = set()
+        self._commit = one_step.commit
+        self.committed: set[CoordinationId | tuple[int, int]] = set()
 
     @contextmanager
     def disturbed(self, fault_chance: float) -> Iterator[None]:
         """Within the block, lose, delay or duplicate each step with this probability."""
         self._fault_chance = fault_chance
-        with patch.object(Delivery, "send", lambda *arguments: self._on_send(*arguments)):
+        with (
+            patch.object(Delivery, "send", lambda *arguments: self._on_send(*arguments)),
+            patch.object(one_step, "commit", self._on_one_step),
+        ):
             yield
 
     def wait_for(self, step: str, hit: Hit) -> None:
@@ -59,6 +64,16 @@ class Steps:
         """End the faults."""
         self._fault_chance = 0.0
         self._waiting.clear()
+
+    def _on_one_step(self, home, participants, call, result, ctx) -> None:
+        """A commit in one step stands for all steps: the next fault comes around its sync."""
+        self._commit(home, participants, call, result, ctx)
+        self.committed.add((call.client, call.number))
+        if self._waiting:
+            world = self._world
+            _, hit = self._waiting.pop(0)
+            at = world.universe.now + self._rng.uniform(0, world.plan.sync_seconds)
+            world.universe.at(at, partial(hit, [m for m in world.machines if m.id == ctx.me]))
 
     def _on_send(self, delivery: Delivery, slot: int, body: StepBody) -> None:
         world, rng = self._world, self._rng

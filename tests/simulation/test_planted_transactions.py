@@ -9,6 +9,7 @@ from tests.node import test_transactions as nodes
 from tests.node.test_transactions import earlier  # noqa: F401
 from tests.simulation import test_increments as increments
 from tests.simulation import test_known_positions as known
+from tests.simulation import test_one_step as one_step
 from tests.simulation import test_transaction_backups as backups
 from tests.simulation import test_transaction_progress as progress
 from tests.simulation import test_transaction_races as races
@@ -123,6 +124,9 @@ NOTICED_BY = {
     ),
     "validation_compares_contents": rule(
         scans.test_a_key_that_came_and_went_is_a_change, {"prefix": b"seat:"}
+    ),
+    "one_step_in_separate_writes": lambda patch: one_step.test_a_power_cut_leaves_all_parts_or_none(
+        patch, kept_writes=1
     ),
     "attempts_begin_after_drain": backups.test_a_backup_ends_beside_steady_transfers,
     "backup_counts_deposed_primary": backups.test_unconfirmed_primaries_never_give_a_whole_backup,

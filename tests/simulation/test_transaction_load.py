@@ -2,10 +2,13 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
+from itertools import cycle
 from random import Random
 
 import pytest
 
+from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.transactions.participant import Participant
 from kvstore.cluster.transactions.transactions import Transactions
 from kvstore.errors import Unavailable
@@ -190,6 +193,63 @@ def test_a_burst_on_a_hot_key_commits_with_bounded_work(keys, intents_per_key, i
     assert len(intents) < intents_per_key * sum(map(len, batches))
 
 
+@pytest.mark.parametrize("clients", [40, pytest.param(200, marks=pytest.mark.longest)])
+def test_a_crowd_at_one_counter_waits_cheaply_and_gets_succeed(clients, monkeypatch):
+    cluster = transacting(slot_count=32, delay_seconds=0.002)
+    counter = max(map(str, range(200)), key=lambda key: slot_of(key.encode(), 32))
+    callers = [cluster.another_caller(100 + number) for number in range(clients)]
+    reader = Bystanders(cluster, [lambda db: db.get(counter)], pause_s=0.1)
+    votes, locks = 300, []
+
+    @wrap(monkeypatch, Participant, "on_lock")
+    def _(on_lock, *arguments):
+        locks.append(1)
+        on_lock(*arguments)
+
+    async def vote(number, tx):
+        tx.put(f"vote:{number}", True)
+        tx.incr(counter)
+
+    tasks = [
+        caller.process.spawn(caller.client.transact(partial(vote, number)))
+        for number, caller in zip(range(votes), cycle(callers))
+    ]
+    while not all(task.done() for task in tasks):
+        cluster.pass_time(0.5)
+    assert [task.result() for task in tasks] == [None] * votes
+    assert max(reader.stop()) < 0.5
+    assert len(locks) < 3 * votes
+    assert cluster.call(cluster.caller.client.get(counter)) == votes
+
+
+def test_the_excess_of_one_client_at_a_counter_has_a_known_outcome():
+    cluster = transacting(slot_count=32, delay_seconds=0.001)
+    db = cluster.caller.client
+
+    async def vote(number, tx):
+        tx.put(f"vote:{number}", True)
+        tx.incr("hot")
+
+    async def vote_all():
+        calls = (db.transact(partial(vote, n), timeout=1) for n in range(1_000))
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    errors = [each for each in cluster.call(vote_all()) if each is not None]
+    assert all(isinstance(each, Unavailable) for each in errors)
+    assert "other increments of 'hot'" in str(errors[-1])
+    assert cluster.call(db.get("hot")) == 1_000 - len(errors) > 50
+
+
+def test_a_batch_whose_home_key_is_hot_too_keeps_its_place():
+    cluster = transacting(slot_count=8, delay_seconds=0.002)
+    *own_keys, high = sorted(map(str, range(100)), key=lambda key: slot_of(key.encode(), 8))
+    low = own_keys[70]
+    calls = [writer_of(lambda key=key: (key, low, high)) for key in own_keys[:30]]
+    others = Bystanders(cluster, calls)
+    cluster.call(cluster.caller.client.batch({low: 1, high: 1}, timeout=DEFAULT_TIMEOUT_S))
+    others.stop()
+
+
 def test_batches_that_time_out_at_a_hot_key_blame_no_node():
     cluster = transacting(delay_seconds=0.01)
     db = cluster.caller.client
@@ -200,7 +260,8 @@ def test_batches_that_time_out_at_a_hot_key_blame_no_node():
 
     errors = [str(each) for each in cluster.call(contend()) if isinstance(each, Exception)]
     assert errors
-    assert [each for each in errors if "transaction" not in each] == []
+    others = [each for each in errors if "transaction" not in each]
+    assert len(others) <= 1, "only the holder of the key can be in its commit at the deadline"
 
 
 # -- cost --------------------------------------------------------------------------------------
