@@ -4,22 +4,35 @@ Eight callers put and get small values all the time, on a client of their own. F
 then beside a backup. The restore goes into a new cluster, after the first one was deleted. So the
 disk needs room for three copies of the data and two of the backup.
 
-Then one large slot is measured on a single node, for the memory of each command.
+Then one large slot is measured on a single node, for the memory of each command. The last part is
+continuous backups (`scripts.backup_points`).
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
 
 import kvstore
+from scripts.backup_points import (
+    CHAIN_CHANGES,
+    CHANGED_KEYS,
+    EVERY_S,
+    VALUE_BYTES,
+    WRITERS,
+    Workload,
+    extend_chain,
+    longest_loss_s,
+)
 from scripts.common.cluster import new_cluster, running
 from scripts.common.figures import MIB
 from scripts.common.page import page_option, publish, table
@@ -27,15 +40,14 @@ from scripts.common.runner import dir_option, measuring
 from scripts.faults.load import Load
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from kvstore.client import Client
 
 BATCH_KEYS: Final = 20_000
-VALUE_BYTES: Final = 100
 LARGE_MIB: Final = 64
 SLOT_VALUE_BYTES: Final = 20_000
-CHANGED_KEYS: Final = 1_000
 
 Column = dict[str, str]
 """The cells of a column, by the titles of their rows."""
@@ -155,6 +167,44 @@ def measure_slot(directory: Path, keys: int, value_bytes: int) -> Column:
     return cells
 
 
+@contextmanager
+def filled(directory: Path, keys: int, nodes: int) -> Iterator[Workload]:
+    """Run a new cluster with this many small keys."""
+    with running(new_cluster(directory, nodes=nodes)) as cluster:
+        with kvstore.connect(cluster.url, timeout=60) as db:
+            fill(db, keys, large_mib=0)
+        yield Workload(cluster, keys)
+
+
+def measure_points(directory: Path, keys: int, points: int, write_seconds: float) -> Column:
+    """Measure continuous backups."""
+    chain = directory / "chain"
+    with filled(directory / "small", keys, nodes=1) as workload:
+        small, idle = asyncio.run(workload.point_costs(chain))
+        one_off = asyncio.run(workload.next_backup_cost(directory / "one-off"))
+    with filled(directory / "large", 10 * keys, nodes=1) as workload:
+        large, _ = asyncio.run(workload.point_costs(directory / "large-chain"))
+    with filled(directory / "busy", keys, nodes=3) as workload:
+        beside, alone = workload.write_rates(directory / "busy-chain", write_seconds)
+    loss_s = longest_loss_s(directory / "busy-chain")
+    extend_chain(chain, keys, points)
+    return {
+        f"a point with {CHANGED_KEYS:,} changes among {keys:,} keys": str(small),
+        "the next one-off backup instead": f"{one_off}: {one_off.cpu_s / small.cpu_s:.0f} times",
+        f"a point among {10 * keys:,} keys": f"{large}: {large.cpu_s / small.cpu_s:.1f} times",
+        "a round without changes": str(idle),
+        f"puts per second of {WRITERS} writers, at `--every {EVERY_S}s`": (
+            f"{beside:,.0f}; alone {alone:,.0f}; ratio {beside / alone:.2f}"
+        ),
+        "their writes that a loss of the store would cost, at worst": (
+            "too few points were stored" if loss_s is None else f"those of the last {loss_s:.1f} s"
+        ),
+        f"opening and scanning the last of {points:,} points of {CHAIN_CHANGES} changes": (
+            run_python("-c", READER, str(chain))
+        ),
+    }
+
+
 def publish_columns(page: Path | None, mark: str, columns: dict[str, Column]) -> None:
     """Publish a table with these columns, if there are any."""
     if not columns:
@@ -171,6 +221,9 @@ def publish_columns(page: Path | None, mark: str, columns: dict[str, Column]) ->
 @click.option("--quiet-seconds", default=5.0, show_default=True, help="Time of the callers alone.")
 @click.option("--slot-mb", default=1_000, show_default=True, help="One slot of values of 20 KB.")
 @click.option("--slot-keys", default=1_000_000, show_default=True, help="One slot of small keys.")
+@click.option("--point-keys", default=200_000, show_default=True, help="For continuous backups.")
+@click.option("--points", default=8_640, show_default=True, help="Length of the opened chain.")
+@click.option("--write-seconds", default=40.0, show_default=True, help="Writers beside --every.")
 @dir_option
 @page_option
 def main(
@@ -179,10 +232,13 @@ def main(
     quiet_seconds: float,
     slot_mb: int,
     slot_keys: int,
+    point_keys: int,
+    points: int,
+    write_seconds: float,
     parent: Path | None,
     page: Path | None,
 ) -> None:
-    """Measure the small keys, then the large values, then the large slots. 0 skips a part."""
+    """Measure small keys, large values, large slots and continuous backups. 0 skips a part."""
     columns = {}
     for title, count, mib in (
         (f"{keys:,} keys of {VALUE_BYTES} bytes", keys, 0),
@@ -200,6 +256,10 @@ def main(
                 title = f"{count:,} keys of {value_bytes:,} bytes"
                 columns[title] = measure_slot(directory, count, value_bytes)
     publish_columns(page, "slot", columns)
+    if point_keys:
+        with measuring(parent) as directory:
+            column = measure_points(directory, point_keys, points, write_seconds)
+        publish_columns(page, "points", {"result": column})
 
 
 if __name__ == "__main__":
