@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import time
 from contextlib import closing, contextmanager, suppress
 from uuid import uuid4
 
@@ -13,7 +14,7 @@ from kvstore.backup.continuous.writer import Writer
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.history import History
 from kvstore.client.address import parse_url
-from kvstore.errors import SetupError, Unavailable
+from kvstore.errors import Unavailable
 from tests.support.cluster_processes import plain_environment
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -79,9 +80,14 @@ def wait_until_saved(db, place, process):
 
     def is_saved():
         assert process.poll() is None
-        with suppress(SetupError), kvstore.open(place, read_only=True, timeout=WAIT_S) as saved:
+        points = History(folder).restorable.values()
+        if not any(point.taken_ms >= begun_ms for point in points):
+            return False
+        with kvstore.open(place, read_only=True, timeout=WAIT_S) as saved:
             return saved.get("saved") == token
 
     token = uuid4().hex
+    begun_ms = int(1_000 * time.time())
     db.put("saved", token)
-    wait_for(is_saved, "a point has the last write")
+    with closing(open_folder(str(place))) as folder:
+        wait_for(is_saved, "a point has the last write")

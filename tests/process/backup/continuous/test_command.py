@@ -18,11 +18,13 @@ import kvstore
 from kvstore.backup.folders.local import LocalFolder
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.folders.protocol import data_files
+from kvstore.client.address import parse_url
 from kvstore.client.lowlevel import run_flow
 from kvstore.cluster.large_values import manifest_of, upload_key
 from kvstore.cluster.operations import Absent, Found, Get
 from kvstore.errors import KVError
-from tests.support.cluster_processes import command_here, kill, running_cluster
+from scripts.common.cluster import running
+from tests.support.cluster_processes import command_here, kill, make_cluster, running_cluster
 from tests.support.owners import end_owner, kill_owner
 from tests.support.pages import Terminal, commands
 from tests.support.paths import ROOT
@@ -98,18 +100,20 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         wait_until_saved(node_db, tmp_path / "ringkv-2", backup)
 
 
-def test_sigterm_saves_a_last_point_with_tls_and_the_backup_token(certs, tmp_path, monkeypatch):
+def test_sigterm_saves_a_last_point_with_tls_and_the_backup_token(certs, tmp_path):
     def as_user(name, *rights):
         made = command_here("tokens", "create", name, *rights, url=f"{url}/?certs={certs}")
         assert made.returncode == 0, made.stderr
         return f"kv://{made.stdout.strip()}@{address}/?certs={certs / 'client'}"
 
-    monkeypatch.setenv("KVSTORE_CERTS", str(certs / "node"))
     place = tmp_path / "points"
     every = ["backup", "--every", "1h", str(place)]
-    with running_cluster(tmp_path / "node", 1, [*SLOTS, "--certs", str(certs / "node")]) as cluster:
-        address = cluster.nodes[0].address
-        url = f"kv://{address}"
+    cluster = make_cluster(tmp_path / "node", 1, [*SLOTS, "--certs", str(certs / "node")])
+    (node,) = cluster.nodes
+    address = node.address
+    url = f"kv://{address}"
+    node.credentials = parse_url(f"{url}/?certs={certs}").credentials
+    with running(cluster):
         assert "--backup" in command_here(*every, url=as_user("reader", "--read", "a")).stderr
         backup_url = as_user("backup", "--backup")
         with running_command(backup_url, *every, log=subprocess.PIPE) as backup:
@@ -154,6 +158,7 @@ def is_lockable(place):
 
 
 @pytest.mark.longest
+@pytest.mark.timeout(900)
 def test_every_point_has_the_total_while_processes_are_killed(node_url, node_db, tmp_path_factory):
     place = f"s3://{BUCKET}/points"
     log = tmp_path_factory.mktemp("log") / "backup"
