@@ -3,6 +3,9 @@
 A large collection has a head under its name, and pages under an id. ``RENAME`` moves the head and
 keeps the pages. If a restore brought back the old name, two keys would share these pages, and a
 change of one would destroy the other. The collection's owner record has its current name.
+
+An expired collection leaves its pages until a gateway collects them. They may be newer than the
+backup's head, which cannot be read with them. So a restore removes these pages first.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import DecodeError
 
-from kvstore.redis.storage.records import HEAD, OWNER, Collection, decode_head
+from kvstore.redis.storage.records import HEAD, OWNER, PAGE, Collection, decode_head
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -23,13 +26,14 @@ _DATABASE: Final = re.compile(rb"\{redis:\d+[:}]")
 _HEAD_KEY: Final = re.compile(rb"(\{redis:[^}]*\})" + HEAD + rb"(.*)", re.DOTALL)
 
 
-class Renamed(NamedTuple):
-    """A collection whose owner record in the cluster has another name than the backup."""
+class Detached(NamedTuple):
+    """A collection that has pages in the cluster, but no longer under its name in the backup."""
 
     old_name: bytes
     owner_key: bytes
     owner_version: str
-    exists: bool
+    pages_prefix: bytes
+    is_renamed: bool
     """False if the collection was deleted or has expired, and its pages are not yet removed."""
 
 
@@ -43,8 +47,8 @@ def database_of(key: bytes) -> bytes | None:
     return found[0] if found else None
 
 
-def find_renamed(client: Client, key: bytes, value: bytes) -> Renamed | None:
-    """Look up whether a backup's key and value are a collection that has been renamed since.
+def find_detached(client: Client, key: bytes, value: bytes) -> Detached | None:
+    """Look up whether a backup's key and value are the head of a `Detached` collection.
 
     This takes one or two reads for the head of a collection with pages, and none for other keys.
     """
@@ -54,11 +58,13 @@ def find_renamed(client: Client, key: bytes, value: bytes) -> Renamed | None:
     tag, name = parts.groups()
     owner_key = tag + OWNER + pages_id
     owner = client.get_entry(owner_key)
-    if owner is None or owner.value == name:
+    if owner is None:
         return None
     head = client.get(tag + HEAD + owner.value)
     exists = isinstance(head, list) and Collection(*head).id == pages_id
-    return Renamed(name, owner_key, owner.version, exists)
+    if exists and owner.value == name:
+        return None
+    return Detached(name, owner_key, owner.version, tag + PAGE + pages_id, is_renamed=exists)
 
 
 def _pages_id(value: bytes) -> bytes:

@@ -55,8 +55,21 @@ def test_a_plain_restore_skips_the_old_name(node_url, run):
 
 def test_the_old_name_gets_its_pages_back_once_the_new_name_is_gone(node_db, node_url, run):
     node_db.delete("{redis:0}kyesterday")  # like an expiry, this leaves the pages
+    pages = node_db.count("{redis:0}p")
+    run("restore", "--prefix", "{redis:0}ktoday")
+    assert node_db.count("{redis:0}p") == pages
     run("restore")
     assert {owner for _, owner in node_db.scan("{redis:0}o")} == {b"today", b"lost"}
+    assert lists(node_url) == {"today": ITEMS, "lost": ITEMS}
+
+
+@pytest.mark.parametrize("last_name", ["today", "yesterday"])
+def test_newer_pages_of_an_expired_collection_are_replaced(node_db, node_url, run, last_name):
+    with gateway(node_url) as port, connect(port) as client:
+        client.rename("yesterday", last_name)
+        client.lset(last_name, 700, "changed")
+    node_db.delete("{redis:0}k" + last_name)
+    run("restore")
     assert lists(node_url) == {"today": ITEMS, "lost": ITEMS}
 
 
