@@ -240,6 +240,31 @@ def test_the_excess_of_one_client_at_a_counter_has_a_known_outcome():
     assert cluster.call(db.get("hot")) == 1_000 - len(errors) > 50
 
 
+def test_commits_that_wait_for_a_lost_slot_do_not_block_their_counter():
+    cluster = CalmCluster(16, nodes=5)
+    db, keys = cluster.caller.client, [f"key{number}" for number in range(20)]
+    cluster.call(db.batch(dict.fromkeys(keys, 0)))
+    for machine in cluster.machines[3:]:
+        machine.crash(silently=False)
+    cluster.pass_time(5)
+
+    async def vote(key, counter, tx):
+        tx.put(key, 1)
+        tx.incr(counter)
+
+    async def vote_in_outage():
+        found = await asyncio.gather(*(db.get(k, timeout=1) for k in keys), return_exceptions=True)
+        counter, healthy, *others = [k for k, value in zip(keys, found, strict=True) if value == 0]
+        lost = min({*keys} - {counter, healthy, *others})
+        calls = [db.transact(partial(vote, lost, counter), timeout=2) for _ in range(70)]
+        calls.append(db.transact(partial(vote, healthy, counter), timeout=1))
+        return await asyncio.gather(*calls, return_exceptions=True)
+
+    *errors, result = cluster.call(vote_in_outage())
+    assert result is None
+    assert not any("other increments" in str(each) for each in errors)
+
+
 def test_a_batch_whose_home_key_is_hot_too_keeps_its_place():
     cluster = transacting(slot_count=8, delay_seconds=0.002)
     *own_keys, high = sorted(map(str, range(100)), key=lambda key: slot_of(key.encode(), 8))

@@ -6,6 +6,7 @@ Unlike a semaphore, it takes no lock, and a caller that is interrupted cannot us
 from __future__ import annotations
 
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING
 
 from kvstore.client.exchange import Pause
@@ -28,15 +29,16 @@ class Limiter:
         return not self._deadlines
 
     def enter(
-        self, core: ClientCore, deadline: float, signal: Waitable, *, needed_s: float = 0.0
+        self, core: ClientCore, deadline: float, signal: Waitable, *, until: float = inf
     ) -> Flow[bool]:
-        """Wait until an operation may begin; return False if only `needed_s` are left before.
+        """Wait until an operation may begin; return False at `deadline` or `until`.
 
-        `signal` is a new event, which must be passed to `leave` in any case.
+        `signal` is a new event, which must be passed to `leave` in any case. Another call with the
+        same signal keeps its position in the queue.
         """
         self._deadlines[signal] = deadline
         while len(self._deadlines) > self._limit and signal not in self._running(core.now()):
-            seconds = deadline - needed_s - core.now()
+            seconds = min(deadline, until) - core.now()
             if seconds <= 0:
                 return False
             yield Pause(seconds, until=signal)
