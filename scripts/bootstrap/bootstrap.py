@@ -35,6 +35,8 @@ from scripts.bootstrap.services import BACKUP_FOLDER, BUCKET_VARIABLES, Services
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from scripts.bootstrap.install_node import BackupKind
+
 WOULD_BE: Final = {
     "started": "would be started",
     "outdated": "would be restarted",
@@ -548,27 +550,36 @@ class Bootstrap:
     # Backups and monitoring
 
     def _add_backup(self, services: Services) -> None:
-        """Let the first node's machine save a backup every night."""
-        node, options = self._nodes[0], self._options
-        is_new = not services.has_backup(node)
+        """Let the first node's machine save nightly backups, and continuous ones if wanted."""
+        node = self._nodes[0]
+        if steps := self._set_backup(services, "backup", self._options.backup):
+            print(f"{node.name} saves a backup every night", *steps, sep="\n  ")
+        folder = self._options.continuous_backup
+        is_wanted = folder or services.has_backup(node, "continuous-backup")
+        if is_wanted and (steps := self._set_backup(services, "continuous-backup", folder)):
+            print(f"{node.name} has the service ringkv-continuous-backup", *steps, sep="\n  ")
+            print("Check that `kvstore status` shows its newest point after the first full copy")
+
+    def _set_backup(self, services: Services, kind: BackupKind, folder: str) -> list[str]:
+        """Install or update a backup service, and return the steps. ``folder`` may be empty."""
+        node = self._nodes[0]
+        is_new = not services.has_backup(node, kind)
         environment = {"KVSTORE_URL": self._url}
-        if is_new or options.backup:
-            environment["FOLDER"] = options.backup or BACKUP_FOLDER
-        if options.backup.startswith("s3://"):
+        if is_new or folder:
+            environment["FOLDER"] = folder or BACKUP_FOLDER
+        if folder.startswith("s3://"):
             given = {name: os.environ[name] for name in BUCKET_VARIABLES if os.environ.get(name)}
             if "AWS_CA_BUNDLE" in given and not _is_readable_file(given["AWS_CA_BUNDLE"]):
                 print(f"AWS_CA_BUNDLE is ignored: {given.pop('AWS_CA_BUNDLE')} cannot be read")
             environment |= given
             print(f"{node.name} gets these variables for the bucket: {', '.join(given) or 'none'}")
         if is_new and self._certs is not None:
-            name = f"backup-{node.name}-{time.time():.0f}"
+            name = f"{kind}-{node.name}-{time.time():.0f}"
             environment["KVSTORE_CERTS"] = "/etc/ringkv/certs"
             environment["KVSTORE_TOKEN"] = self._administrator.make_token(
                 self._url, name, "--backup"
             )
-        steps = services.set_backup(node, environment).splitlines()
-        if steps:
-            print(f"{node.name} saves a backup every night", *steps, sep="\n  ")
+        return services.set_backup(node, kind, environment).splitlines()
 
     def _add_monitoring(self) -> None:
         """Write what Prometheus needs, and make its token once."""

@@ -40,6 +40,10 @@ DATA: Final = Path("/var/lib/ringkv")
 UNITS: Final = Path("/etc/systemd/system")
 
 
+BackupKind = Literal["backup", "continuous-backup"]
+"""A backup service: ``ringkv-KIND.service``, with its variables in ``KIND.env``."""
+
+
 class Plan(TypedDict):
     """What the machine should have."""
 
@@ -55,6 +59,7 @@ class Plan(TypedDict):
     or write them and restart the service."""
     backup: dict[str, str] | None
     """Variables for the backup service. With them, the plan is about nothing else."""
+    backup_kind: NotRequired[BackupKind]
     bucket_ca: NotRequired[str]
     """The content of the operator's ``AWS_CA_BUNDLE``."""
 
@@ -95,7 +100,10 @@ class Steps:
     def all(self) -> None:
         """Print the steps, and at last the node's state: started, running or outdated."""
         if self._plan["backup"] is not None:
-            self._write_backup(self._plan["backup"])
+            if self._plan.get("backup_kind") == "continuous-backup":
+                self._write_continuous_backup(self._plan["backup"])
+            else:
+                self._write_backup(self._plan["backup"])
             return
         self._make_user()
         self._install_release()
@@ -183,19 +191,39 @@ class Steps:
             self._run("rm", str(drop_in))
             self._run("systemctl", "daemon-reload")
 
-    def _write_backup(self, changes: dict[str, str]) -> None:
-        file = SETTINGS / "backup.env"
-        before = read_environment(file.read_text() if file.exists() else "")
-        environment = backup_environment(before, changes)
+    def _write_backup_settings(self, kind: BackupKind, changes: dict[str, str]) -> bool:
+        """Write a backup service's variables, and make its folder. Return whether any changed."""
+        environment = backup_environment(_backup_variables(kind), changes)
+        folder = environment["FOLDER"]
+        other = _backup_variables("continuous-backup" if kind == "backup" else "backup")
+        if other and other["FOLDER"].rstrip("/") == folder.rstrip("/"):
+            sys.exit(f"nightly and continuous backups cannot share {folder}: choose another folder")
         if "bucket_ca" in self._plan:
-            bundle = SETTINGS / "bucket-ca.crt"
+            bundle = SETTINGS / f"{kind.removesuffix('backup')}bucket-ca.crt"
             self._write(bundle, self._plan["bucket_ca"].encode())
             environment["AWS_CA_BUNDLE"] = str(bundle)
-        text = environment_file(environment)
-        self._write(file, text.encode())
-        folder = environment["FOLDER"]
+        is_changed = self._write(SETTINGS / f"{kind}.env", environment_file(environment).encode())
         if "://" not in folder and not Path(folder).exists():
             self._run("install", "-d", "-o", USER, "-g", USER, "-m", "700", folder)
+        return is_changed
+
+    def _write_continuous_backup(self, changes: dict[str, str]) -> None:
+        unit = "ringkv-continuous-backup.service"
+        # The release is among the variables so that an upgrade restarts the service.
+        release = {"RELEASE": self._plan["release"]}
+        is_changed = self._write_backup_settings("continuous-backup", changes | release)
+        self._write_units(unit)
+        is_running = _is_active(unit)
+        # A service that the operator has stopped starts only if its folder is named again.
+        is_wanted = is_running or "FOLDER" in changes
+        if is_wanted and (is_changed or not is_running):
+            self._run("systemctl", "enable", unit)
+            self._run("systemctl", "restart", unit)
+
+    def _write_backup(self, changes: dict[str, str]) -> None:
+        before = _backup_variables("backup")
+        self._write_backup_settings("backup", changes)
+        folder = (before | changes)["FOLDER"]
         self._write_units("ringkv-backup.service", "ringkv-backup.timer")
         if not _is_active("ringkv-backup.timer"):
             self._run("systemctl", "enable", "--now", "ringkv-backup.timer")
@@ -228,6 +256,11 @@ class Steps:
 
 def _belongs_to_user(path: Path) -> bool:
     return path.stat().st_uid == pwd.getpwnam(USER).pw_uid
+
+
+def _backup_variables(kind: BackupKind) -> dict[str, str]:
+    file = SETTINGS / f"{kind}.env"
+    return read_environment(file.read_text() if file.exists() else "")
 
 
 def _old_settings() -> str:

@@ -38,6 +38,9 @@ quote words as in a shell.
   --backup FOLDER       with --service: where n1 saves the backups, an absolute path or a URL
                         [/var/backups/ringkv]. For s3://BUCKET/PATH, n1 gets the access key, region,
                         endpoint and CA bundle from your AWS_* variables
+  --continuous-backup FOLDER
+                        with --service: n1 also saves the changes every 10 s, and keeps them for
+                        7 days. FOLDER is as for --backup, but must be a different one
   --hosts FILE          read the hosts from FILE: one or more per line, comments begin with #.
                         It may be a hostfile of MPI or DeepSpeed, or an Ansible inventory (INI)
   --group NAME          with --hosts: use only this group of the inventory; `all` is every machine
@@ -87,6 +90,7 @@ class Options:
     service: bool = False
     dry_run: bool = False
     backup: str = ""
+    continuous_backup: str = ""
     stop: bool = False
     join: str = ""
     leave: str = ""
@@ -156,23 +160,40 @@ def parse(arguments: list[str]) -> Options | None:
         )
     if options.group and not options.hosts_file:
         raise UsageError("--group selects machines from an inventory: add --hosts FILE")
-    has_services = options.service or (options.dir / "service").exists()
-    if has_services and is_url(options.backup):
-        options.backup = _backup_place(options.backup)
+    _check_backup_folders(options)
     return options
 
 
-def _backup_place(url: str) -> str:
-    """Check the URL of the nightly backup; return it, or the path that ``file://`` names."""
+def _check_backup_folders(options: Options) -> None:
+    """Check the folders of the backup services, and replace ``file://`` URLs with their paths."""
+    has_services = options.service or (options.dir / "service").exists()
+    if has_services and is_url(options.backup):
+        options.backup = _backup_place("--backup", options.backup)
+    if "--continuous-backup" in options.given:
+        if not has_services:
+            raise UsageError("--continuous-backup installs a service: add --service")
+        options.continuous_backup = _continuous_place(options.continuous_backup)
+
+
+def _continuous_place(folder: str) -> str:
+    if is_url(folder):
+        return _backup_place("--continuous-backup", folder)
+    if not folder.startswith("/"):
+        raise UsageError(f"--continuous-backup needs an absolute path or a URL, not {folder!r}")
+    return folder
+
+
+def _backup_place(option: str, url: str) -> str:
+    """Check the URL of a backup folder; return it, or the path that ``file://`` names."""
     scheme = url.partition(":")[0]
     if scheme not in ("file", "kv", "s3"):
         raise UsageError(
-            f"--backup does not support {scheme}://: give an absolute path, s3://BUCKET/PATH or "
+            f"{option} does not support {scheme}://: give an absolute path, s3://BUCKET/PATH or "
             "kv://HOST/PREFIX"
         )
     if scheme == "s3" and os.environ.get("AWS_SESSION_TOKEN"):
         raise UsageError(
-            "AWS_SESSION_TOKEN is set, so these credentials will expire. For the nightly backup, "
+            "AWS_SESSION_TOKEN is set, so these credentials will expire. For a backup service, "
             "unset it, and set a permanent AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
     try:
@@ -180,12 +201,13 @@ def _backup_place(url: str) -> str:
             parse_bucket_url(url)
         return parse_file_url(url) if scheme == "file" else url
     except BadRequest as error:
-        raise UsageError(f"--backup: {error}") from None
+        raise UsageError(f"{option}: {error}") from None
 
 
 _TAKES_VALUE: Final = {
     *("--backup", "--cluster", "--dir", "--group", "--hosts", "--join", "--kvstore", "--leave"),
     *(
+        "--continuous-backup",
         "--remote-dir",
         "--remote-kvstore",
         "--replace",

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from scripts.bootstrap.health import READY, Health
-from scripts.bootstrap.install_node import DATA, NODE_FILE, PREVIOUS_FILE, Plan
+from scripts.bootstrap.install_node import DATA, NODE_FILE, PREVIOUS_FILE, BackupKind, Plan
 from scripts.bootstrap.lost_data import SET_ASIDE
 from scripts.bootstrap.options import Setup, UsageError
 from scripts.bootstrap.packages import LOCK, ROOT, Kind, Packages
@@ -36,7 +36,7 @@ BUCKET_VARIABLES: Final = (
     *("AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
     *("AWS_CA_BUNDLE", "AWS_REQUEST_CHECKSUM_CALCULATION"),
 )
-"""The operator's variables that the nightly backup gets for a folder in a bucket."""
+"""The operator's variables that a backup service gets for a folder in a bucket."""
 
 _AS_ROOT: Final = """
 root=; [ "$(id -u)" = 0 ] || root="sudo -n"
@@ -164,16 +164,17 @@ class Services:
             f"[ ! -e {NODE_FILE} ] || mv {NODE_FILE} {PREVIOUS_FILE}",
         )
 
-    def set_backup(self, node: Node, environment: dict[str, str]) -> str:
-        """Let a node's machine save a backup each night, with these variables changed."""
+    def set_backup(self, node: Node, kind: BackupKind, environment: dict[str, str]) -> str:
+        """Let a node's machine run a backup service, with these variables changed."""
         plan = self._plan(node, Setup())
         plan["backup"] = environment
+        plan["backup_kind"] = kind
         if bundle := environment.get("AWS_CA_BUNDLE"):
             plan["bucket_ca"] = Path(bundle).expanduser().read_text("utf-8", errors="replace")
         return self._install(node, plan, None)
 
-    def has_backup(self, node: Node) -> bool:
-        return bool(self._as_root(node, "ls /etc/ringkv/backup.env 2>/dev/null || true"))
+    def has_backup(self, node: Node, kind: BackupKind) -> bool:
+        return bool(self._as_root(node, f"ls /etc/ringkv/{kind}.env 2>/dev/null || true"))
 
     def stop(self, node: Node) -> str:
         """Stop a node until its machine starts again."""
@@ -188,7 +189,8 @@ class Services:
             node,
             "systemctl disable --quiet --now ringkv 2>/dev/null || true;"
             "systemctl disable --quiet --now ringkv-backup.timer 2>/dev/null || true;"
-            "rm -f /etc/ringkv/node.toml /etc/ringkv/backup.env",
+            "systemctl disable --quiet --now ringkv-continuous-backup 2>/dev/null || true;"
+            "rm -f /etc/ringkv/node.toml /etc/ringkv/backup.env /etc/ringkv/continuous-backup.env",
         )
         self.set_aside(node)
 
