@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 import msgspec
-from kvstore.backup.continuous.writer import Writer
-from kvstore.backup.formats.deltas import Delta, Point, encode_delta
-from kvstore.backup.history import History
 
 import kvstore
+from kvstore.backup.continuous.writer import Writer
 from kvstore.backup.copying import back_up
 from kvstore.backup.folders.opening import open_folder
+from kvstore.backup.formats.deltas import Delta, Point, encode_delta
+from kvstore.backup.history import History
 from kvstore.client.address import parse_url
 from kvstore.cluster.limits import FOUNDING_SLOT_COUNT_DEFAULT
 from kvstore.cluster.placement.slots import slot_of

@@ -10,17 +10,19 @@ backup, and refuse its format before they write or delete anything.
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from isal import igzip
 
 from kvstore.backup.folders.names import CHANGES, DELTA_NAME, MARKER
+from kvstore.backup.folders.protocol import BackupFolder, read_ahead
 from kvstore.backup.formats.encoding import decompress, reading
 from kvstore.errors import CorruptValue, SetupError
 
 if TYPE_CHECKING:
-    from kvstore.backup.folders.protocol import BackupFolder
+    from collections.abc import Iterator
 
 CONTINUOUS_FORMAT: Final = 3
 NO_PARENT: Final = "0" * 16
@@ -114,8 +116,22 @@ def read_delta(folder: BackupFolder, point: Point) -> Delta:
     Raises:
         CorruptValue: the file is damaged or missing.
     """
+    return _decoded(point, _content(folder, point))
+
+
+def read_deltas(folder: BackupFolder, points: list[Point]) -> Iterator[Delta]:
+    """Like `read_delta` for each point. Files that are read ahead stay compressed until needed."""
+    return map(_decoded, points, read_ahead(folder, partial(_content, folder), points))
+
+
+def _content(folder: BackupFolder, point: Point) -> bytes:
     with reading(point.name):
-        written_as, delta = _decode_delta(decompress(folder.read(point.name)))
+        return folder.read(point.name)
+
+
+def _decoded(point: Point, content: bytes) -> Delta:
+    with reading(point.name):
+        written_as, delta = _decode_delta(decompress(content))
     if written_as != point.name:
         raise CorruptValue(f"the file {point.name} of the backup is not the one that was written")
     return delta
