@@ -93,6 +93,24 @@ def test_ctrl_c_ends_the_retries(proxy, run, monkeypatch, request, command):
     run(command, status=130)
 
 
+@pytest.mark.longest
+def test_a_multipart_upload_survives_the_loss_of_its_last_response(proxy, run, node_db):
+    def lose_response(request):
+        if request.method == "POST" and "uploadId" in request.path:
+            if completed:
+                return s3_error(404, "NoSuchUpload")  # as MinIO does
+            completed.append(proxy.forward(request))
+            return Response(502, b"<html></html>")
+
+    completed = []
+    node_db.put("large", bytes(9 << 20))
+    proxy.intercept = lose_response
+    run("backup")
+    run("backup --check")
+    node_db.put("never completed", bytes(9 << 20))
+    assert "NoSuchUpload" in run("backup", status=2)
+
+
 def test_a_wrong_address_is_not_waited_for(proxy, run, monkeypatch):
     proxy.intercept = lambda _: PLAIN_404
     assert "check AWS_ENDPOINT_URL" in run("backup", status=2)
