@@ -24,8 +24,8 @@ def cluster(monkeypatch):
     return TransactingCluster(monkeypatch)
 
 
-def open_accounts(cluster, count):
-    accounts = [f"account:{number}" for number in range(count)]
+def open_accounts(cluster, count, tag=""):
+    accounts = [f"{tag}account:{number}" for number in range(count)]
     cluster.call(cluster.db.put_many(dict.fromkeys(accounts, BALANCE)))
     return accounts
 
@@ -95,8 +95,9 @@ def test_audits_end_beside_steady_writers_and_these_go_on(count, absent, audits,
 
 
 @pytest.mark.parametrize("is_shuffled", [False, True])
-def test_a_loop_of_gets_ends_beside_steady_writers(cluster, is_shuffled):
-    accounts, runs = open_accounts(cluster, 12), []
+@pytest.mark.parametrize("tag", ["", "{bank}"])
+def test_a_loop_of_gets_ends_beside_steady_writers(cluster, tag, is_shuffled):
+    accounts, runs = open_accounts(cluster, 12, tag), []
     writers = SteadyWriters(cluster, accounts, transferring=1)
 
     async def add_up(tx):

@@ -11,7 +11,7 @@ never validated again, is no condition of a commit, and causes no error.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore.client.transactions.reading import Records, read_paused, read_validated
 from kvstore.cluster.limits import TRANSACTION_KEYS_MAX
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
     from kvstore.client.core import ClientCore
     from kvstore.client.exchange import Flow
+
+OPTIMISTIC_READS_MAX: Final = 16
+"""How often a run tries to take a snapshot in one slot, where it cannot pause the writers."""
 
 
 class ExpectedKeys:
@@ -37,7 +40,7 @@ class ExpectedKeys:
         """Record the keys of a run that has failed."""
         if has_writes:  # its commit needs the newest records, so reading early would only harm
             self._is_read_only = False
-        elif _spans_slots(self._core, keys):
+        elif _spans_slots(self._core, keys) or not _spans_slots(self._core, {*self._keys, *keys}):
             self._keys.update(keys)
         else:  # R31: runs that each stay in one slot must not cause a paused read
             self._keys = set(keys)
@@ -71,8 +74,11 @@ class Prefetch:
         if _spans_slots(core, self._expected):
             return (yield from read_paused(core, deadline, keys))
         if not _spans_slots(core, keys):
+            until = (core.now() + deadline) / 2
             with suppress(KVError):  # the function may not need the key that has failed
-                return (yield from read_validated(core, (core.now() + deadline) / 2, keys))
+                for _ in range(OPTIMISTIC_READS_MAX):
+                    if records := (yield from read_validated(core, until, keys)):
+                        return records
         return None
 
 
