@@ -110,6 +110,24 @@ def test_a_loop_of_gets_ends_beside_steady_writers(cluster, tag, is_shuffled):
     writers.stop()
 
 
+def test_gets_after_a_scan_end_beside_steady_writers_and_agree_with_it(cluster):
+    accounts, runs = open_accounts(cluster, 12), []
+    writers, other = SteadyWriters(cluster, accounts, transferring=1), cluster.another_caller()
+
+    async def add_up(tx):
+        runs.append(1)
+        assert len(runs) <= 25
+        index = await tx.scan("{index}:")
+        if len(runs) == 3:  # the first run with a prefetch
+            other.process.spawn(other.client.batch({"{index}:new": 1, "size": 1}))
+            await asyncio.sleep(0.2)
+        assert len(index) == (await tx.get("size") or 0)
+        return sum([await asyncio.sleep(0.01) or await tx.get(key) for key in accounts])
+
+    assert cluster.call(cluster.db.transact(add_up)) == 12 * BALANCE
+    writers.stop()
+
+
 @pytest.mark.parametrize("tag", ["", "{t}"])
 class TestThirdRun:
     """Two runs fail at the keys `a` and `b`. The third gets `a`, and then `b` changes to 3."""
@@ -170,6 +188,22 @@ def test_scans_of_separate_ranges_commit_together(cluster, days, seconds_max):
     tasks = [cluster.caller.process.spawn(cluster.db.transact(partial(book, n))) for n in range(40)]
     cluster.run_until(lambda: all(task.done() for task in tasks), seconds_max)
     assert cluster.call(cluster.db.count("{room}:")) == days
+
+
+def test_a_conflict_in_one_range_does_not_delay_other_ranges(cluster):
+    other = cluster.another_caller()
+
+    async def book(number, tx):
+        day = f"{{room}}:{number:02}"
+        if not await tx.scan("{room}:", start=day, stop=day + "~") and number == 99:
+            other.process.spawn(other.client.put(f"{day}:bob", True))
+            await asyncio.sleep(0.1)
+        tx.put(f"{day}:ada", True)
+
+    cluster.call(cluster.db.transact(partial(book, 99)))
+    tasks = [cluster.caller.process.spawn(cluster.db.transact(partial(book, n))) for n in range(40)]
+    cluster.run_until(lambda: all(task.done() for task in tasks), seconds=0.02)
+    assert cluster.call(cluster.db.count("{room}:")) == 42
 
 
 def test_callers_that_take_the_first_key_of_a_range_take_turns(cluster):

@@ -1,7 +1,7 @@
 """Lets a read-only function that gets its keys one by one finish beside steady writers (rule 29).
 
 Each get of a recently written key moves the snapshot, which fails if an earlier key has changed.
-So after repeated failures, a run's first read also fetches the keys of the earlier runs, in the
+So after repeated failures, a run's first get also fetches the keys of the earlier runs, in the
 same snapshot. Each run then gets at least one key further.
 
 A prefetched record enters the read set only when the function asks for it. So an unused key is
@@ -51,12 +51,17 @@ class ExpectedKeys:
 
 
 class Prefetch:
-    """A consistent snapshot of the expected keys, which is taken at the first read of a run."""
+    """A consistent snapshot of the expected keys, which is taken at the first get of a run."""
 
     def __init__(self, core: ClientCore, expected: set[bytes]) -> None:
         self._core = core
         self._expected = expected
         self._records: Records = {}
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether the records have been read."""
+        return bool(self._records)
 
     def get(self, keys: list[bytes], deadline: float) -> Flow[Records | None]:
         """Return the records of `keys`, or None if the snapshot lacks one of them."""
