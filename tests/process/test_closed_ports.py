@@ -15,7 +15,6 @@ from tests.support.waiting import WAIT_S, wait_for
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not available(), reason="needs namespaces")]
 
 
-@pytest.mark.usefixtures("long_timeouts")
 @pytest.mark.parametrize("is_mixed", [False, pytest.param(True, marks=pytest.mark.longest)])
 def test_a_process_gets_no_copy_until_its_port_is_open(tmp_path, is_mixed) -> None:
     cluster = make_cluster(tmp_path / "nodes", extra=["--slot-count", "32", "--insecure"])

@@ -24,8 +24,6 @@ from tests.support.doc_blocks import (
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 PAGES = (
     "README.md",
     pytest.param("docs/use/python.md", marks=pytest.mark.long),

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from kvstore.cli.local.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,

@@ -7,8 +7,6 @@ import pytest
 
 import kvstore
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 
 def run(program, *arguments):
     command = [sys.executable, "-c", program, *map(str, arguments)]

@@ -43,7 +43,6 @@ def kill_in_turn(cluster, nodes, counters):
             wait_back(cluster)
 
 
-@pytest.mark.usefixtures("long_timeouts")
 def test_a_killed_node_loses_no_write_and_takes_its_slots_back(fresh, counters):
     kill_in_turn(fresh, fresh.nodes[:1], counters)
 

@@ -19,7 +19,7 @@ from tests.support.doc_blocks import BLOCK, run, with_ports_of
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 
 def commands_of(text):

@@ -19,7 +19,6 @@ from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.usefixtures("long_timeouts"),
     pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses"),
 ]
 

@@ -85,7 +85,6 @@ def test_an_update_by_http_that_conflicts_until_its_timeout_raises_deadline_exce
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("long_timeouts")
 def test_transactions_are_whole_in_histories_and_backups(cluster, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.nemesis.tellers.TIMEOUTS", (60.0,))
     monkeypatch.setattr("tests.nemesis.phantoms.TIMEOUTS", (60.0,))

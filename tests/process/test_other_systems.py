@@ -21,8 +21,6 @@ from tests.support.model_services import publish, services
 from tests.support.paths import SYSTEMS
 from tests.support.waiting import WAIT_S
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 PROGRAM = """
 import sys, kvstore
 for count in (1, 2):

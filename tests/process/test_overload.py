@@ -17,7 +17,6 @@ from tests.support.waiting import wait_for
 if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster, LocalNode
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
 
 VALUE = bytes(512 * 1_024)
 VALUES = 96

@@ -9,7 +9,7 @@ from scripts.common.cluster import running
 from tests.support.cluster_processes import kill, make_cluster
 from tests.support.waiting import WAIT_S
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 
 def test_reads_are_consistent_after_a_rollback(tmp_path):

@@ -13,7 +13,7 @@ from tests.support.cluster_processes import make_cluster
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 TAGS = [f"{{{n}}}" for n in range(12)]
 

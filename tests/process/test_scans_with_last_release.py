@@ -11,7 +11,7 @@ from tests.support.cluster_processes import make_cluster
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import sys, kvstore

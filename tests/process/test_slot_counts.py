@@ -13,8 +13,6 @@ from tests.support.cluster_processes import command_here, make_cluster, running_
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 KEYS = {f"k{number}": number for number in range(1_000)}
 
 OLD_PROGRAM = """

@@ -20,7 +20,7 @@ from tests.support.cluster_processes import command_here, plain_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 
 class Machine(LocalNode):

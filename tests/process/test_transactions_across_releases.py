@@ -14,7 +14,7 @@ from tests.support.cluster_processes import make_cluster
 from tests.support.releases import source_of
 from tests.support.waiting import WAIT_S
 
-pytestmark = [pytest.mark.long, pytest.mark.longest, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = [pytest.mark.long, pytest.mark.longest]
 
 PROGRAM = """
 import sys, uuid, kvstore

@@ -306,7 +306,6 @@ def test_transactions_across_slots_begin_when_the_last_node_is_upgraded(tmp_path
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("long_timeouts")
 @pytest.mark.longest
 def test_after_a_transaction_the_way_back_to_0_5_is_a_restore(tmp_path):
     old = prefix_for(RELEASE_0_5, tmp_path)

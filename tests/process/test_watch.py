@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from kvstore.cli.local.local_cluster import LocalCluster
     from kvstore.client import Client
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 
 @pytest.mark.long
 def test_a_token_goes_on_after_everything_was_restarted(fresh: LocalCluster) -> None:

@@ -36,8 +36,6 @@ from tests.support.cluster_processes import command_here, kill, running_cluster
 from tests.support.disks import BrittleDisk
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 PAIRS = 20
 LARGE = os.urandom(3_000_000)
 

@@ -9,8 +9,6 @@ import kvstore
 from tests.support.cluster_processes import command_here, running_cluster
 from tests.support.pages import Terminal, commands
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 KEYS = {f"user:{number}": number for number in range(100)}
 SLOTS = ["--slot-count", "16"]
 

@@ -12,7 +12,7 @@ from tests.support.cluster_processes import command_here
 from tests.support.owners import end_owner, kill_owner
 from tests.support.waiting import WAIT_S
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 DATA = {"color": "red", "large": random.Random(1).randbytes(3 << 20)}
 

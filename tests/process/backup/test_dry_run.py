@@ -10,7 +10,7 @@ from kvstore.backup import preview
 from kvstore.models import Registry
 from tests.support.cluster_processes import command_here
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

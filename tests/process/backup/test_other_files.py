@@ -7,8 +7,6 @@ import pytest
 import kvstore
 from tests.support.cluster_processes import command_here
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 DATE = "2020-01-02T03.04.05.000006Z"
 
 

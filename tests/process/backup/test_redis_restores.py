@@ -7,7 +7,7 @@ from tests.support.cluster_processes import command_here
 from tests.support.redis_processes import gateway
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 ITEMS = [b"%0100d" % number for number in range(1_500)]
 ADVICE = "--exact --prefix '{redis:0}'"

@@ -20,7 +20,7 @@ from kvstore.errors import DiskFull, KVError
 from tests.support.cluster_processes import command_here, kill, leads, running_cluster
 from tests.support.waiting import wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 IN_PART = "only a part of a transaction"
 KEYS = [f"key:{number}" for number in range(40)]

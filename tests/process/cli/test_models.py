@@ -15,8 +15,6 @@ from kvstore.models.sync.trials import Trials
 from tests.support.cluster_processes import command, command_here
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 
 def test_from_publish_to_rollback(cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

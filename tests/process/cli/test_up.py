@@ -22,7 +22,6 @@ from tests.support.waiting import wait_for
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
 
 CITIES = 30_000
 """The least number of cities in the demo data."""

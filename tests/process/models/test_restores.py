@@ -18,8 +18,6 @@ from tests.support.cluster_processes import running_cluster
 from tests.support.model_files import Watched, content
 from tests.support.pages import Terminal, commands
 
-pytestmark = pytest.mark.usefixtures("long_timeouts")
-
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory):

@@ -16,7 +16,7 @@ from tests.support.s3_server import (
 
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.usefixtures("long_timeouts", "server"),
+    pytest.mark.usefixtures("server"),
     pytest.mark.xdist_group("buckets"),
     pytest.mark.parametrize("server", [S3Server], indirect=True),
 ]

@@ -38,7 +38,7 @@ from tests.support.points import (
 from tests.support.s3_server import BUCKET, running_s3
 from tests.support.waiting import WAIT_S, wait_for
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("long_timeouts")]
+pytestmark = pytest.mark.long
 
 PAGE = "operate/undo.md"
 SLOTS = ["--slot-count", "16"]
