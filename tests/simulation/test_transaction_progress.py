@@ -129,8 +129,8 @@ def test_gets_after_a_scan_end_beside_steady_writers_and_agree_with_it(cluster):
 
 
 @pytest.mark.parametrize("tag", ["", "{t}"])
-class TestThirdRun:
-    """Two runs fail at the keys `a` and `b`. The third gets `a`, and then `b` changes to 3."""
+class TestFourthRun:
+    """Three runs fail at the keys `a` and `b`. The fourth gets `a`, and then `b` changes to 4."""
 
     def run(self, cluster, tag, rest):
         other, runs = cluster.another_caller(), []
@@ -139,28 +139,28 @@ class TestThirdRun:
         async def function(tx):
             runs.append(1)
             await tx.get(self.a)
-            keys = [self.a, self.b] if len(runs) < 3 else [self.b, self.c]
-            if len(runs) <= 3:
+            keys = [self.a, self.b] if len(runs) < 4 else [self.b, self.c]
+            if len(runs) <= 4:
                 other.process.spawn(other.client.batch(dict.fromkeys(keys, len(runs))))
                 await asyncio.sleep(0.2)
-            return await (tx.get(self.b) if len(runs) < 3 else rest(tx))
+            return await (tx.get(self.b) if len(runs) < 4 else rest(tx))
 
         return cluster.call(cluster.db.transact(function)), len(runs)
 
     def test_reads_from_its_snapshot(self, cluster, tag):
-        assert self.run(cluster, tag, lambda tx: tx.get(self.b)) == (2, 3)
+        assert self.run(cluster, tag, lambda tx: tx.get(self.b)) == (3, 4)
 
     def test_an_unused_key_is_no_condition(self, cluster, tag):
         async def rest(tx):
             tx.put(self.a, 0)
 
-        assert self.run(cluster, tag, rest) == (None, 3)
+        assert self.run(cluster, tag, rest) == (None, 4)
 
     def test_a_used_key_is_a_condition(self, cluster, tag):
         async def rest(tx):
             tx.put(self.a, await tx.get(self.b))
 
-        assert self.run(cluster, tag, rest) == (None, 4)
+        assert self.run(cluster, tag, rest) == (None, 5)
 
     @pytest.mark.parametrize("read", ["get", "scan"])
     def test_a_moved_snapshot_has_no_old_record(self, cluster, tag, read):
@@ -168,14 +168,14 @@ class TestThirdRun:
             await getattr(tx, read)(self.c)
             return await tx.get(self.b)
 
-        assert self.run(cluster, tag, rest) == (3, 3)
+        assert self.run(cluster, tag, rest) == (4, 4)
 
     def test_sees_its_write_through_the_client(self, cluster, tag):
         async def rest(tx):
             await cluster.db.put(self.b, 7)
             return await tx.get(self.b)
 
-        assert self.run(cluster, tag, rest) == (7, 3)
+        assert self.run(cluster, tag, rest) == (7, 4)
 
 
 @pytest.mark.parametrize(("days", "seconds_max"), [(40, 0.02), (20, 0.05)])
