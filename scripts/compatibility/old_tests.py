@@ -74,7 +74,7 @@ FILES: Final = (
 )
 """What runs, by its path in the last release."""
 
-PASSED_MIN: Final = 822
+PASSED_MIN: Final = 981
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
 CORRECTED: Final[dict[str, str]] = {
@@ -82,7 +82,8 @@ CORRECTED: Final[dict[str, str]] = {
         f"tests/recipes/test_queue.py::{test}": "a counter that has gone back repeats job numbers"
         for test in (
             "test_the_pauses_of_a_failing_job_grow",
-            "test_a_pause_has_an_end",
+            "test_a_pause_has_an_end[90]",
+            "test_a_pause_has_an_end[512]",
         )
     },
     "tests/test_keys.py::test_too_few_parts_and_invalid_tags_are_refused[prefix]": (

@@ -150,8 +150,10 @@ def test_r19_a_primary_without_a_quorum_may_have_proposed_more_since_the_plan() 
     for lost in (2, 3):
         c.isolate(lost)
     (order,) = plan(c, 1, 4, 5)
-    c.want((1, 4, 5))
-    c.calm_down()
+    with pytest.MonkeyPatch.context() as patch:  # it has not noticed the loss yet
+        patch.setattr("kvstore.cluster.replication.reconfigure.is_quorum", lambda *_: True)
+        c.want((1, 4, 5))
+        c.calm_down()
     assert c.slot(1).config.learners == (4, 5)
     c.nodes[1].table.rescue(order)
     c.calm_down()
