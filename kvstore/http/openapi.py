@@ -29,13 +29,11 @@ from kvstore.node.views.placement_records import (
     TopologyStatus,
 )
 from kvstore.node.views.status_records import NodeStatus, SlotStatus
-from kvstore.storage.engine import CompactionStatus
 
 _REF: Final = "#/components/schemas/"
 
 _STRUCTS: Final[dict[str, Any]] = {
     "ClusterReport": ClusterReport,
-    "CompactionStatus": CompactionStatus,
     "LoadReport": LoadReport,
     "MovesStatus": MovesStatus,
     "Node": NodeStatus,

@@ -102,7 +102,6 @@ REQUESTS = {
     "metrics": ("GET", "/metrics", b"", READS | WRITES | {"elsewhere"}),
     "targets": ("GET", "/metrics/targets", b"", READS | WRITES | {"elsewhere"}),
     "plan": ("POST", "/v1/cluster/plan", b'{"type":"Leave","node":"n1"}', {"admin"}),
-    "compact": ("POST", "/v1/cluster/compaction", b"", {"admin"}),
     "live": ("GET", "/health/live", b"", set(CALLERS)),
 }
 

@@ -51,7 +51,6 @@ from kvstore.node.views.status_records import MemberStatus, NodeStatus, SlotStat
 from kvstore.node.watching import Listener, Watching
 from kvstore.security.access import EVERYTHING, Access, Gate
 from kvstore.security.node_security import NodeSecurity
-from kvstore.storage.memory import MemoryEngine
 from kvstore.wire.protocol import Request, Response, RouteNode, Routes, SlotTold, Watch, Watched
 from tests.support.dict_store import DictStore
 
@@ -131,7 +130,6 @@ class FakeNode(DictStore):
         self.room_bytes: int | None = None
         self.watching: Watching = FakeWatching(None, slot_count, now_ms, lambda: None)
         self.traffic = Traffic()
-        self.engine = MemoryEngine()
         self.sampler = Sampler(Random(0))
         self.operator_ = FakeOperator(lambda op: self.fail(op))
 
