@@ -100,9 +100,10 @@ def watched(cluster_and_prometheus):
 
 
 def test_no_rule_is_left_out():
-    """Only "RingkvKeysBlocked" has no test here: these three nodes lose all quorums together.
+    """Two rules have their tests in `test_alert_rules` instead.
 
-    `test_alert_rules` checks that rule, and `tests/node/test_transactions.py` the state behind it.
+    "RingkvBackupPointOld" takes over five minutes to fire. "RingkvKeysBlocked" cannot fire, because
+    these three nodes lose all quorums together; `tests/node/test_transactions.py` checks its state.
     """
     source = Path(__file__).read_text()
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())

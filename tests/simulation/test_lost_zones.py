@@ -11,7 +11,7 @@ import pytest
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.topology.document import Node as Member
 from kvstore.errors import KVError
-from tests.simulation import calm_cluster, machines
+from tests.simulation import machines
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.machines import PORT, Caller
 
@@ -26,7 +26,7 @@ class ZonedCluster(CalmCluster):
     """Three zones; the nodes with the lowest numbers are in the one that will be lost."""
 
     def __init__(self) -> None:
-        super().__init__(32)
+        super().__init__(32, nodes=NODES)
         self.network = self.caller.process.network
         self.callers = [self.caller]
         self.call(self.caller.client.put_many(KEYS))
@@ -66,7 +66,6 @@ def cluster(monkeypatch) -> ZonedCluster:
         zone = "abc"[(number - 1) // ZONE_NODES]
         return Member(number, name, address, http_address, zone, weight)
 
-    monkeypatch.setattr(calm_cluster, "NODES", NODES)
     monkeypatch.setattr(machines, "Member", in_zone)
     return ZonedCluster()
 

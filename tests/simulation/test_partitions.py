@@ -51,11 +51,11 @@ def test_a_write_waits_little_longer_than_the_failure_detection(victim, balanced
     assert slowest_seconds <= detection_seconds + BEYOND_DETECTION_S_MAX
 
 
-def forwarded_to_a_dead_node() -> int:
+def forwarded_to_a_dead_node(frozen_after_s: float) -> int:
     """Freeze a node, and count the requests that wait for it after a busy node declared it dead."""
     cluster = CalmCluster(16)
     caller = cluster.another_caller(balanced=True)
-    cluster.pass_time(1)
+    cluster.pass_time(frozen_after_s)
     _, busy, frozen = cluster.machines
     frozen.process.pause()
     end = cluster.universe.now + 10
@@ -72,6 +72,7 @@ def forwarded_to_a_dead_node() -> int:
 
 @pytest.mark.long
 def test_a_busy_node_forwards_nothing_to_a_node_that_it_has_just_declared_dead(monkeypatch) -> None:
-    assert forwarded_to_a_dead_node() == 0
+    moments_s = (1.0, 1.02, 1.04, 1.5, 2.0)  # about one run in four meets that tick
+    assert not any(map(forwarded_to_a_dead_node, moments_s))
     router_forwards_to_the_dead(monkeypatch)
-    assert forwarded_to_a_dead_node() > 0
+    assert any(map(forwarded_to_a_dead_node, moments_s))
