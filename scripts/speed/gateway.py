@@ -1,4 +1,4 @@
-"""The CPU time of gateway and replica, beside a release and nginx: `make bench NAME=gateway`.
+"""The CPU time of gateway and replica, beside nginx: `make bench NAME=gateway`.
 
 All stand in front of the same kind of engine, and get the same loads in turn. A request has a
 prompt of 2 KB and an answer of one chunk. A chunk is one of the others in a long answer. A figure
@@ -25,7 +25,7 @@ import click
 import kvstore
 from kvstore.models import Registry
 from scripts.common.cluster import free_ports, new_cluster, running
-from scripts.common.earlier_release import LAST_RELEASE, number_of, running_from, source_of
+from scripts.common.earlier_release import number_of, running_from, source_of
 from scripts.common.page import page_option, publish, table
 from scripts.common.runner import measuring
 from scripts.speed import paced_engine
@@ -60,14 +60,14 @@ class Candidate(NamedTuple):
 
 
 @click.command()
-@click.argument("release", default=LAST_RELEASE)
+@click.argument("release", required=False)
 @click.option("--rounds", type=click.IntRange(1), default=11, show_default=True)
 @click.option(
     "--streams", type=click.IntRange(1), multiple=True, default=(32, 256), show_default=True
 )
 @page_option
-def main(release: str, rounds: int, streams: tuple[int, ...], page: Path | None) -> None:
-    """Compare with the commit RELEASE (default: the last release), and any nginx on the PATH."""
+def main(release: str | None, rounds: int, streams: tuple[int, ...], page: Path | None) -> None:
+    """Compare with any nginx on the PATH, and with the commit RELEASE if it is given."""
     with measuring() as directory, ExitStack() as stack:
         cluster = stack.enter_context(running(new_cluster(directory / "store", nodes=1)))
         candidates = _start(stack, directory, cluster.url, release)
@@ -80,7 +80,7 @@ def main(release: str, rounds: int, streams: tuple[int, ...], page: Path | None)
     publish(page, "gateway", table(headings, rows), f"Medians of {rounds} rounds.")
 
 
-def _start(stack: ExitStack, directory: Path, url: str, release: str) -> list[Candidate]:
+def _start(stack: ExitStack, directory: Path, url: str, release: str | None) -> list[Candidate]:
     log = stack.enter_context((directory / "log").open("wb"))
     environment = os.environ | {"KVSTORE_URL": url, "XDG_CACHE_HOME": str(directory)}
 
@@ -90,10 +90,11 @@ def _start(stack: ExitStack, directory: Path, url: str, release: str) -> list[Ca
         return process.pid
 
     candidates = []
-    source = source_of(release, directory / "source")
-    current: tuple[str, str, list[str]] = "current", "", []
-    earlier = "earlier", f" of {number_of(source)}", running_from(source)
-    for name, suffix, prefix in (current, earlier):
+    versions: list[tuple[str, str, list[str]]] = [("current", "", [])]
+    if release:
+        source = source_of(release, directory / "source")
+        versions.append(("earlier", f" of {number_of(source)}", running_from(source)))
+    for name, suffix, prefix in versions:
         with kvstore.connect(url) as db:
             models = Registry(db)
             models.promote(name, models.publish(name, {"weights": b"none"}).number)
