@@ -9,6 +9,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.replication import transfer
 from kvstore.cluster.replication.outputs import Finding
 from kvstore.http.overview import Overview
+from kvstore.node.views.diagnosis import find_problems
 from kvstore.storage.engine import Table
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
 from tests.support.waiting import WAIT_S, until
@@ -54,8 +55,8 @@ async def test_two_damaged_copies_and_a_replaced_disk_are_named_as_the_cause(tmp
     assert report.headline == f"All remaining copies of slot {SLOT} are damaged, on n1 and n2"
     text = "\n".join(report.problems)
     assert "disaster-recovery.md" in text
-    assert "is being replaced" not in text
-    assert "start the" not in text
+    kinds = [problem.kind for problem in find_problems(report)]
+    assert kinds == ["damaged-slots", "node", "node"], "n1 and n2 also report their own copies"
 
 
 async def test_a_damaged_copy_on_a_replaced_node_is_not_named_by_an_id(tmp_path):

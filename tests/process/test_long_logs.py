@@ -66,7 +66,7 @@ def test_a_restart_costs_what_was_missed_and_a_repeated_request_writes_once(tmp_
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.longest
-def test_logs_are_long_only_while_no_node_is_of_the_last_release(tmp_path):
+def test_logs_are_long_only_while_no_node_is_of_release_0_4(tmp_path):
     old = prefix_for("2328b7a", tmp_path)
     cluster = cluster_with(old, tmp_path)
     n1, n2, n3 = cluster.nodes
