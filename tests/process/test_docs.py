@@ -3,6 +3,8 @@
 Each `python` and `bash` block of these pages is meant for somebody who has `make run` in another
 terminal. The Python blocks of a page share their names, as in one session. A `text` block behind a
 block is what it prints; ``...`` stands for anything. Blocks of other kinds are not run.
+
+`test_growing` runs the Python guides, one after the other on the store of the tutorial.
 """
 
 from __future__ import annotations
@@ -16,27 +18,17 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.support.cluster_processes import running_cluster
-from tests.support.doc_blocks import (
-    BLOCK,
-    run,
-)
+from tests.support.doc_blocks import run_page
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 
 PAGES = (
     "README.md",
-    pytest.param("docs/use/python.md", marks=pytest.mark.long),
-    pytest.param("docs/use/typed-values.md", marks=pytest.mark.long),
-    pytest.param("docs/use/errors.md", marks=pytest.mark.long),
-    pytest.param("docs/use/caching.md", marks=pytest.mark.long),
     pytest.param("docs/start/first-cluster.md", marks=pytest.mark.long),
-    pytest.param("docs/use/embedded.md", marks=pytest.mark.long),
     pytest.param("docs/use/cli.md", marks=pytest.mark.long),
     pytest.param("docs/use/http.md", marks=pytest.mark.long),
     pytest.param("docs/use/redis.md", marks=pytest.mark.long),
     pytest.param("docs/operate/backup.md", marks=pytest.mark.long),
-    pytest.param("docs/use/watch.md", marks=pytest.mark.long),
 )
 
 CITIES = {
@@ -49,34 +41,13 @@ CITIES = {
 
 @pytest.mark.parametrize("page", PAGES)
 def test_every_block_runs(page, fresh, tmp_path, monkeypatch):
-    run_page(page, fresh, tmp_path, monkeypatch)
-
-
-@pytest.mark.long
-def test_every_block_on_transactions_runs(tmp_path_factory, monkeypatch):
-    """On a cluster of its own, because the first transaction across tags changes it for good."""
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        for page in "keys", "transactions", "locks", "queues", "asyncio":
-            run_page(f"docs/use/{page}.md", cluster, tmp_path_factory.mktemp(page), monkeypatch)
-            with kvstore.connect(cluster.url) as db:
-                db.delete_prefix("")
-
-
-def run_page(page, fresh, tmp_path, monkeypatch):
     (tmp_path / "var").symlink_to(fresh.nodes[0].directory.parent)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KVSTORE_URL", fresh.url)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     with kvstore.connect() as db:
         db.put_many(CITIES)
-    blocks = list(BLOCK.finditer((ROOT / page).read_text()))
-    assert blocks
-    session = {"__name__": "__main__"}
-    try:
-        run(blocks, fresh, session)
-    finally:
-        for client in (each for each in session.values() if isinstance(each, kvstore.Client)):
-            client.close()
+    run_page(page, fresh)
 
 
 def test_links_lead_to_a_page_and_a_heading():

@@ -1,4 +1,7 @@
-"""The steps of docs/start/growing.md, and the standby of docs/operate/disaster-recovery.md."""
+"""The steps of docs/start/growing.md, followed by the Python guides on the same store.
+
+Also the standby of docs/operate/disaster-recovery.md.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ import pytest
 import kvstore
 from scripts.common.cluster import new_cluster
 from tests.support.cluster_processes import command_here, kill, running_cluster
-from tests.support.doc_blocks import BLOCK, run, with_ports_of
+from tests.support.doc_blocks import BLOCK, run, run_page, with_ports_of
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -26,7 +29,16 @@ def commands_of(text):
     return [shlex.split(line) for line in re.findall(r"^\$ kvstore (.*)", text, re.MULTILINE)]
 
 
-def test_a_directory_becomes_one_server_and_then_three(tmp_path, monkeypatch):
+def python_guides():
+    """Return the pages under "Use" that are pasted into Python, in the order of the index."""
+    section = (ROOT / "docs/index.md").read_text().partition("## Use")[2].partition("\n## ")[0]
+    others = {"testing", "large-values", "http", "cli"}  # for pytest, PyTorch and the shell
+    names = re.findall(r"\(use/(.*?)\.md\)", section)
+    assert others < set(names)
+    return [f"docs/use/{name}.md" for name in names if name not in others]
+
+
+def test_a_directory_becomes_three_servers_on_which_the_guides_work(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     cluster = new_cluster(tmp_path / "unused")  # only its ports are used
@@ -69,6 +81,10 @@ def test_a_directory_becomes_one_server_and_then_three(tmp_path, monkeypatch):
         stop(first)
         run([without_first], cluster, session)
         start(serve, cluster.nodes[0])
+
+        monkeypatch.setenv("KVSTORE_URL", cluster.url)
+        for guide in python_guides():
+            run_page(guide, cluster)
 
 
 def test_a_first_node_warns_that_it_keeps_one_copy(tmp_path):

@@ -9,12 +9,26 @@ import subprocess
 from contextlib import redirect_stdout
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, Example, OutputChecker
 
+import kvstore
+from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 
 BLOCK = re.compile(
     r"^```(?P<kind>python|bash)\n(?P<source>.*?)^```\n(?:\s*^```text\n(?P<output>.*?)^```\n)?",
     re.MULTILINE | re.DOTALL,
 )
+
+
+def run_page(page, cluster):
+    """Run all blocks of a page in a new session, and close its clients."""
+    blocks = list(BLOCK.finditer((ROOT / page).read_text()))
+    assert blocks
+    session = {"__name__": "__main__"}
+    try:
+        run(blocks, cluster, session)
+    finally:
+        for client in (each for each in session.values() if isinstance(each, kvstore.Client)):
+            client.close()
 
 
 def run(blocks, cluster, session):
