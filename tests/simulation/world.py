@@ -26,7 +26,7 @@ from tests.simulation.checkers import Checker, invented, written_twice
 from tests.simulation.chronicle import Chronicle
 from tests.simulation.faults import COPIES_MIN, Chaos
 from tests.simulation.knobs import turned
-from tests.simulation.machines import SPARES, Caller, Machine, MachineSettings
+from tests.simulation.machines import PORT, SPARES, Caller, Machine, MachineSettings
 from tests.simulation.network import Network
 from tests.simulation.observer import Observer
 from tests.simulation.phantoms import Phantoms, faults_of
@@ -356,6 +356,10 @@ class World:
         """Read everything once more while nothing else happens."""
         universe = self.universe
         last = self.customers[0]
+        table = self.callers[0].client._core.table
+        running = [f"{machine.host}:{PORT}" for machine in self.machines if machine.running]
+        if set(running).isdisjoint([*table.seeds, *table.addresses]):
+            table.seeds = table.addresses = running  # all nodes that it knows have left the cluster
         universe.run(universe.now + 2 * TTL_S)  # so that no key expires between two checks
         self._last_look = len(self.history.events)
         self._call("the last look", last.read_all(self.history.keys()))
