@@ -54,15 +54,14 @@ async def work():
     timeouts = {"poll_delay": 0.05, "job_timeout": 20}
     while True:
         worker = Worker([double], redis_settings=SETTINGS, handle_signals=False, **timeouts)
-        with suppress(redis.WatchError):
+        with suppress(redis.WatchError, redis.ConnectionError):
             await worker.async_run()
 
 
-async def main():
+async def produce():
     pool = await create_pool(SETTINGS)
-    working = asyncio.create_task(work())
     done = 0
-    while not working.done():
+    while True:
         numbers = range(done, done + 4)
         jobs = [await add(pool, number) for number in numbers]
         results = [await job.result(poll_delay=0.05) for job in jobs]
@@ -70,7 +69,10 @@ async def main():
         done += 4
         sys.stdout.write(f"{done}\n")
         sys.stdout.flush()
-    working.result()
+
+
+async def main():
+    await asyncio.gather(produce(), work())  # an error of the worker must end the program too
 
 
 asyncio.run(main())
