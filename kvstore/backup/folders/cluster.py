@@ -133,11 +133,11 @@ class ClusterFolder:
         return True
 
     def _change_between_checks(self, change: _Change) -> None:
-        self._check_lock()
+        self._renew_lock()
         change(self._client)
-        self._check_lock()
+        self._renew_lock()
 
-    def _check_lock(self) -> None:
+    def _renew_lock(self) -> None:
         if (lock := self._lock) is not None:
             try:
                 lock.change(self._client.get(lock.key))  # a renewal, so the cluster decides
@@ -159,6 +159,14 @@ class ClusterFolder:
         finally:
             self._lock = None
             lock.release()
+
+    def check_lock(self) -> None:
+        """Raise `LockLost` if the lease has expired, or a renewal has found it lost."""
+        if self._lock is not None:
+            try:
+                self._lock.check()
+            except LeaseLost:
+                raise lock_lost(self) from None
 
     def stop_retrying(self) -> None:
         """Do nothing, because the client's timeout limits its retries."""

@@ -68,7 +68,7 @@ class LocalFolder:
                 # rename: the next backup reuses any file with a final name, even if this one fails.
                 sync_file(file.fileno())
             if not name.startswith(SUBFOLDERS):
-                self._check_lock()
+                self.check_lock()
             part.replace(path)
         except BaseException:
             part.unlink(missing_ok=True)
@@ -86,7 +86,7 @@ class LocalFolder:
     def remove(self, *names: str) -> None:
         """Delete files, if they exist."""
         for name in names:
-            self._check_lock()
+            self.check_lock()
             (self._path / name).unlink(missing_ok=True)
 
     @contextmanager
@@ -111,7 +111,7 @@ class LocalFolder:
         changes = [CHANGES] if (self._path / MARKER).exists() else []
         return ["", *SUBFOLDERS, *changes]
 
-    def _check_lock(self) -> None:
+    def check_lock(self) -> None:
         """Raise `LockLost` if the locked file was deleted, which lets another backup start."""
         if self._lock_file is None:
             return

@@ -87,6 +87,9 @@ class BackupFolder(Protocol):
             SetupError: another backup holds the lock.
         """
 
+    def check_lock(self) -> None:
+        """Raise `LockLost` if the lock is lost. Usually this sends no request."""
+
     def stop_retrying(self) -> None:
         """Stop waiting for a failed server in all threads, because the command was interrupted."""
 
