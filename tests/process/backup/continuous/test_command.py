@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 import shutil
+import signal
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -123,6 +124,22 @@ def test_sigterm_saves_a_last_point_with_tls_and_the_backup_token(certs, tmp_pat
             stop(backup)
         assert command_here("backup", "--stopped", url=backup_url).returncode == 0
     assert content_at(place) == {"large": LARGE}
+
+
+@pytest.mark.longest
+def test_sigterm_ends_the_command_while_the_bucket_does_not_respond(node_url, node_db, tmp_path):
+    place = f"s3://{BUCKET}/points"
+    every = ["backup", "--every", "1s", place]
+    with (
+        running_s3(tmp_path) as server,
+        running_command(node_url, *every, log=subprocess.PIPE) as backup,
+    ):
+        wait_until_saved(node_db, place, backup)
+        server.process.send_signal(signal.SIGSTOP)
+        stop(backup)
+        assert b"does not respond" in backup.stderr.read()
+        server.process.send_signal(signal.SIGCONT)
+        assert content_at(place) == content_of(node_db)
 
 
 @contextmanager
