@@ -76,7 +76,7 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         db.put_many({"price:1": 0, "price:2": 0})
         terminal.words["2026-12-30T14:10Z"] = saved_time()
         db.put("price:2", 21)
-        assert "points 1 to " in terminal.paste(listing)
+        assert re.search(r"(?s)points 1 to (\d+).*selects point \1:", terminal.paste(listing))
         assert "intact" in terminal.paste(check)
 
         preview, restore = commands(PAGE, "A deleted prefix")
