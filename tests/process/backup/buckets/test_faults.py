@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import signal
+import socket
 import threading
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 
 import pytest
 
@@ -140,12 +143,20 @@ def test_a_wrong_clock_is_named(run, monkeypatch):
     assert "the clocks of this machine and the server differ" in run("backup", status=2)
 
 
+def test_an_upload_that_ends_after_its_headers_changes_nothing(server, proxy, bucket):
+    bucket.call("put_object", "delta", Body=b"content")
+    upload = proxy.requests[-1]
+    with closing(HTTPConnection("127.0.0.1", server.port)) as connection:
+        connection.request(*upload._replace(body=None))
+        connection.sock.shutdown(socket.SHUT_WR)
+        connection.getresponse().read()
+    assert bucket.read("delta") == b"content"
+
+
 @pytest.mark.longest
-def test_the_advice_for_refused_checksums_works(proxy, run, monkeypatch):
+def test_backups_work_on_a_server_without_the_newer_checksum_headers(proxy, run):
     refusal = s3_error(403, "SignatureDoesNotMatch")
     proxy.intercept = lambda request: "x-amz-sdk-checksum-algorithm" in request.headers and refusal
-    assert "AWS_REQUEST_CHECKSUM_CALCULATION=when_required" in run("backup", status=2)
-    monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")
     for _ in range(2):
         run("backup --keep 1")
 
