@@ -34,7 +34,7 @@ BACKUP_FOLDER: Final = "/var/backups/ringkv"
 BUCKET_VARIABLES: Final = (
     *("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"),
     *("AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
-    *("AWS_CA_BUNDLE", "AWS_REQUEST_CHECKSUM_CALCULATION"),
+    "AWS_CA_BUNDLE",
 )
 """The operator's variables that a backup service gets for a folder in a bucket."""
 
