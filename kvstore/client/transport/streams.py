@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from kvstore.client.clock import monotonic
 from kvstore.client.credentials import NO_CREDENTIALS
 from kvstore.client.exchange import Answer, Broken, LinkLost, NotSent, Reply, Send, TimedOut
+from kvstore.client.retry import node_ms
 from kvstore.client.transport.dialling import dial_async
 from kvstore.client.transport.epochs import ConnectionEpoch
 from kvstore.client.transport.greeting import GIVEN_UP, NO_PAUSED_READS, Greeting
@@ -58,6 +59,9 @@ if TYPE_CHECKING:
 FRAMES_IN_FLIGHT_MAX: Final = 1_024
 """Maximum number of unanswered requests that a node accepts on a connection
 (`CONNECTION_REQUESTS_IN_FLIGHT_MAX`)."""
+
+FLUSH_DELAY_S_MAX: Final = 0.02
+"""A longer delay between queueing and writing a request does not count as the node's silence."""
 
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
@@ -220,7 +224,7 @@ class _Connection(asyncio.Protocol):
         if limit < self._timer_at:
             self._set_timer(limit)
         if not self._out:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self._flush, now)
         self._out.append(data)
         return future
 
@@ -228,13 +232,19 @@ class _Connection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = limit
-        left = max(0.0, limit - self._now())
-        self._timer = self._loop.call_later(left, self._expire)
-
-    def _expire(self) -> None:
-        """Fail the requests that have timed out, and set the timer for the next timeout."""
         now = self._now()
-        late = {number: each for number, each in self._waiting.items() if each.limit <= now}
+        due = max(limit, now)
+        self._timer = self._loop.call_later(due - now, self._expire, due)
+
+    def _expire(self, due: float) -> None:
+        """Fail the requests that timed out by the time `due`, and set the timer for the next one.
+
+        Later timeouts wait for the next loop iteration, even if they have passed: a busy loop may
+        not have sent those requests yet, or read their replies.
+        """
+        now = self._now()
+        due = min(due, now)  # a timer may fire early
+        late = {number: each for number, each in self._waiting.items() if each.limit <= due}
         is_transferring = bool(late) and self._is_transferring(now)
         for number, each in late.items():
             if is_transferring and now < each.deadline:
@@ -281,7 +291,7 @@ class _Connection(asyncio.Protocol):
     def send_frame(self, frame: Watch | RouteQuery) -> None:
         """Queue a watch request or a routing table query for the next write to the socket."""
         if not self._out:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self._flush, self._now())
         self._out.append(encode_frame(frame))
 
     def pause(self) -> None:
@@ -315,11 +325,21 @@ class _Connection(asyncio.Protocol):
         with suppress(RuntimeError):  # the loop was closed meanwhile
             self._loop.call_soon_threadsafe(self.close, why)
 
-    def _flush(self) -> None:
+    def _flush(self, queued_at: float) -> None:
+        """Write the frames that were queued since `queued_at`."""
+        if (now := self._now()) - queued_at > FLUSH_DELAY_S_MAX:
+            self._restart_timeouts(queued_at, now)
         out = self._out
         self._out = []
         if self._transport is not None and not self.lost:
             self._transport.write(out[0] if len(out) == 1 else b"".join(out))
+
+    def _restart_timeouts(self, queued_at: float, now: float) -> None:
+        """Give the node its whole time for requests that a busy event loop sends only now."""
+        for number, each in self._waiting.items():
+            if each.asked_at >= queued_at:
+                limit = min(each.deadline, each.limit + now - each.asked_at)
+                self._waiting[number] = each._replace(asked_at=now, limit=limit)
 
     def _fail_requests(self, why: str) -> None:
         self.lost = self.lost or why
@@ -398,7 +418,7 @@ class StreamTransport:
             if adjusted is None:
                 limit = self._in_flight_max
                 detail = f"this client has {limit:,} calls under way, which is the limit"
-                return [NotSent(detail)] * len(sends)
+                return [NotSent(detail, at_client_limit=True)] * len(sends)
             sends, deadline = adjusted
         try:
             if len(sends) == 1:
@@ -485,8 +505,8 @@ class StreamTransport:
         """Wait until the client's limit on concurrent calls allows these requests to be sent.
 
         Returns:
-            None if the wait timed out. Otherwise, a pair: the requests, with their timeouts reduced
-            by the time spent waiting, and the new deadline for sending them and receiving replies.
+            None if the wait timed out. Otherwise, a pair: the requests, with timeouts that fit
+            the remaining time, and the new deadline for sending them and receiving replies.
         """
         began = self._now()
         left_ms = [send.frame.timeout_ms for send in sends if isinstance(send.frame, Request)]
@@ -507,7 +527,8 @@ class StreamTransport:
             raise
         waited = self._now() - began
         # No node was contacted during the wait, so the attempt's deadline is extended by it.
-        return [_sent_later(send, waited) for send in sends], min(end, deadline + waited)
+        later = [_sent_later(send, waited, deadline - began - waited) for send in sends]
+        return later, min(end, deadline + waited)
 
     def _deliver(self, send: Send, deadline: float) -> Awaitable[Reply]:
         """Send one frame, and return an awaitable for its reply or its failure."""
@@ -623,9 +644,14 @@ def _close_dropped(connections: dict[str, _Connection]) -> None:
         )
 
 
-def _sent_later(send: Send, seconds: float) -> Send:
-    """Return the request with its timeout reduced by the `seconds` that it spent waiting."""
+def _sent_later(send: Send, waited_s: float, left_s: float) -> Send:
+    """Return a request that has waited in the client, with a timeout that still fits its call.
+
+    The node keeps its whole timeout if `left_s`, the time until the deadline, allows that. A write
+    with a very short timeout is likely to have an unknown outcome.
+    """
     if not isinstance(send.frame, Request):
         return send
-    left_ms = max(1, send.frame.timeout_ms - int(1_000 * seconds))
+    timeout_ms = send.frame.timeout_ms
+    left_ms = max(timeout_ms - int(1_000 * waited_s), node_ms(left_s, timeout_ms / 1_000))
     return replace(send, frame=replace(send.frame, timeout_ms=left_ms))

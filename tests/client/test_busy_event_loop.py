@@ -1,0 +1,75 @@
+"""An asyncio client does not blame a node for delays of its own."""
+
+import asyncio
+
+import pytest
+
+from kvstore.client.aio import AsyncClient
+from kvstore.client.core import ClientCore
+from kvstore.client.transport.streams import StreamTransport
+from kvstore.errors import Unavailable
+from tests.support.fake_cluster import FakeCluster
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+
+def compute(seconds):
+    """Let time pass within one iteration of the event loop."""
+    asyncio.get_running_loop().elapsed_ns += int(seconds * 1e9)
+
+
+@pytest.fixture
+def node():
+    with FakeCluster(1) as fake:
+        yield fake
+
+
+@pytest.fixture
+def core(node):
+    return ClientCore(node.addresses)
+
+
+@pytest.fixture
+async def db(node, core):
+    transport = StreamTransport(connect_timeout=60, in_flight_max=1)
+    async with AsyncClient(core, transport, timeout=60) as client:
+        await client.put("key", 0)
+        node.requests.clear()
+        yield client
+
+
+@pytest.mark.parametrize("earlier_timer_is_due", [False, True])
+async def test_a_request_that_leaves_late_is_sent_once(db, node, earlier_timer_is_due):
+    put = asyncio.create_task(db.put("key", 1))
+    if earlier_timer_is_due:
+        compute(1)
+    await asyncio.sleep(0)  # the request is queued, but not written
+    compute(2)
+    await put
+    assert [each.request.retry for each in node.requests] == [False]
+
+
+@pytest.fixture
+async def unanswered(db, node):
+    """A call that holds the client's only permit."""
+    node.faults.append(lambda _: "silent")
+    call = asyncio.create_task(db.get("key"))
+    await until(lambda: node.requests, "the node has the request")
+    yield call
+    call.cancel()
+
+
+async def test_an_attempt_that_waited_for_a_permit_keeps_its_timeout(db, node, unanswered):
+    put = asyncio.create_task(db.put("key", 1))
+    await asyncio.sleep(0.1)
+    unanswered.cancel()
+    await put
+    first, second = node.requests
+    assert second.request.timeout_ms == first.request.timeout_ms
+
+
+async def test_a_call_without_a_permit_does_not_make_the_client_avoid_a_node(db, core, unanswered):
+    with pytest.raises(Unavailable, match="calls under way"):
+        await db.put("key", 1, timeout=0.1)
+    assert not core.table.avoided
