@@ -22,6 +22,7 @@ PYTHON = Path(sys._base_executable)
 def project(tmp_path):
     folder = tmp_path / "my project"
     (folder / "cluster" / "replication").mkdir(parents=True)
+    (folder / "kvstore").mkdir()
     (folder / "locks").mkdir()
     (folder / "scripts").mkdir()
     for name in (
@@ -31,7 +32,12 @@ def project(tmp_path):
         "locks/uv.lock",
     ):
         shutil.copy(ROOT / name, folder / name)
-    for name in ("locks/build.lock", "pyproject.toml", "cluster/replication/gets.c"):
+    for name in (
+        "locks/build.lock",
+        "pyproject.toml",
+        "kvstore/__init__.py",
+        "cluster/replication/gets.c",
+    ):
         (folder / name).touch()
     return folder
 
