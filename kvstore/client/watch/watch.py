@@ -225,7 +225,9 @@ class Watch(Generic[V]):
             try:
                 flow = self._session.next_item(self._session.core.now() + seconds)
                 item: Item | None = self._drive(flow)
-                return None if item is None else _event_of(item, self._session, self._convert)
+                if item is None:
+                    return None
+                return _event_of(item, self._session, self._convert)
             finally:
                 self._reader = 0
         except KVError:
