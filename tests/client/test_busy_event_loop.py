@@ -1,9 +1,12 @@
 """An asyncio client does not blame a node for delays of its own."""
 
 import asyncio
+import time
 
 import pytest
+import uvloop
 
+from kvstore.client import connect_async
 from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
 from kvstore.client.transport.streams import StreamTransport
@@ -47,6 +50,31 @@ async def test_a_request_that_leaves_late_is_sent_once(db, node, earlier_timer_i
     await asyncio.sleep(0)  # the request is queued, but not written
     compute(2)
     await put
+    assert [each.request.retry for each in node.requests] == [False]
+
+
+@pytest.mark.long
+def test_a_request_that_leaves_late_is_sent_once_on_uvloop(node):
+    """Unlike asyncio, uvloop runs due timers before the callbacks that are already queued."""
+    keys = [f"key-{number}" for number in range(1_000)]
+
+    def block_the_loop():
+        time.sleep(1.5)
+
+    async def main():
+        async with connect_async(node.url, timeout=60) as db:
+            # The put must set the connection's timer. So the first timer has to pass, and the
+            # next request needs a longer timeout than the put.
+            await db.get_many(keys)
+            await asyncio.sleep(1.5)
+            await db.get_many(keys)
+            node.requests.clear()
+            put = asyncio.create_task(db.put("key", 1))
+            await asyncio.sleep(0)
+            block_the_loop()
+            await put
+
+    uvloop.run(main())
     assert [each.request.retry for each in node.requests] == [False]
 
 

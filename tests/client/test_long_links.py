@@ -125,6 +125,17 @@ def test_a_large_value_may_take_as_long_as_its_bytes_move(is_async):
 
 
 @pytest.mark.long
+async def test_concurrent_puts_may_take_as_long_as_their_bytes_move():
+    value = os.urandom(40_000)
+    with FakeCluster() as cluster, LongLink(cluster, bytes_per_s=250_000):
+        async with connect_async(cluster.url, timeout=60) as db:
+            await db.get("connect")
+            await asyncio.gather(*(db.put(f"key-{number}", value) for number in range(20)))
+            await db.get("after all retries")
+        assert not [noted for noted in cluster.requests if noted.request.retry]
+
+
+@pytest.mark.long
 def test_a_near_node_answers_gets_that_any_copy_may_answer():
     keys = [f"key-{number}" for number in range(30)]
     with (

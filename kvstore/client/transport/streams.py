@@ -114,6 +114,8 @@ class _Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
+        self._queued_at = 0.0
+        """When the first frame of `_out` was queued."""
         self.is_full = False
         """Whether the write buffer is full."""
         self._writable = asyncio.Event()
@@ -125,6 +127,8 @@ class _Connection(asyncio.Protocol):
         self._unanswered_since = inf
         """Send time of the oldest request that timed out; infinity if data has arrived since."""
         self._unsent_bytes = 0
+        self._sending_stalls_at = -inf
+        """When sending counts as stalled, unless `_unsent_bytes` changes before then."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
         self.welcome: asyncio.Future[str | None] = self._loop.create_future()
@@ -224,7 +228,8 @@ class _Connection(asyncio.Protocol):
         if limit < self._timer_at:
             self._set_timer(limit)
         if not self._out:
-            self._loop.call_soon(self._flush, now)
+            self._queued_at = now
+            self._loop.call_soon(self._flush)
         self._out.append(data)
         return future
 
@@ -242,6 +247,7 @@ class _Connection(asyncio.Protocol):
         Later timeouts wait for the next loop iteration, even if they have passed: a busy loop may
         not have sent those requests yet, or read their replies.
         """
+        self._flush()  # uvloop runs a due timer before the callbacks that are already queued
         now = self._now()
         due = min(due, now)  # a timer may fire early
         late = {number: each for number, each in self._waiting.items() if each.limit <= due}
@@ -272,9 +278,10 @@ class _Connection(asyncio.Protocol):
         unsent = 0
         if transport is not None and (peer := transport.get_extra_info("socket")) is not None:
             unsent = transport.get_write_buffer_size() + unsent_bytes(peer)
-        is_sending = unsent != self._unsent_bytes
-        self._unsent_bytes = unsent
-        return is_sending or (
+        if unsent != self._unsent_bytes:
+            self._unsent_bytes = unsent
+            self._sending_stalls_at = now + STALL_TIMEOUT_S
+        return now < self._sending_stalls_at or (
             bool(self._decoder.buffer) and now - self._received_at < STALL_TIMEOUT_S
         )
 
@@ -291,7 +298,8 @@ class _Connection(asyncio.Protocol):
     def send_frame(self, frame: Watch | RouteQuery) -> None:
         """Queue a watch request or a routing table query for the next write to the socket."""
         if not self._out:
-            self._loop.call_soon(self._flush, self._now())
+            self._queued_at = self._now()
+            self._loop.call_soon(self._flush)
         self._out.append(encode_frame(frame))
 
     def pause(self) -> None:
@@ -325,19 +333,21 @@ class _Connection(asyncio.Protocol):
         with suppress(RuntimeError):  # the loop was closed meanwhile
             self._loop.call_soon_threadsafe(self.close, why)
 
-    def _flush(self, queued_at: float) -> None:
-        """Write the frames that were queued since `queued_at`."""
-        if (now := self._now()) - queued_at > FLUSH_DELAY_S_MAX:
-            self._restart_timeouts(queued_at, now)
+    def _flush(self) -> None:
+        """Write the queued frames, if there are any."""
+        if not self._out:
+            return
+        if (now := self._now()) - self._queued_at > FLUSH_DELAY_S_MAX:
+            self._restart_timeouts(now)
         out = self._out
         self._out = []
         if self._transport is not None and not self.lost:
             self._transport.write(out[0] if len(out) == 1 else b"".join(out))
 
-    def _restart_timeouts(self, queued_at: float, now: float) -> None:
+    def _restart_timeouts(self, now: float) -> None:
         """Give the node its whole time for requests that a busy event loop sends only now."""
         for number, each in self._waiting.items():
-            if each.asked_at >= queued_at:
+            if each.asked_at >= self._queued_at:
                 limit = min(each.deadline, each.limit + now - each.asked_at)
                 self._waiting[number] = each._replace(asked_at=now, limit=limit)
 
