@@ -6,7 +6,6 @@ import time
 import pytest
 import uvloop
 
-from kvstore.client import connect_async
 from kvstore.client.aio import AsyncClient
 from kvstore.client.core import ClientCore
 from kvstore.client.transport.streams import StreamTransport
@@ -54,7 +53,7 @@ async def test_a_request_that_leaves_late_is_sent_once(db, node, earlier_timer_i
 
 
 @pytest.mark.long
-def test_a_request_that_leaves_late_is_sent_once_on_uvloop(node):
+def test_a_request_that_leaves_late_is_sent_once_on_uvloop(node, core):
     """Unlike asyncio, uvloop runs due timers before the callbacks that are already queued."""
     keys = [f"key-{number}" for number in range(1_000)]
 
@@ -62,11 +61,13 @@ def test_a_request_that_leaves_late_is_sent_once_on_uvloop(node):
         time.sleep(1.5)
 
     async def main():
-        async with connect_async(node.url, timeout=60) as db:
+        transport = StreamTransport(connect_timeout=60)
+        async with AsyncClient(core, transport, timeout=60) as db:
             # The put must set the connection's timer. So the first timer has to pass, and the
             # next request needs a longer timeout than the put.
             await db.get_many(keys)
-            await asyncio.sleep(1.5)
+            (connection,) = transport._connections.values()
+            await until(lambda: connection._timer is None, "the first timer has passed")
             await db.get_many(keys)
             node.requests.clear()
             put = asyncio.create_task(db.put("key", 1))
