@@ -1,8 +1,8 @@
-"""Background tasks whose errors are never lost.
+"""A node's background tasks, and the rule for which of their errors stop the node.
 
-An exception in an asyncio task stays unnoticed until the task is awaited. Here it goes to the event
-loop's exception handler at once. Only an error that left the core or the disk in an unknown state
-stops the node (`fatal_error_of`). Any other error is logged, and the node keeps running.
+Only an error that left the core or the disk in an unknown state stops the node (`fatal_error_of`).
+Any other error is logged, and the node keeps running. Work that can reach the core or the disk is
+started here. Other work can use `kvstore.common.tasks` directly.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import contextmanager
 from functools import partial
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
+from kvstore.common.tasks import RESTART_DELAY_S as RESTART_DELAY_S
+from kvstore.common.tasks import TaskSet, report, restarting, start_handled
 from kvstore.storage.engine import EngineError
 
 if TYPE_CHECKING:
@@ -22,9 +24,6 @@ if TYPE_CHECKING:
 Offload = Callable[..., Awaitable[Any]]
 """``await offload(function, *arguments)`` runs a slow computation without blocking the event loop:
 in a thread (`asyncio.to_thread`), or as a plain call in a simulation."""
-
-RESTART_DELAY_S: Final = 1.0
-"""Delay before `endless` restarts a task that has failed."""
 
 
 def background(
@@ -37,21 +36,12 @@ def background(
         name: The task's name in the log.
         is_vital: Whether a failure of the task must stop the node.
     """
-    task = asyncio.get_running_loop().create_task(work, name=name)
-    task.add_done_callback(partial(_on_task_done, is_vital=is_vital))
-    return task
+    return start_handled(work, name, partial(_on_failure, name=name, is_vital=is_vital))
 
 
 async def endless(work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
     """Run a long-lived coroutine function, and restart it after each non-fatal exception."""
-    while True:
-        try:
-            return await work()
-        except Exception as error:
-            if fatal_error_of({"exception": error}) is not None:
-                raise
-            _report(error, f"{name} has failed, and is restarting")
-        await asyncio.sleep(RESTART_DELAY_S)
+    await restarting(work, name, _is_fatal)
 
 
 @contextmanager
@@ -66,56 +56,30 @@ def logging_errors(what: str) -> Iterator[None]:
     except (AssertionError, EngineError):
         raise
     except Exception as error:
-        _report(error, f"{what} has failed, but will continue")
+        report(error, f"{what} has failed, but will continue")
 
 
-class Tasks:
+class Tasks(TaskSet):
     """The background tasks of a node, which are cancelled when the node stops."""
-
-    def __init__(self) -> None:
-        self._running: set[asyncio.Task[None]] = set()
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run a coroutine in the background until it ends or the node stops."""
-        task = background(work, name)
-        self._running.add(task)
-        task.add_done_callback(self._running.discard)
-
-    def cancel(self, name: str) -> None:
-        """Cancel the tasks with this name."""
-        for task in self._running:
-            if task.get_name() == name:
-                task.cancel()
-
-    async def close(self) -> None:
-        """Cancel all tasks, and wait until they have ended."""
-        running = list(self._running)
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        self.add(background(work, name))
 
 
-def _on_task_done(task: asyncio.Task[None], *, is_vital: bool) -> None:
-    error = None if task.cancelled() else task.exception()
-    if not isinstance(error, Exception):
-        return
-    if fatal_error_of({"exception": error}) is not None:
+def _on_failure(error: Exception, *, name: str, is_vital: bool) -> None:
+    if _is_fatal(error):
         report_fault(error)
     elif is_vital:
-        broken = AssertionError(f"{task.get_name()} has ended")
+        broken = AssertionError(f"{name} has ended")
         broken.__cause__ = error
         report_fault(broken)
     else:
-        _report(error, f"{task.get_name()} has failed")
+        report(error, f"{name} has failed")
 
 
-def _report(error: Exception, what: str) -> None:
-    """Pass an error to the event loop's exception handler, which logs it."""
-    task = asyncio.current_task()
-    # Pass only the task's name: given the task, the event loop would enter its context, which is
-    # already entered.
-    context = {"message": what, "exception": error, "task": task.get_name() if task else None}
-    asyncio.get_running_loop().call_exception_handler(context)
+def _is_fatal(error: Exception) -> bool:
+    return fatal_error_of({"exception": error}) is not None
 
 
 def report_fault(error: Exception) -> None:

@@ -52,9 +52,8 @@ async def test_a_node_ends_without_its_vital_work() -> None:
     assert isinstance(broken.__cause__, ValueError)
 
 
-async def test_endless_work_begins_again_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_endless_work_begins_again_after_an_error() -> None:
     """Regression: a node that failed to compute its owners stopped following the topology."""
-    monkeypatch.setattr(tasks, "RESTART_DELAY_S", 0)
     heard: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: heard.append(context))
     begun = 0

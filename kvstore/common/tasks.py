@@ -1,0 +1,122 @@
+"""Starts asyncio tasks so that no failure goes unnoticed.
+
+asyncio keeps a task's exception until somebody awaits the task. If nobody does, the work stops
+without a word. So every task is started by an `asyncio.TaskGroup` or by one of these functions,
+whose name says what a failure does (``make lint`` checks that):
+
+    start_awaited      is raised in the owner, which awaits the task
+    start_logged       is logged; nothing depends on the task, or the next use starts another
+    start_restarting   is logged, and the work starts again
+    start_vital        is logged, and ends the owner, which cannot work without the task
+    start_handled      is passed to a function of the owner
+
+Failures are logged through the event loop's exception handler, so the program that runs the loop
+can treat some of them as fatal, as a node does (`kvstore.node.tasks`). A cancellation is not a
+failure. The loop refers to its tasks only weakly, so the caller must keep the returned task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+T = TypeVar("T")
+
+RESTART_DELAY_S: Final = 1.0
+"""Delay before work that has failed starts again."""
+
+
+def start_awaited(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    """Start a task whose owner awaits it, or reads its result as soon as it ends."""
+    return asyncio.get_running_loop().create_task(work, name=name)
+
+
+def start_logged(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+    """Start a task whose failure is logged at once, and has no other effect."""
+    return start_handled(work, name, partial(report, what=f"{name} has failed"))
+
+
+def start_restarting(work: Callable[[], Coroutine[Any, Any, T]], name: str) -> asyncio.Task[T]:
+    """Start a task that calls ``work`` again after each failure, until ``work`` returns."""
+    return start_awaited(restarting(work, name), name)
+
+
+def start_vital(
+    work: Coroutine[Any, Any, T], name: str, end_owner: Callable[[], object]
+) -> asyncio.Task[T]:
+    """Start a task whose failure is logged at once, and then calls ``end_owner``."""
+
+    def on_failure(error: Exception) -> None:
+        report(error, f"{name} has failed")
+        end_owner()
+
+    return start_handled(work, name, on_failure)
+
+
+def start_handled(
+    work: Coroutine[Any, Any, T], name: str, on_failure: Callable[[Exception], object]
+) -> asyncio.Task[T]:
+    """Start a task whose exception is passed to ``on_failure``, which must log or forward it."""
+    task = start_awaited(work, name)
+    task.add_done_callback(partial(_check_result, on_failure))
+    return task
+
+
+def _check_result(on_failure: Callable[[Exception], object], task: asyncio.Task[Any]) -> None:
+    error = None if task.cancelled() else task.exception()
+    if isinstance(error, Exception):  # the loop itself raises KeyboardInterrupt and SystemExit
+        on_failure(error)
+
+
+async def restarting(
+    work: Callable[[], Coroutine[Any, Any, T]],
+    name: str,
+    is_fatal: Callable[[Exception], bool] = lambda _: False,
+) -> T:
+    """Call ``work`` until it returns. Log each exception, or raise it if it ``is_fatal``."""
+    while True:
+        try:
+            return await work()
+        except Exception as error:
+            if is_fatal(error):
+                raise
+            report(error, f"{name} has failed, and is restarting")
+        await asyncio.sleep(RESTART_DELAY_S)
+
+
+def report(error: Exception, what: str) -> None:
+    """Pass an error to the event loop's exception handler, which logs it."""
+    task = asyncio.current_task()
+    # Pass only the task's name: given the task, the event loop would enter its context, which is
+    # already entered.
+    context = {"message": what, "exception": error, "task": task.get_name() if task else None}
+    asyncio.get_running_loop().call_exception_handler(context)
+
+
+class TaskSet:
+    """The running tasks of one owner, which cancels them when it closes."""
+
+    def __init__(self) -> None:
+        self._running: set[asyncio.Task[Any]] = set()
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        """Keep a task until it ends."""
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+
+    def cancel(self, name: str) -> None:
+        """Cancel the tasks with this name."""
+        for task in self._running:
+            if task.get_name() == name:
+                task.cancel()
+
+    async def close(self) -> None:
+        """Cancel all tasks, and wait until they have ended."""
+        running = list(self._running)
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
