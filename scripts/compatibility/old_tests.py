@@ -14,6 +14,7 @@ from scripts.common.earlier_release import CHECKOUT, LAST_RELEASE, unpack
 from scripts.compatibility.pruning import Pruner
 
 FILES: Final = (
+    "tests/client/scanning/test_listings.py",
     "tests/client/scanning/test_ordered.py",
     "tests/client/scanning/test_ranges.py",
     "tests/client/test_across_tags.py",
@@ -21,9 +22,12 @@ FILES: Final = (
     "tests/client/test_appending.py",
     "tests/client/test_arguments.py",
     "tests/client/test_both_clients.py",
+    "tests/client/test_copies.py",
     "tests/client/test_granted_prefixes.py",
+    "tests/client/test_guide_loops.py",
     "tests/client/test_large_values.py",
     "tests/client/test_mapping.py",
+    "tests/client/test_migration_recipe.py",
     "tests/client/test_nested_transactions.py",
     "tests/client/test_open_values.py",
     "tests/client/test_sync.py",
@@ -49,6 +53,7 @@ FILES: Final = (
     "tests/recipes/test_names.py",
     "tests/recipes/test_queue.py",
     "tests/recipes/test_recipes.py",
+    "tests/embedded/test_moved_clocks.py",
     "tests/embedded/test_paths.py",
     "tests/embedded/test_shared.py",
     "tests/embedded/test_store.py",
@@ -77,19 +82,7 @@ FILES: Final = (
 PASSED_MIN: Final = 981
 """How many of these tests pass without a browser, those in `CORRECTED` included."""
 
-CORRECTED: Final[dict[str, str]] = {
-    **{
-        f"tests/recipes/test_queue.py::{test}": "a counter that has gone back repeats job numbers"
-        for test in (
-            "test_the_pauses_of_a_failing_job_grow",
-            "test_a_pause_has_an_end[90]",
-            "test_a_pause_has_an_end[512]",
-        )
-    },
-    "tests/test_keys.py::test_too_few_parts_and_invalid_tags_are_refused[prefix]": (
-        "a prefix that ends inside a tag is refused"
-    ),
-}
+CORRECTED: Final[dict[str, str]] = {}
 """Beginnings of the ids of tests that expect a wrong result, each with that result.
 
 Nothing else excuses a failure.
