@@ -6,6 +6,7 @@ import errno
 import math
 import socket
 import sys
+from contextlib import suppress
 from typing import Final
 
 from kvstore.system import IS_WINDOWS
@@ -20,6 +21,9 @@ _MAC_SO_NWRITE: Final = 0x1024
 
 _ESTABLISHED: Final = 1
 """``TCP_ESTABLISHED`` of Linux, the first byte of its ``TCP_INFO``."""
+
+_BYTES_ACKED: Final = slice(120, 128)
+"""The position of ``tcpi_bytes_acked`` in ``TCP_INFO``."""
 
 
 def set_option(sock: socket.socket, level: int, name: int, value: int) -> None:
@@ -69,6 +73,18 @@ def unsent_bytes(sock: socket.socket) -> int:
             return int.from_bytes(ioctl(sock.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
     except (ImportError, OSError, ValueError):  # no such module, or the socket is closed
         pass
+    return 0
+
+
+def acknowledged_bytes(sock: socket.socket) -> int:
+    """Return how many bytes the peer of a TCP connection has acknowledged; 0 if unknown.
+
+    Only Linux tells.
+    """
+    if sys.platform == "linux" and hasattr(socket, "TCP_INFO"):
+        with suppress(OSError):  # not TCP, or the socket is closed
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+            return int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
     return 0
 
 
