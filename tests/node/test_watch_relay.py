@@ -10,8 +10,9 @@ import pytest
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.node import watch_relay
+from kvstore.node.watching import HEARTBEAT_MS
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_S, until
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -39,7 +40,8 @@ def outside(cluster: Cluster, tunnels: int) -> AsyncClient:
 
 async def values(watch: AsyncWatch, count: int) -> set[int]:
     """Return the values of the next events."""
-    return {(await anext(watch)).value for _ in range(count)}
+    async with asyncio.timeout(WAIT_S):
+        return {(await anext(watch)).value for _ in range(count)}
 
 
 @pytest.mark.parametrize("tunnels", [1, 3])
@@ -71,3 +73,40 @@ async def test_waiters_have_their_own_limit_of_relays(tmp_path: Path, monkeypatc
         async with db.watch("lock:") as watch:
             await db.put("lock:a", 1)
             assert await values(watch, 1) == {1}
+
+
+@pytest.mark.long
+async def test_a_watch_goes_on_after_a_node_has_handed_over_its_slots(tmp_path: Path) -> None:
+    """That node still sends heartbeats, although the relay expects nothing more from it."""
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        first, _, last = (site.node for site in cluster.sites)
+        async with outside(cluster, 1) as db, db.watch("k", timeout=30) as watch:
+            await last.retire()
+            await until(
+                lambda: all(first.leader_of(slot) != last.id for slot in range(SLOT_COUNT)),
+                "its slots have new primaries",
+            )
+            assert await watch.poll(3 * HEARTBEAT_MS / 1_000) is None
+            await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
+            assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
+
+
+@pytest.mark.long
+async def test_a_watch_reconnects_if_its_relay_fails(tmp_path: Path, monkeypatch) -> None:
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    ended_slots = watch_relay._ended_slots
+
+    def fail_once(_):
+        monkeypatch.setattr(watch_relay, "_ended_slots", ended_slots)
+        raise RuntimeError("planted")
+
+    async with (
+        running_cluster(tmp_path, "", "", "") as cluster,
+        outside(cluster, 1) as db,
+        db.watch("k", timeout=30) as watch,
+    ):
+        monkeypatch.setattr(watch_relay, "_ended_slots", fail_once)
+        await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
+        assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
+    assert [str(context["exception"]) for context in reported] == ["planted"]

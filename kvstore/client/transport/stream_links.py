@@ -8,10 +8,12 @@ Unread frames then stay in the node, which closes a watch whose backlog grows to
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import LinkLost
+from kvstore.common.tasks import start_vital
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -157,7 +159,11 @@ class StreamLinks:
         else:
             receiver = Receiver(self, address)
             self.receivers[address] = receiver
-            task = asyncio.get_running_loop().create_task(self._open_link(address, receiver))
+            lost = LinkLost("", f"{address}: connecting has failed unexpectedly")
+            report_lost = partial(receiver.receive, lost, size_bytes=0)
+            task = start_vital(
+                self._open_link(address, receiver), "connecting a watch", report_lost
+            )
             self._opening[address] = (task, [frame])
 
     async def _open_link(self, address: str, receiver: Receiver) -> None:
