@@ -9,6 +9,7 @@ whose name says what a failure does (``make lint`` checks that):
     start_restarting   is logged, and the work starts again
     start_vital        is logged, and ends the owner, which cannot work without the task
     start_handled      is passed to a function of the owner
+    start_guarded      is caught by the coroutine itself, which saves a callback on a hot path
 
 Failures are logged through the event loop's exception handler, so the program that runs the loop
 can treat some of them as fatal, as a node does (`kvstore.node.tasks`). A cancellation is not a
@@ -18,11 +19,12 @@ failure. The loop refers to its tasks only weakly, so the caller must keep the r
 from __future__ import annotations
 
 import asyncio
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+    from collections.abc import AsyncIterator, Callable, Coroutine
 
 T = TypeVar("T")
 
@@ -33,6 +35,10 @@ RESTART_DELAY_S: Final = 1.0
 def start_awaited(work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
     """Start a task whose owner awaits it, or reads its result as soon as it ends."""
     return asyncio.get_running_loop().create_task(work, name=name)
+
+
+start_guarded: Final = start_awaited
+"""Start a task whose coroutine catches every exception, and logs or forwards it."""
 
 
 def start_logged(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
@@ -78,14 +84,21 @@ async def restarting(
     is_fatal: Callable[[Exception], bool] = lambda _: False,
 ) -> T:
     """Call ``work`` until it returns. Log each exception, or raise it if it ``is_fatal``."""
+    has_failed = False
     while True:
         try:
+            if has_failed:
+                await asyncio.sleep(RESTART_DELAY_S)
             return await work()
         except Exception as error:
             if is_fatal(error):
                 raise
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():  # the error has replaced the cancellation
+                report(error, f"{name} has failed while it was stopping")
+                raise asyncio.CancelledError from error
             report(error, f"{name} has failed, and is restarting")
-        await asyncio.sleep(RESTART_DELAY_S)
+            has_failed = True
 
 
 def report(error: Exception, what: str) -> None:
@@ -95,6 +108,17 @@ def report(error: Exception, what: str) -> None:
     # already entered.
     context = {"message": what, "exception": error, "task": task.get_name() if task else None}
     asyncio.get_running_loop().call_exception_handler(context)
+
+
+@asynccontextmanager
+async def running(task: asyncio.Task[T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Cancel a task at the end of the block, wait for it, and raise its exception if it has one."""
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
 
 
 class TaskSet:
@@ -116,7 +140,7 @@ class TaskSet:
 
     async def close(self) -> None:
         """Cancel all tasks, and wait until they have ended."""
-        running = list(self._running)
-        for task in running:
+        tasks = list(self._running)
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
