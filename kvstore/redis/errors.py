@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
+    from asyncio import Future
 
 
 class RedisError(Exception):
@@ -15,7 +15,7 @@ class RedisError(Exception):
 class ScriptPending(RedisError):
     """A script has not finished. The command must be retried once `ready` completes."""
 
-    def __init__(self, ready: Awaitable[None]) -> None:
+    def __init__(self, ready: Future[None]) -> None:
         super().__init__("ERR the script has not ended")
         self.ready: Final = ready
 

@@ -13,6 +13,7 @@ from hashlib import sha1
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 from kvstore.client.lowlevel import ClientCredentials
+from kvstore.common.tasks import start_awaited, start_restarting
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.database import Database
@@ -150,7 +151,7 @@ class Gateway(Generic[SessionT]):
         self._spread = spread
         self._realms: dict[str, asyncio.Task[Realm]] = {}
         """The task that opens each token's realm. The empty token is for clients without one."""
-        self._checking = asyncio.get_running_loop().create_task(self._keep_checking())
+        self._checking = start_restarting(self._keep_checking, "check of access tokens")
 
     @property
     def stores(self) -> list[Store]:
@@ -190,7 +191,7 @@ class Gateway(Generic[SessionT]):
         """
         entry = self._realms.get(token)
         if entry is None:  # concurrent connections share one authentication request
-            entry = asyncio.create_task(self._open_realm(token))
+            entry = start_awaited(self._open_realm(token))
             self._realms[token] = entry
         try:
             return await asyncio.shield(entry)

@@ -22,6 +22,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.common.tasks import start_awaited
 from kvstore.errors import KVError
 from kvstore.redis.commands.table import command, integer
 from kvstore.redis.errors import RedisError, ScriptPending, TooManyConflicts
@@ -227,7 +228,7 @@ class Script:
             self._abandon(process)
             raise
         self.state.detach()
-        self._background = asyncio.create_task(self._serve(process, tx, loads=waits))
+        self._background = start_awaited(self._serve(process, tx, loads=waits))
         # A callback, because a task that is cancelled before its first step runs no `finally`.
         self._background.add_done_callback(lambda task: self._on_task_done(task, process))
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.tasks import start_restarting
 from kvstore.redis.errors import RedisError
 from kvstore.redis.execution.flushes import Flushes
 from kvstore.redis.execution.garbage import Sweeper
@@ -51,8 +53,8 @@ class Database:
         has_garbage = asyncio.Event()
         self.flushes: Final = Flushes(self.all_names, self.partition, has_garbage)
         self.sweeper: Final = Sweeper(store, swept, lambda name: self.partition([name]))
-        sweeps = self.sweeper.keep_sweeping(has_garbage)
-        self._sweeping = asyncio.get_running_loop().create_task(sweeps)
+        sweeps = partial(self.sweeper.keep_sweeping, has_garbage)
+        self._sweeping = start_restarting(sweeps, "removal of garbage")
 
     async def close(self) -> None:
         """Wait for running FLUSHDB commands to finish, then stop all background tasks."""

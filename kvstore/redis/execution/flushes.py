@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import start_handled
 from kvstore.redis.errors import RedisError
 
 if TYPE_CHECKING:
@@ -52,19 +53,14 @@ class Flushes:
 
         The deletion continues even if the caller is cancelled.
         """
-        task = asyncio.create_task(self._delete_all())
+        task = start_handled(self._delete_all(), "FLUSHDB", _log_failure)
         self._tasks.add(task)
-        task.add_done_callback(self._forget)
+        task.add_done_callback(self._tasks.discard)
         await asyncio.shield(task)
 
     async def close(self) -> None:
         """Wait until all running and queued FLUSHDB operations have ended."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def _forget(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()):
-            log.warning("FLUSHDB has not deleted all keys", error=str(error))
 
     async def _delete_all(self) -> None:
         async with self._lock:
@@ -74,6 +70,10 @@ class Flushes:
                     by_partition.setdefault(self._partition([name]), []).append(name)
                 await asyncio.gather(*(_delete(*one) for one in by_partition.items()))
         self._has_garbage.set()
+
+
+def _log_failure(error: Exception) -> None:
+    log.warning("FLUSHDB has not deleted all keys", error=str(error))
 
 
 async def _delete(partition: Partition, names: list[bytes]) -> None:

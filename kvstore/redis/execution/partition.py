@@ -16,9 +16,11 @@ import asyncio
 import time
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import start_logged, start_restarting
 from kvstore.errors import AuthError, KVError, OutcomeUnknown
 from kvstore.redis.errors import (
     RedisError,
@@ -248,7 +250,7 @@ class Partition:
         """Start watching the notifications of other gateways; returns once the watch is active."""
         if self._listener is None:
             started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._listener = asyncio.create_task(self._listen(started))
+            self._listener = start_restarting(partial(self._listen, started), "gateway watch")
             self._started = started
         await asyncio.shield(self._started)
 
@@ -263,7 +265,9 @@ class Partition:
                         await self._on_notification(event)
             except AuthError as error:
                 self._listener = None
-                if not started.done():
+                if started.done():
+                    log.warning("may no longer watch the other gateways", error=str(error))
+                else:
                     started.set_exception(error)
                 return
             except KVError as error:
@@ -308,7 +312,7 @@ class Partition:
         All commands that arrive in this event loop iteration are committed as one group.
         """
         if self._worker is None:
-            self._worker = asyncio.create_task(self._work())
+            self._worker = start_restarting(self._work, "group commit")
         elif len(self._queue) >= self._expected:
             self._gathered.set()
 
@@ -321,7 +325,7 @@ class Partition:
                 self.refill_all()
         self._worker = None
         if (self._committer.garbage or self._committer.drafts) and self._cleaner is None:
-            self._cleaner = asyncio.create_task(self._clean())
+            self._cleaner = start_logged(self._clean(), "removal of unused pages")
 
     async def _gather(self) -> None:
         """If the last commit was slow, wait briefly so that more commands can share the next one.

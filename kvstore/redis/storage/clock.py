@@ -12,6 +12,7 @@ import time
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.tasks import start_logged
 from kvstore.errors import KVError
 from kvstore.redis.storage.records import CLOCK
 
@@ -66,7 +67,7 @@ class Clock:
             return
         is_first = not self._fresh_until
         if self._measuring is None or self._measuring.done():
-            self._measuring = asyncio.create_task(self._measure(tag + CLOCK))
+            self._measuring = start_logged(self._measure(tag + CLOCK), "clock measurement")
         if is_first:
             await asyncio.shield(self._measuring)
 

@@ -13,6 +13,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import start_logged
 from kvstore.errors import AuthError, KVError
 from kvstore.redis.storage.records import HEAD, tag_of
 
@@ -56,7 +57,7 @@ class KeyCounts:
         """Return the number of keys in each database that is not empty. Never fails."""
         is_idle = self._counting is None or self._counting.done()
         if is_idle and time.monotonic() >= self._next_count_at:
-            self._counting = asyncio.create_task(self._count_all())
+            self._counting = start_logged(self._count_all(), "count of keys")
             await asyncio.wait([self._counting], timeout=WAIT_S)
         return {number: count for number, count in self._counts.items() if count}
 
