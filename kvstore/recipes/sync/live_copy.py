@@ -41,10 +41,13 @@ class LiveCopy(Mapping["Key", Any]):
         self._following: Renewal
         self._has_failed = False
         """Whether the watch has failed, and no new one has begun yet."""
+        self._must_reload = False
+        """Whether an unexpected error may have lost an event, which a resumed watch would skip."""
         self._is_closed = False
 
     def __enter__(self) -> Self:
         self._has_failed = False
+        self._must_reload = False
         self._is_closed = False
         self._is_store_replaced = replacement_check(self._client)
         self._watch = self._client.watch(self._prefix).__enter__()  # before reading
@@ -97,15 +100,21 @@ class LiveCopy(Mapping["Key", Any]):
                 )
             self._has_failed = True
             self._watch.close()
+        except Exception:
+            if not self._must_reload:
+                log.exception("the live copy of %r has failed, and will be reloaded", self._prefix)
+            self._must_reload = True
+            self._has_failed = True
+            self._watch.close()
         return True
 
     def _resume(self) -> None:
         """Replace the failed watch by a new one that resumes after the last event received.
 
-        If the store was replaced, read all keys again instead.
+        If the store was replaced or an event may be lost, read all keys again instead.
         """
         is_next_store_replaced = replacement_check(self._client)
-        token = None if self._is_store_replaced() else self._watch.token
+        token = None if self._must_reload or self._is_store_replaced() else self._watch.token
         self._watch = self._client.watch(self._prefix, resume=token)
         if self._is_closed:  # `__exit__` has closed the old watch meanwhile
             self._watch.close()
@@ -116,6 +125,7 @@ class LiveCopy(Mapping["Key", Any]):
                 if self._set(key, value):
                     self._notify(key)
             self._is_store_replaced = is_next_store_replaced
+            self._must_reload = False
         self._has_failed = False
 
     def _remove_deleted(self) -> None:
