@@ -9,6 +9,7 @@ from typing import Any
 import aiohttp
 
 from kvstore.common.setting_values import is_loopback, split_address
+from kvstore.common.tasks import start_awaited
 from kvstore.system.signals import stop_signals_caught
 
 
@@ -40,7 +41,7 @@ def name_of(url: str) -> str:
 async def until_signal(*tasks: asyncio.Task[None]) -> None:
     """Wait for SIGTERM or Ctrl-C. If a task fails first, raise its error."""
     stop = asyncio.Event()
-    waiting = asyncio.create_task(stop.wait())
+    waiting = start_awaited(stop.wait())
     with stop_signals_caught(stop.set):  # a second signal ends the process at once
         done, _ = await asyncio.wait({waiting, *tasks}, return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()

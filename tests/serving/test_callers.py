@@ -25,6 +25,7 @@ from kvstore.serving.problems import Problem
 from kvstore.serving.records import Limits, replica_key
 from tests.support.certificates import WAIT_MS, administration, make_token
 from tests.support.cluster_harness import running_cluster
+from tests.support.task_failures import fail_task
 from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.virtual_time
@@ -188,3 +189,12 @@ async def test_only_keys_made_for_it_may_see_the_usage(certs, tmp_path):
         assert await status(store, store.prometheus) == 404
         with pytest.raises(Problem, match="--read model-usage:"):
             await store.callers.admit_to_usage(store.ada)
+
+
+async def test_a_key_whose_recheck_has_failed_can_still_be_revoked(certs, tmp_path, caplog):
+    async with store_with_keys(certs, tmp_path) as store:
+        assert await status(store, store.bob) == 200
+        await fail_task("recheck of an API key")
+        await until(lambda: "recheck of an API key has failed" in caplog.text, "it is logged")
+        await store.revoke("bob")
+        assert await status(store, store.bob) == 401

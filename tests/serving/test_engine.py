@@ -19,6 +19,7 @@ from kvstore.serving.replica.engine import Engine, EngineFailed, EngineSettings
 from kvstore.serving.replica.engine_process import without_credentials
 from kvstore.serving.replica.port import replica_app
 from tests.support.model_services import ENGINE
+from tests.support.task_failures import Injected, fail_task
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
@@ -269,3 +270,37 @@ async def test_an_engine_that_answers_in_time_may_be_slow_to_continue(tmp_path, 
     monkeypatch.setattr(engine_module.EngineApi, "continues", continues)
     async with running(tmp_path) as (_, ask):
         assert (await ask("Hello"))[0] == 200
+
+
+@pytest.mark.long
+async def test_the_exit_of_an_engine_is_noticed_after_its_monitors_have_failed(
+    tmp_path, monkeypatch
+):
+    watch = Engine.watch
+
+    def watch_with_a_failure(engine, on_change):
+        async def fail_once():
+            del engine._process.ended
+            raise Injected
+
+        engine._process.ended = fail_once
+        watch(engine, on_change)
+
+    monkeypatch.setattr(Engine, "watch", watch_with_a_failure)
+    async with running(tmp_path) as (engine, _):
+        for name in ("health check of the engine", "refresh of the engine's model names"):
+            for _ in range(2):  # the second failure shows that the task has restarted
+                await fail_task(name)
+        await engine._process.stop(at_once=True)
+        await until(lambda: "exited" in engine.failure, "the exit is noticed")
+
+
+@pytest.mark.long
+async def test_an_engine_is_stopped_even_if_the_wait_for_its_requests_fails(tmp_path):
+    async with running(tmp_path) as (engine, _):
+        with engine.answering():
+            stopping = asyncio.create_task(engine.stop(60), name="stop")
+            await fail_task("stop")
+            with pytest.raises(Injected):
+                await stopping
+        assert engine._process._process.returncode is not None

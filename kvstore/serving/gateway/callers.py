@@ -20,12 +20,14 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Final, TypeVar
 
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.lowlevel import StreamTransport, parse_url
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import start_vital
 from kvstore.errors import AuthError, BadRequest, KVError, SetupError
 from kvstore.models.aio.records import index_key
 from kvstore.serving.problems import Problem
@@ -274,11 +276,17 @@ class Callers:
 
     def _accept(self, key: str) -> _ValidKey:
         valid = _ValidKey(self._client(key, self._core))
-        valid.recheck_task = asyncio.create_task(self._recheck(key, valid))
+        forget = partial(self._forget, key, valid)
+        valid.recheck_task = start_vital(self._recheck(key, valid), "recheck of an API key", forget)
         self._refused_at.pop(key, None)
         if (oldest := _cache_put(self._valid, key, valid)) is not None:
             oldest.recheck_task.cancel()
         return valid
+
+    def _forget(self, key: str, valid: _ValidKey) -> None:
+        """Drop an API key whose revocation would go unnoticed. Its next request checks it again."""
+        if self._valid.get(key) is valid:
+            del self._valid[key]
 
     def _refuse(self, key: str) -> None:
         _cache_put(self._refused_at, key, time.monotonic())

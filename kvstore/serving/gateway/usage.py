@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import running, start_restarting
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown
 from kvstore.serving.gateway.limits import Limiter
-from kvstore.serving.ports import background
 from kvstore.serving.records import USAGE_KEPT_S, Limits, usage_key
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Usage:
 
     async def run(self) -> None:
         """Flush the usage counters to the store every second, and once more when cancelled."""
-        async with background(self.limiter.run()):
+        async with running(start_restarting(self.limiter.run, "recording of rate limits")):
             await self._flush_periodically()
 
     async def _flush_periodically(self) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.tasks import start_guarded
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from types import TracebackType
@@ -42,7 +44,7 @@ class Watchdog:
             raise self._error from None
 
     def _start(self) -> None:
-        self._pending = asyncio.create_task(self._run())
+        self._pending = start_guarded(self._run())
 
     async def _run(self) -> None:
         try:

@@ -11,6 +11,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.tasks import start_awaited
 from kvstore.errors import KVError
 from kvstore.models import HeldCopy
 from kvstore.models.cache import Cache
@@ -53,7 +54,7 @@ class Copies:
         engine is restarted.
         """
         if number not in self._downloads:
-            self._downloads[number] = asyncio.create_task(self.hold(number))
+            self._downloads[number] = start_awaited(self.hold(number))
         return self._downloads[number]
 
     async def drop_downloads(self, *, but: int = 0) -> None:

@@ -16,9 +16,11 @@ import asyncio
 import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import start_awaited, start_restarting
 from kvstore.errors import BadRequest
 from kvstore.models import HeldCopy
 from kvstore.models.checks import CHECKS_FILE, parse_checks
@@ -32,7 +34,7 @@ from kvstore.serving.replica.engine_api import (
 from kvstore.serving.replica.engine_process import EngineProcess
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
     from pathlib import Path
 
     import aiohttp
@@ -169,8 +171,8 @@ class Engine:
         """
         if self._process:
             await self._process.start()
-        trial = asyncio.create_task(self._test_at_start(required_probe))
-        ended = asyncio.create_task(self._ended())
+        trial = start_awaited(self._test_at_start(required_probe))
+        ended = start_awaited(self._ended())
         try:
             self._copy = HeldCopy(self._folder) if self._folder else None
             timeout_s = self._settings.start_s
@@ -188,7 +190,7 @@ class Engine:
                 raise EngineFailed(f"{ended.result()} ({cause})" if cause else ended.result())
             self.seen_at = time.monotonic()
         except BaseException:
-            stopping = asyncio.create_task(self.stop(0))
+            stopping = start_awaited(self.stop(0))
             try:
                 await asyncio.shield(stopping)
             finally:  # even if cancelled now: the next engine needs the memory
@@ -205,8 +207,8 @@ class Engine:
         and when the additional model names that it accepts change (see `names`).
         """
 
-        async def note(failure: Coroutine[None, None, str]) -> None:
-            why = await failure
+        async def note(until_failure: Callable[[], Awaitable[str]]) -> None:
+            why = await until_failure()
             self.failure = self.failure or why
             on_change()
 
@@ -218,22 +220,27 @@ class Engine:
                 if self.names != before:
                     on_change()
 
-        jobs = (note(self._ended()), note(self._stopped_answering()), follow_names())
-        self._watching = list(map(asyncio.create_task, jobs))
+        self._watching = [
+            start_restarting(partial(note, self._ended), "wait for the engine's exit"),
+            start_restarting(partial(note, self._stopped_answering), "health check of the engine"),
+            start_restarting(follow_names, "refresh of the engine's model names"),
+        ]
         if self.api.is_llama_cpp:
-            self._watching.append(asyncio.create_task(self._watch_port()))
+            self._watching.append(start_restarting(self._watch_port, "check of the engine's port"))
 
     async def stop(self, grace_s: float) -> None:
         """Stop the engine, after waiting up to ``grace_s`` seconds for its open requests."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0 if self.failure else grace_s):
-                await self._is_idle.wait()
-        for task in self._watching:
-            task.cancel()
-        if self._process:
-            await self._process.stop(at_once=bool(self.failure))
-        if self._copy:
-            self._copy.close()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0 if self.failure else grace_s):
+                    await self._is_idle.wait()
+        finally:  # the next engine needs the memory
+            for task in self._watching:
+                task.cancel()
+            if self._process:
+                await self._process.stop(at_once=bool(self.failure))
+            if self._copy:
+                self._copy.close()
 
     async def _ended(self) -> str:
         """Wait until the inference engine's process exits; return a message with its exit status.

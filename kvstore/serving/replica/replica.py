@@ -10,18 +10,19 @@ from __future__ import annotations
 import asyncio
 import secrets
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from msgspec import to_builtins
 
 from kvstore import recipes
 from kvstore.common.log import get_logger
+from kvstore.common.tasks import running, start_awaited, start_logged, start_restarting
 from kvstore.errors import BadRequest, KVError, OutcomeUnknown, Unavailable
 from kvstore.models import AsyncRegistry
 from kvstore.models.aio.records import index_key
 from kvstore.models.aio.trials import CANARY, AsyncTrials
 from kvstore.models.index import decode_index
-from kvstore.serving.ports import background
 from kvstore.serving.records import TTL_S, ReplicaRecord, read, replica_key, rollout_lock_key
 from kvstore.serving.replica.copies import Copies
 from kvstore.serving.replica.engine import Engine, EngineFailed, EngineSettings, checks_of
@@ -164,7 +165,7 @@ class Replica:
         key = replica_key(self.model, name)
         async with (
             recipes.announce(self._db, key, self._record(), ttl=TTL_S) as announcement,
-            background(self._keep_announcing(announcement)),
+            running(start_restarting(partial(self._keep_announcing, announcement), "announcement")),
         ):
             try:
                 while True:
@@ -209,8 +210,8 @@ class Replica:
             machine.on_engine_died()
 
     async def _until_interrupted(self, action: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(action)
-        interrupt = asyncio.create_task(self._interrupt.wait())
+        task = start_awaited(action)
+        interrupt = start_awaited(self._interrupt.wait())
         try:
             await asyncio.wait({task, interrupt}, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -381,7 +382,7 @@ class Replica:
         self._last_engine = engine
         engine.watch(lambda: self._on_engine_changed(engine))
         if folder is not None:
-            _spawn(self._reports, self._note_success(engine))
+            _keep(self._reports, start_logged(self._note_success(engine), "report of a start"))
             if self._machine.may_fall_back:
                 self._copies.remember(folder)
         log.info("revision served", model=self.model, revision=number)
@@ -415,7 +416,9 @@ class Replica:
     def _retire_engine(self) -> None:
         """Drain the engine: send it no new requests, and stop it once the open ones finish."""
         if self.engine is not None:
-            _spawn(self._cleanups, self.engine.stop(self._grace_s))
+            _keep(
+                self._cleanups, start_logged(self.engine.stop(self._grace_s), "stop of an engine")
+            )
             self.engine = None
             self._record_changed.set()
 
@@ -513,8 +516,7 @@ class Replica:
         return dict(to_builtins(record))
 
 
-def _spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> None:
-    """Start a task, and keep it in a set while it runs."""
-    task = asyncio.create_task(work)
+def _keep(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
+    """Keep a task in a set while it runs."""
     tasks.add(task)
     task.add_done_callback(tasks.discard)

@@ -39,5 +39,5 @@ async def run_replica(
             background(replica.run(url, name_of(url))) as running,
         ):
             log.info("replica runs", model=model, url=url)
-            await until_signal(following, running)
+            await until_signal(following, running)  # a failure of either ends the replica
             log.info("replica ends", model=model, url=url)
