@@ -23,6 +23,7 @@ from kvstore.http.shared_watch import Reader
 from tests.support.fake_node import FakeNode, FakeWatching
 from tests.support.http_harness import serving
 from tests.support.node_harness import SLOT_COUNT, Harness, running
+from tests.support.task_failures import fail_task
 from tests.support.waiting import WAIT_S, until
 
 if TYPE_CHECKING:
@@ -404,3 +405,18 @@ async def test_head_of_a_stream_names_no_length(path: str) -> None:
         answer = await http.ask("HEAD", path)
         assert (answer.status, answer.headers["content-type"]) == (200, "text/event-stream")
         assert "content-length" not in answer.headers
+
+
+async def test_a_failed_shared_watch_ends_its_streams_which_can_resume() -> None:
+    async with running() as harness, harness.client() as good:
+        async with stream(harness) as events:
+            started = await events.message()
+            await fail_task("shared watch")
+            await good.ask([Put(b"a", VALUE)])
+            assert b"injected into shared watch" in await events.response.read()
+        assert [str(error) for error in harness.raised] == ["injected into shared watch"]
+        harness.raised.clear()
+        async with stream(harness, last_id=started.id) as events:
+            assert (await events.message()).event == "started"
+            (change,), _ = await events.changes(1)
+            assert change["key"] == "a"
