@@ -32,6 +32,7 @@ from kvstore.client.scanning.walk import checked_prefix
 from kvstore.client.usage.load import ORDERS, Load, find_owners, sample_nodes
 from kvstore.client.usage.reports import GROUPS_MAX, ROWS_DEFAULT, ROWS_MAX, report_json
 from kvstore.client.usage.sizes import measure
+from kvstore.common.tasks import start_awaited
 from kvstore.common.units import human_bytes
 from kvstore.errors import Unavailable
 from kvstore.wire.samples import SAMPLE_S
@@ -130,7 +131,7 @@ async def _collect(rounds: AsyncIterator[tuple[Round, Owners]], load: Load) -> N
 async def _until_q(work: Coroutine[None, None, None]) -> None:
     """Run ``work``, and cancel it when the user presses q."""
     with Keyboard() as keyboard:
-        task = asyncio.create_task(work)
+        task = start_awaited(work)
         while not task.done():
             if keyboard.read(timeout_s=0).lower() == "q":
                 task.cancel()

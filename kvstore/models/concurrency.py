@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.client import ValueReader
+from kvstore.common.tasks import start_awaited
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -64,7 +65,7 @@ class AsyncJob(Generic[T]):
     """Calls a function in a task of its own."""
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self._task = asyncio.create_task(work(), name="kvstore models")
+        self._task = start_awaited(work(), name="kvstore models")
 
     async def result(self) -> T:
         """Wait for the function, and return its result or raise its exception."""
