@@ -90,6 +90,10 @@ groups:
         expr: max by (job) (kvstore_problems_by_kind{kind="blocked-keys"}) > 0
         for: 1m
         labels: {severity: ticket}
+      - alert: RingkvOtherCluster
+        expr: max by (job) (kvstore_problems_by_kind{kind="other-cluster"}) > 0
+        for: 1m
+        labels: {severity: page}
       - alert: RingkvCertificateExpires
         expr: kvstore_certificate_expiry_seconds < 30 * 86400
         labels: {severity: ticket}

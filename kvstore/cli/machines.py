@@ -67,14 +67,17 @@ def replacing_settings(host: str, settings: NodeSettings) -> dict[str, str]:
         SetupError: The settings do not allow one process here for each node on ``host``.
         Unavailable: None of the addresses in ``settings.join`` answers.
     """
-    from kvstore.server.supervisor.plan import has_joined, process_count, process_name
+    from kvstore.server.supervisor.plan import has_joined, process_count, process_name, sole_founder
     from kvstore.storage.process_dirs import read_record  # these take long to import
 
     if not settings.join:
         raise SetupError("to take a machine's place, join its cluster (--join)")
     if has_joined(settings.data_dir):  # in an earlier run of this command
         record = read_record(settings.data_dir) if settings.processes is None else None
-        return {} if record is None else {"processes": str(record.count)}
+        more = {} if record is None else {"processes": str(record.count)}
+        if name := sole_founder(settings.data_dir):
+            more["replace"] = name  # the node then checks that its cluster is the one at --join
+        return more
     try:
         url = f"kv://{','.join(settings.join)}"
         routes, _ = asyncio.run(learn_newest_routes(url, ROUTES_TIMEOUT_S))

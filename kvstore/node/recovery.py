@@ -40,6 +40,12 @@ def stored_founding(engine: Engine) -> Topology | None:
     return decode_topology(row) if row is not None else None
 
 
+def has_founded_alone(engine: Engine) -> bool:
+    """Return whether this disk founded its cluster without other founders."""
+    founding = stored_founding(engine)
+    return founding is not None and len(founding.nodes) == 1
+
+
 def stored_rows(engine: Engine) -> Iterator[tuple[int, SlotRow]]:
     """Yield the number and stored metadata of each slot, in descending order of number."""
     begin = keyspace.meta_slot_key(0)

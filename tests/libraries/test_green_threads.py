@@ -46,7 +46,16 @@ def test_connections_with_tls_work_with_gevent(tmp_path):
     port = free_ports(2)
     options = ("--port", str(port), "--http-port", str(port + 1), "--certs", str(certs / "node"))
     with subprocess.Popen(
-        [sys.executable, "-m", "kvstore", "serve", "--data-dir", str(tmp_path / "data"), *options]
+        [
+            sys.executable,
+            "-m",
+            "kvstore",
+            "serve",
+            "--new-cluster",
+            "--data-dir",
+            str(tmp_path / "data"),
+            *options,
+        ]
     ) as node:
         try:
             run(TLS, f"kv://127.0.0.1:{port}/?certs={certs}")

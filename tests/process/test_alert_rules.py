@@ -67,6 +67,7 @@ FAULTS = {  # how many of three nodes say something else, and what
     "RingkvClockWrong": (1, {'kvstore_problems_by_kind{kind="clocks"}': "1"}),
     "RingkvLinkCut": (1, {'kvstore_problems_by_kind{kind="cut-links"}': "1"}),
     "RingkvKeysBlocked": (1, {'kvstore_problems_by_kind{kind="blocked-keys"}': "1"}),
+    "RingkvOtherCluster": (1, {'kvstore_problems_by_kind{kind="other-cluster"}': "1"}),
     "RingkvCertificateExpires": (1, {"kvstore_certificate_expiry_seconds": "2000000"}),
     "RingkvAuthorityExpires": (1, {"kvstore_authority_expiry_seconds": "7000000"}),
     "RingkvTokenExpires": (3, {"kvstore_tokens_expiring": "1"}),

@@ -31,7 +31,7 @@ class Machine(LocalNode):
         super().__init__(name, port, port + 4, folder / name)
 
     def run(self, *options):
-        self.start([], ["--slot-count", "16", *options])
+        self.start([], ["--new-cluster", "--slot-count", "16", *options])
 
     def node(self, number):
         return LocalNode("", self.port + number, self.http_port + number, self.directory)

@@ -7,6 +7,7 @@ as founders with the same list of addresses, so a restart continues the cluster 
 from __future__ import annotations
 
 import json
+import os
 import signal
 import socket
 import subprocess
@@ -23,6 +24,7 @@ from zipfile import is_zipfile
 from kvstore.cli.output import ExitStatus
 from kvstore.client.credentials import NO_CREDENTIALS
 from kvstore.errors import SetupError, Unavailable
+from kvstore.server.settings import NEW_CLUSTER_VARIABLE
 from kvstore.storage.installed import require_engine
 from kvstore.system.signals import FREEZE, KILL, THAW, send_signal
 from kvstore.system.sockets import reuse_address
@@ -53,6 +55,7 @@ class LocalNode:
         host: The node's IP address or host name. It can be changed before the node is started.
         prefix: A command that is put in front of the node's command line, for example to run the
             node in a network namespace. It can be changed before the node is started.
+        variables: Further environment variables of the node's process.
         credentials: The access token and TLS certificates with which `url` and `open` reach the
             node. By default there are none.
     """
@@ -61,6 +64,7 @@ class LocalNode:
         self.name = name
         self.host = HOST
         self.prefix: list[str] = []
+        self.variables: dict[str, str] = {}
         self.credentials = NO_CREDENTIALS
         self.port = port
         self.http_port = http_port
@@ -134,7 +138,12 @@ class LocalNode:
             # In its own session, the node does not receive the terminal's Ctrl-C. We do, and then
             # stop the node cleanly.
             self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                env=os.environ | self.variables,
+                start_new_session=True,
             )
 
     def signal(self, number: int) -> None:
@@ -278,6 +287,7 @@ class LocalCluster:
             entry = ["--join", others, *(["--replace", node.name] if is_listed else ["--rejoin"])]
         elif node in self.nodes[: self._founders]:
             entry = ["--founders", others]
+            node.variables[NEW_CLUSTER_VARIABLE] = "1"  # a single node need not listen first
             if self.copies is not None:
                 entry += ["--replicas", str(self.copies)]
         else:

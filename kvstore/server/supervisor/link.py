@@ -42,6 +42,8 @@ class Membership(msgspec.Struct, frozen=True):
     weight: float = 0.0
     replaceable: tuple[str, ...] = ()
     """The names of the members that ``--replace NAME`` matches: ``NAME`` and any ``NAME.i``."""
+    is_stray: bool = False
+    """Whether the directory holds another cluster than the one to join, so no process may run."""
 
 
 def is_supervised() -> bool:
@@ -76,6 +78,11 @@ async def report_membership(me: NodeId, topology: Callable[[], Topology], replac
         # In a thread, because a frozen supervisor must not block the node.
         await asyncio.to_thread(_write, _membership(me, topology(), replaces))
         await asyncio.sleep(HEARTBEAT_S)
+
+
+def report_stray_cluster() -> None:
+    """Tell the supervisor that this node has refused its data directory (`StrayCluster`)."""
+    _write(Membership(is_member=False, is_stray=True))
 
 
 def _membership(me: NodeId, topology: Topology, replaces: str) -> Membership:

@@ -155,6 +155,16 @@ def has_joined(data_dir: Path) -> bool:
     return is_member and all(stored is not None for _, stored in further)
 
 
+def sole_founder(data_dir: Path) -> str:
+    """Return the name of the node in ``data_dir`` if it founded its cluster alone, or else ""."""
+    from kvstore.node.recovery import stored_founding
+    from kvstore.storage.opening import read_store
+
+    with read_store(data_dir, even_lost=True) as engine:
+        founding = stored_founding(engine)
+    return founding.nodes[0].name if founding is not None and len(founding.nodes) == 1 else ""
+
+
 def _read_member(path: Path) -> tuple[NodeId, Topology | None]:
     """Read the member id and the topology of a stopped node."""
     from kvstore.node.recovery import stored_topology  # rarely needed, and large

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.common.units import human_time
 from kvstore.node.views.cluster_report import Diagnosis
+from kvstore.node.views.diagnosis.other_clusters import reused_addresses
 from kvstore.node.views.diagnosis.running_nodes import reported_advice
 from kvstore.node.views.diagnosis.wording import join_names, share_of_keys
 from kvstore.node.views.status_records import name_order
@@ -31,6 +32,7 @@ def find_advice(report: ClusterReport) -> list[Diagnosis]:
         *_one_copy(report),
         *_one_machine(report),
         *_authorities(report),
+        *reused_addresses(report),
         *reported_advice(report),
     ]
 

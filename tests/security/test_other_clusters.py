@@ -1,0 +1,54 @@
+"""Callers from another cluster at a node that has no cluster yet, with and without TLS."""
+
+import asyncio
+
+import pytest
+
+import kvstore
+from kvstore.errors import SetupError
+from kvstore.node.dialling import Dialler
+from kvstore.node.membership.founding import greet
+from kvstore.security.node_security import NodeSecurity
+from tests.support.cluster_harness import running_cluster
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def test_members_call_in_time_after_a_long_absence(certs, tmp_path):
+    def security():
+        return NodeSecurity(certs / "node")
+
+    async with running_cluster(tmp_path, "", "", security=security) as cluster:
+        lost, _ = cluster.sites
+        await lost.stop()
+        await asyncio.sleep(30)
+        wiped = cluster.wiped(lost)
+        wiped.security = security()
+        await wiped.open()
+        assert await wiped.startup.port.callers.listen()
+
+
+async def test_a_caller_without_a_certificate_does_not_count(certs, tmp_path):
+    async with running_cluster(tmp_path, "") as cluster:
+        hello = cluster.sites[0].node.membership.hello("node")
+        new = cluster.add()
+        new.security = NodeSecurity(certs / "node")
+        await new.open()
+        with pytest.raises(SetupError, match="TLS"):
+            await greet(new.address, hello, Dialler())
+        assert not await new.startup.port.callers.listen()
+
+
+async def test_a_client_that_connects_before_the_founding_keeps_to_its_cluster(tmp_path):
+    async with running_cluster(tmp_path, "") as cluster:
+        (lost,) = cluster.sites
+        async with kvstore.connect_async(f"kv://{lost.address}") as db:
+            await db.put("key", "value")
+            await lost.stop()
+            wiped = cluster.wiped(lost)
+            await wiped.open()
+            reading = asyncio.create_task(db.get("key"))
+            assert not await wiped.startup.port.callers.listen(), "a client is no member"
+            await wiped.enter()
+            with pytest.raises(kvstore.Unavailable):
+                await reading
