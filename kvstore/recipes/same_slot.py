@@ -47,8 +47,8 @@ class Keys(NamedTuple):
 def list_keys(core: ClientCore, deadline: float, wanted: list[Keys]) -> Flow[list[list[bytes]]]:
     """Scan several key ranges of one slot, and return a list of keys for each range.
 
-    The prefixes of all ranges in ``wanted`` must contain the same hash tag, ``{...}``, which puts
-    their keys in one slot.
+    The slot is that of the first prefix in ``wanted``. To find all their keys there, the prefixes
+    must contain the same hash tag, ``{...}``.
 
     The lists are not a snapshot, so use conditional writes when acting on them.
     """
