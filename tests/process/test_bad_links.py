@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+from contextlib import suppress
 from random import Random
 
 import pytest
@@ -11,7 +13,7 @@ import kvstore
 from scripts.common.cluster import running
 from scripts.common.network_namespaces import Namespaces, available
 from tests.support.bad_link import bad_link
-from tests.support.cluster_processes import SMALL, kill, make_cluster, states_seen_by
+from tests.support.cluster_processes import SMALL, command_here, kill, make_cluster, states_seen_by
 from tests.support.waiting import WAIT_S, wait_for
 
 pytestmark = [
@@ -43,3 +45,22 @@ def test_all_calls_succeed_and_each_takes_effect_once(tmp_path):
             seen = {"n1": "alive", "n2": "alive", "n3": "dead"}
             wait_for(lambda: states_seen_by(cluster, 0) == seen, "only n3 counts as dead")
         assert sum(way.lost for way in ways)
+
+
+def test_status_names_a_congested_link(tmp_path):
+    cluster = make_cluster(tmp_path, extra=["--slot-count", "16", "--insecure"])
+    near = cluster.nodes[0]
+    with (
+        Namespaces(3) as namespaces,
+        bad_link(namespaces, 3, delay_s=0, loss=0, bits_per_s=1_600_000),
+    ):
+        namespaces.place(cluster)
+        with running(cluster), kvstore.connect(near.url, timeout=1) as db:
+
+            def is_named():
+                with suppress(kvstore.KVError):
+                    db.put_many({f"k{number}": os.urandom(40_000) for number in range(16)})
+                status = command_here("status", url=near.url).stdout
+                return re.search(r"from [\w ]+ to n3 (is|are) congested", " ".join(status.split()))
+
+            wait_for(is_named, "status names the link")
