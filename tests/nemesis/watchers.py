@@ -1,7 +1,8 @@
 """Watches all keys during a run, and reports missed events like `tests.simulation.observer`.
 
 The observers have their own process. At the end of the run it gets the histories of all clients and
-the final values, and compares them with the events that the observers received.
+the final values, and compares them with the events that the observers received. Each error of a
+watch is printed when it happens, between the lines of the faults.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 import kvstore
+from tests.nemesis.console import say
 from tests.nemesis.ledger import read_rows
 from tests.simulation.observer import Observer
 
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from kvstore.client.watch.watch import WatchEvent
+    from kvstore.errors import KVError
     from tests.simulation.machines import Caller
 
 QUIET_S: Final = 1.0
@@ -41,13 +44,20 @@ SHOWN: Final = 5
 
 
 class Listener(Observer):
-    """An observer that also logs its events to a file, for debugging."""
+    """An observer that also logs its events to a file, and prints its errors."""
 
     def note(self, directory: Path, number: int) -> Listener:
         """Open the log file and return this listener."""
         self._note: TextIO = (directory / f"heard-{number}.txt").open("w")
+        self._number = number
         self.events = 0
         return self
+
+    def _note_error(self, error: KVError) -> None:
+        text = f"{type(error).__name__}: {error}"
+        self._note.write(f"{time.monotonic():.6f} error {text}\n")
+        say(f"observer {self._number}: {text}")
+        super()._note_error(error)
 
     def _take(self, event: WatchEvent) -> None:
         self.events += 1
@@ -126,8 +136,9 @@ async def _watch(watching: Watching, judge: Flag) -> tuple[list[str], int]:
         faults = [repr(task.exception()) for task in process.tasks if task.done()]
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     for observer in observers:
-        faults += [f"not heard: {line}" for line in observer.missed(events)[:SHOWN]]
-        faults += [f"copy differs: {line}" for line in observer.differences(state)[:SHOWN]]
+        wrong = [f"not heard: {line}" for line in observer.missed(events)[:SHOWN]]
+        wrong += [f"copy differs: {line}" for line in observer.differences(state)[:SHOWN]]
+        faults += [f"{line} ({observer.describe_errors()})" for line in wrong]
     return faults, sum(len(observer.resets) for observer in observers)
 
 
