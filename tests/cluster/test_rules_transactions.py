@@ -223,6 +223,28 @@ def test_r22_a_retry_waits_for_the_open_coordination_and_gets_its_answer(c):
     assert first == second
 
 
+@pytest.mark.parametrize("votes_max", [1, 128], ids=["in the backlog", "open"])
+def test_r5_more_retried_batches_than_the_limit_of_ids_commit(c, monkeypatch, votes_max):
+    monkeypatch.setattr("kvstore.cluster.replication.writes.RETRIED_OPERATIONS_MAX", 2)
+    monkeypatch.setattr("kvstore.cluster.transactions.backlog.VOTES_MAX", votes_max)
+    ballot = c.primary(1).ballot
+    batches = [
+        Atomic([put(key_in(slot, name), 1) for slot in (0, 1)], across_slots=True)
+        for name in (b"w", b"x", b"y", b"z")
+    ]
+    asked = [c.new(batch) for batch in batches]
+    for _ in range(3):  # as the router does after each new ballot
+        for each in asked:
+            if each.answer is None:
+                c.retry(1, each)
+        c.wait(200)
+    assert [type(each.answer) for each in asked] == [Done] * 4
+
+    c.retry(1, asked[0])
+    c.settle()
+    assert c.primary(1).ballot > ballot, "the answered retries count"
+
+
 def test_r22_no_key_is_locked_for_a_participant_without_a_primary(c):
     c.nodes[1].table.peer_down(3)
     c.stop(Lock)

@@ -45,6 +45,9 @@ if TYPE_CHECKING:
 
 Held = list[list[tuple["Machine", "Slot"]]]
 
+WAITING_CALLS_MAX = 100
+"""More calls than the clients of a simulation have open at once."""
+
 
 class Auditor:
     """Checks one simulated cluster."""
@@ -128,7 +131,10 @@ class Auditor:
                 raise Violation(f"slot {slot.number} has two primaries of ballot {role.ballot}")
         _bound(machine, "waiting", len(role.waiting), SLOT_OPERATIONS_IN_FLIGHT_MAX)
         _bound(machine, "held", len(role.held_calls), HELD_CALLS_MAX)
-        _bound(machine, "retried", len(role.retried_ids), self._world.plan.knobs.retried + 1)
+        # R5: calls that waited for transactions have raised the limit
+        waited = WAITING_CALLS_MAX if self._world.steps.has_sent else 0
+        retried_max = self._world.plan.knobs.retried + 1 + waited
+        _bound(machine, "retried", len(role.retried_ids), retried_max)
 
     def _compare(self, machine: Machine, node: Any, slot: Slot) -> None:
         key = (slot.number, machine.id)

@@ -40,6 +40,8 @@ class Steps:
         self._finishes_at = 0.0
         self._send = Delivery.send
         self._commit = one_step.commit
+        self.has_sent = False
+        """Whether any node has sent a step."""
         self.committed: set[CoordinationId | tuple[int, int]] = set()
 
     @contextmanager
@@ -78,6 +80,7 @@ class Steps:
     def _on_send(self, delivery: Delivery, slot: int, body: StepBody) -> None:
         world, rng = self._world, self._rng
         universe, me = world.universe, delivery._ctx.me
+        self.has_sent = True
         if type(body) is Finish and body.version:
             self.committed.add(body.id)
         if universe.log is not None:
