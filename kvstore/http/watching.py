@@ -32,6 +32,7 @@ from kvstore.http.context import Call, Route, prefix_of, single_header
 from kvstore.http.messages import Answer
 from kvstore.http.problems import ProblemError
 from kvstore.http.shared_watch import Reader
+from kvstore.system.sockets import unsent_bytes
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
@@ -43,6 +44,9 @@ sides notice a disconnect."""
 
 SEND_TIMEOUT_S: Final = 10.0
 """Seconds after which a client that reads nothing is disconnected."""
+
+PROGRESS_CHECKS: Final = 10
+"""How often within `SEND_TIMEOUT_S` a waiting write checks whether the client has read anything."""
 
 TCP_TIMEOUT_S: Final = 30.0
 """TCP timeout: seconds without any acknowledgement after which the kernel drops a connection.
@@ -104,8 +108,7 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
             if message is None:
                 detail = reader.end
                 continue
-            async with asyncio.timeout(SEND_TIMEOUT_S):
-                await response.write(message)
+            await _write(response, call.request.transport, message)
     except TimeoutError:  # the client does not read, so it cannot be told
         call.context.metrics.refused("slow_watcher")
         if call.request.transport is not None:
@@ -114,3 +117,40 @@ async def _stream(call: Call, response: EventSourceResponse, reader: Reader, tok
     except (KVError, ProblemError) as error:
         detail = str(error)
     await response.send(dump_json({"detail": detail}).decode(), event="end")
+
+
+async def _write(
+    response: EventSourceResponse, transport: asyncio.Transport | None, message: bytes
+) -> None:
+    """Write a message, and wait for room in the buffers for as long as the client reads.
+
+    Raises:
+        TimeoutError: the client has read nothing for `SEND_TIMEOUT_S`.
+    """
+    loop = asyncio.get_running_loop()
+    interval_s = SEND_TIMEOUT_S / PROGRESS_CHECKS
+    timer: asyncio.TimerHandle
+
+    def check(unsent_before: int, checks_left: int) -> None:
+        nonlocal timer
+        unsent = _unsent_bytes(transport)
+        checks_left = PROGRESS_CHECKS if unsent < unsent_before else checks_left - 1
+        if checks_left:
+            timer = loop.call_later(interval_s, check, unsent, checks_left)
+        else:
+            timeout.reschedule(loop.time())
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_later(interval_s, check, 0, PROGRESS_CHECKS)
+        try:
+            await response.write(message)
+        finally:
+            timer.cancel()
+
+
+def _unsent_bytes(transport: asyncio.Transport | None) -> int:
+    """Return how many written bytes the client has not received, in the process and the kernel."""
+    if transport is None or transport.is_closing():
+        return 0
+    sock = transport.get_extra_info("socket")
+    return transport.get_write_buffer_size() + (0 if sock is None else unsent_bytes(sock))

@@ -6,6 +6,7 @@ import asyncio
 import json
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import aiohttp
@@ -22,6 +23,7 @@ from kvstore.http.settings import HttpSettings
 from kvstore.http.shared_watch import Reader
 from tests.support.fake_node import FakeNode, FakeWatching
 from tests.support.http_harness import serving
+from tests.support.narrow_link import narrow_link
 from tests.support.node_harness import SLOT_COUNT, Harness, running
 from tests.support.task_failures import fail_task
 from tests.support.waiting import WAIT_S, until
@@ -371,6 +373,22 @@ async def test_a_watcher_that_does_not_read_is_disconnected(
         assert harness.metrics.refusals["slow_watcher"] == 1
         await until(lambda: harness.node.watching.count == 0, "it does not watch any more")
         writer.close()
+
+
+@pytest.mark.long
+async def test_a_watcher_that_reads_slowly_stays_connected(monkeypatch) -> None:
+    monkeypatch.setattr(watching, "SEND_TIMEOUT_S", 1.0)
+    large = msgspec.Raw(msgspec.msgpack.encode("x" * 900_000))
+    async with running() as harness, harness.client() as good:
+        async with stream(harness) as events:
+            token = (await events.message()).id
+        await good.ask([Put(b"k%d" % n, large) for n in range(7)])  # more than the kernel buffers
+        async with narrow_link(harness.http_port) as link:
+            link.bytes_per_s = 400_000
+            async with stream(replace(harness, http_port=link.port), "", token) as events:
+                await events.message()
+                await events.changes(7)
+        assert harness.metrics.refusals["slow_watcher"] == 0
 
 
 @pytest.mark.parametrize(
