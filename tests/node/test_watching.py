@@ -198,7 +198,7 @@ async def test_a_long_replay_does_not_disconnect_the_watcher(
     """The node sends missed changes as fast as the watcher reads them."""
     monkeypatch.setattr(watching, "UNREAD_BYTES_MAX", 400_000)
     monkeypatch.setattr(watching, "SEND_BUFFER_BYTES_MAX", 20_000)
-    monkeypatch.setattr(watching, "FRAME_BYTES", 20_000)
+    monkeypatch.setattr(watching, "REPLAY_BYTES_PER_TICK", 20_000)
     async with working() as site, site.harness.client() as wire:
         for _ in range(30):
             await site.good.ask([Put(b"k%d" % n, VALUE) for n in range(100)])
