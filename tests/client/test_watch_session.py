@@ -11,13 +11,15 @@ import pytest
 
 from kvstore.client.core import ClientCore
 from kvstore.client.exchange import Exchange, LinkLost, Listen
+from kvstore.client.watch.delays import QUIET_S, REPEAT_S
 from kvstore.client.watch.queue import KeyChange, Reset, State
-from kvstore.client.watch.session import HEARTBEAT_TIMEOUT_S, WatchSession
+from kvstore.client.watch.resets import AwaitFetch
+from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S, WatchSession
 from kvstore.cluster.ballot import Ballot
-from kvstore.cluster.operations import Page
+from kvstore.cluster.operations import Code, Failed, Page
 from kvstore.cluster.records import encode_record, pack_version
 from kvstore.cluster.replication.outputs import WatchState
-from kvstore.errors import SlowWatcher, Unavailable
+from kvstore.errors import Overloaded, SlotsMissing, SlowWatcher, Unavailable
 from kvstore.wire.protocol import (
     FROM_NOW,
     Response,
@@ -43,18 +45,20 @@ PRIMARIES = (0, 1, 2, 0)
 class Cluster:
     """Records the requests of a watch, and delivers the answers of the test."""
 
-    def __init__(self, prefix: bytes = b"k", resume: str | None = None) -> None:
+    def __init__(
+        self, prefix: bytes = b"k", resume: str | None = None, *, skips: bool = False
+    ) -> None:
         self.now = 100.0
         self.core = ClientCore([NODES[0]], now=lambda: self.now, chance=FixedRandom())
         self.core.table.load(self.routes(), self.now)
-        self.session = WatchSession(self.core, prefix, resume)
+        self.session = WatchSession(self.core, prefix, resume, skips=skips)
         self.asked: list[tuple[str, list[int], list[int]]] = []
         """Node, slots and their positions in each request since the last check."""
         self.dropped: list[str] = []
         self.routes_asked = 0
         self.waits = 0
         """Number of waits for an answer."""
-        self.pages: dict[int, Page] = {}
+        self.pages: dict[int, Page | Failed] = {}
         self.inbox: list[Arrival] = []
 
     @staticmethod
@@ -72,6 +76,8 @@ class Cluster:
                     step = flow.send(self._listen(step))
                 elif isinstance(step, Exchange):
                     step = flow.send([self._answer(send.frame) for send in step.sends])
+                elif isinstance(step, AwaitFetch):
+                    step = flow.send(self.run(step.flow))
                 else:
                     self.now += step.seconds
                     step = flow.send([])
@@ -92,7 +98,9 @@ class Cluster:
             self.now = max(self.now, step.deadline)
         return heard
 
-    def _answer(self, frame: Any) -> Response:
+    def _answer(self, frame: Any) -> Response | Routes:
+        if isinstance(frame, RouteQuery):
+            return self.routes()
         return Response(frame.id, [self.pages[op.slot] for op in frame.ops], {})
 
     def hears(self, address: str, *items: SlotChanged | SlotTold) -> None:
@@ -332,3 +340,123 @@ def test_a_token_covers_only_delivered_events() -> None:
     assert c.session.queue.delivered[0] == 6
     c.session.token()
     assert c.session.queue.delivered[0] == 70
+
+
+def resumed(present: dict[int, int], *, skips: bool = False) -> Cluster:
+    """Return a watch that resumes at 5, and whose probe finds these slots at these sequences."""
+    c = Cluster(resume=Cluster().begin().session.token(), skips=skips)
+    for slot, sequence in present.items():
+        c.hears(NODES[PRIMARIES[slot]], started(slot, sequence))
+    return c
+
+
+def probed() -> Cluster:
+    c = resumed(dict.fromkeys(range(SLOTS), 9))
+    c.run(c.session.probe(c.now + 1))
+    c.asked.clear()
+    return c
+
+
+def test_a_probe_asks_for_no_backlog_and_moves_no_position() -> None:
+    c = resumed(dict.fromkeys(range(SLOTS), 9))
+    c.hears(NODES[0], changed(0, 10, b"k"))
+    c.run(c.session.probe(c.now + 1))
+    assert c.behind() == dict.fromkeys(range(SLOTS), FROM_NOW)
+    c.run(c.session.begin(c.now + 1))
+    assert c.behind() == dict.fromkeys(range(SLOTS), 5)
+    assert c.next() is None
+
+
+def test_a_resumed_watch_begins_at_once_if_its_backlog_is_long() -> None:
+    c = probed()
+    c.hears(NODES[0], SlotChanged(0, version(6), [(b"k", record(6, bytes(BACKLOG_BYTES_MAX)))]))
+    before = c.now
+    c.run(c.session.begin(c.now + 1))
+    assert c.now == before
+    assert not c.session.missing_slots
+    assert c.next().key == b"k"
+
+
+@pytest.mark.parametrize("answer", [moved(2), started(2, 4)], ids=["stopped", "behind the token"])
+def test_a_resumed_watch_names_its_missing_slots(answer: SlotTold) -> None:
+    c = resumed({0: 9, 1: 9, 3: 9})
+    c.hears(NODES[2], answer)
+    with pytest.raises(SlotsMissing) as missing:
+        c.run(c.session.probe(c.now + 1))
+    assert missing.value.slots == {2}
+
+
+def test_a_slot_whose_backlog_is_refused_is_missing() -> None:
+    c = probed()
+    c.hears(NODES[2], moved(2, leader=3))
+    with pytest.raises(SlotsMissing) as missing:
+        c.run(c.session.begin(c.now + 1))
+    assert missing.value.slots == {2}
+
+
+def test_a_resumed_watch_that_skips_a_slot_has_subscribed_to_the_others() -> None:
+    c = resumed({0: 9, 1: 9, 3: 9}, skips=True)
+    c.hears(NODES[2], moved(2))
+    deadline = c.now + 1
+    c.run(c.session.probe(deadline))
+    c.hears(NODES[0], started(0, 9), started(3, 9))
+    c.hears(NODES[1], started(1, 9))
+    c.run(c.session.begin(deadline))
+    assert not c.inbox
+    assert c.now == deadline
+    assert c.session.missing_slots == {2}
+
+
+def test_the_limit_of_watches_may_be_reached_after_the_probe() -> None:
+    c = probed()
+    c.loses(NODES[2], "watches")
+    with pytest.raises(Overloaded):
+        c.run(c.session.begin(c.now + 1))
+
+
+def refuse_for(c: Cluster, seconds: float) -> None:
+    """Let time pass, in which no node serves the slots that the watch asks for."""
+    until = c.now + seconds
+    while c.now < until:
+        for address in NODES:
+            c.hears(address)
+        for address, slots, _ in c.asked:
+            c.hears(address, *map(moved, slots))
+        c.asked.clear()
+        c.next(0.1)
+
+
+def test_a_slot_that_cannot_be_subscribed_to_is_logged_now_and_then(caplog) -> None:
+    c = Cluster().begin()
+    c.hears(NODES[1], moved(1))
+    refuse_for(c, QUIET_S - 1)
+    assert caplog.messages == []
+    refuse_for(c, REPEAT_S)
+    (message,) = caplog.messages
+    assert "trying to subscribe" in message
+    assert "slot 1" in message
+    refuse_for(c, REPEAT_S)
+    assert len(caplog.messages) == 2
+
+
+def test_short_interruptions_do_not_add_up_to_a_warning(caplog) -> None:
+    c = Cluster().begin()
+    for old, new in pairwise([1, 2, 0, 1]):
+        c.hears(NODES[old], moved(1, leader=new + 1))
+        c.next(0.1)
+        assert c.asked.pop() == (NODES[new], [1], [5])
+        c.hears(NODES[new], started(1, 5))
+        refuse_for(c, QUIET_S)
+    assert caplog.messages == []
+
+
+def test_a_fetch_that_keeps_failing_is_logged_and_goes_on(caplog) -> None:
+    c = Cluster().begin()
+    c.hears(NODES[1], SlotTold(1, WatchState.TOO_OLD, 400, 0))
+    c.pages[1] = Failed(Code.UNAVAILABLE, "no quorum")
+    refuse_for(c, 3 * QUIET_S)
+    (message,) = caplog.messages
+    assert "after a reset" in message
+    assert "slot 1: no quorum" in message
+    c.pages[1] = Page([b"k1"], [record(390)], more=False)
+    assert c.next(HEARTBEAT_TIMEOUT_S) == State(b"k1", record(390))

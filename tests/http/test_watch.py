@@ -205,7 +205,7 @@ async def test_a_new_stream_does_not_join_a_watch_that_had_a_reset(monkeypatch) 
 
         def lose_once(session, arrivals):
             monkeypatch.undo()
-            session._wait(session._first, 0, 0, at_once=True)
+            session._retry(session._first, session.core.now(), "planted", at_once=True)
             lost(session, arrivals)
 
         monkeypatch.setattr(WatchSession, "_on_arrivals", lose_once)

@@ -9,9 +9,12 @@ import pytest
 
 from kvstore.client import AsyncClient, ClientCore
 from kvstore.client.transport.streams import StreamTransport
+from kvstore.cluster.placement.slots import slot_of
 from kvstore.node import watch_relay
 from kvstore.node.watching import HEARTBEAT_MS
 from tests.support.cluster_harness import SLOT_COUNT, running_cluster
+from tests.support.narrow_link import narrow_link
+from tests.support.node_harness import HOST
 from tests.support.waiting import WAIT_S, until
 
 if TYPE_CHECKING:
@@ -110,3 +113,22 @@ async def test_a_watch_reconnects_if_its_relay_fails(tmp_path: Path, monkeypatch
         await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
         assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
     assert [str(context["exception"]) for context in reported] == ["planted"]
+
+
+@pytest.mark.long
+async def test_a_long_value_is_relayed_over_a_slow_link(tmp_path, monkeypatch) -> None:
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        first, _, last = cluster.sites
+        keys = (f"{{{n}}}" for n in range(1_000))
+        key = next(
+            key
+            for key in keys
+            if first.node.leader_of(slot_of(key.encode(), SLOT_COUNT)) == last.node.id
+        )
+        async with narrow_link(last.port) as link, outside(cluster, 1) as db:
+            monkeypatch.setattr(first.node._relay, "_address_of", lambda _: f"{HOST}:{link.port}")
+            link.bytes_per_s = 200_000
+            async with db.watch(key, timeout=30) as watch:
+                await db.put(key, bytes(900_000))
+                assert await values(watch, 1) == {bytes(900_000)}
+            assert link.carried_bytes < 1_000_000

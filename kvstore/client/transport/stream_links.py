@@ -18,8 +18,8 @@ from kvstore.common.tasks import start_vital
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from kvstore.client.exchange import Arrival, Listen
-    from kvstore.wire.protocol import RouteQuery, Routes, Watch, Watched
+    from kvstore.client.exchange import Arrival, Listen, Received
+    from kvstore.wire.protocol import RouteQuery, Watch
 
 INBOX_BYTES: Final = 1_048_576
 """Number of unread bytes in a watch's inbox above which its connections stop reading."""
@@ -58,7 +58,7 @@ class Receiver:
         """Whether the watch has stopped using this receiver's connection to a node."""
         return self._links.receivers.get(self._address) is not self
 
-    def receive(self, frame: Watched | Routes | LinkLost, size_bytes: int) -> None:
+    def receive(self, frame: Received, size_bytes: int) -> None:
         """Queue a received frame, or a notice that the connection is lost, for the watch."""
         if not self.is_dropped:
             self.unread_bytes += size_bytes
@@ -126,7 +126,7 @@ class StreamLinks:
             self._drop(address)
         self._filled.set()
 
-    def put(self, address: str, frame: Watched | Routes | LinkLost) -> None:
+    def put(self, address: str, frame: Received) -> None:
         """Queue a frame from ``address``, or a notice of a lost connection, for `listen`.
 
         If more than `INBOX_BYTES` are unread, stop reading from all connections of the watch.
