@@ -1,4 +1,4 @@
-"""Callers from another cluster at a node that has no cluster yet, with and without TLS."""
+"""A new node at the address of a member of another cluster, with and without TLS."""
 
 import asyncio
 
@@ -6,10 +6,12 @@ import pytest
 
 import kvstore
 from kvstore.errors import SetupError
+from kvstore.http.overview import Overview
 from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import greet
 from kvstore.security.node_security import NodeSecurity
 from tests.support.cluster_harness import running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.virtual_time
 
@@ -52,3 +54,16 @@ async def test_a_client_that_connects_before_the_founding_keeps_to_its_cluster(t
             await wiped.enter()
             with pytest.raises(kvstore.Unavailable):
                 await reading
+
+
+async def test_the_report_of_another_node_at_the_address_of_a_member_is_ignored(tmp_path):
+    async with running_cluster(tmp_path, "", "") as cluster:
+        lost, member = cluster.sites
+        await lost.stop()
+        await cluster.wiped(lost).start()
+        await until(member.node.peers.displaced, "the member has met the other cluster")
+        overview = Overview(member.node)
+        report = await overview.report()
+        await overview.close()
+    assert report.nodes[0].figures is None
+    assert "other-cluster" in [problem.kind for problem in report.diagnosis]
