@@ -439,6 +439,22 @@ def test_a_slot_that_cannot_be_subscribed_to_is_logged_now_and_then(caplog) -> N
     assert len(caplog.messages) == 2
 
 
+def test_the_warning_names_the_failed_primary_and_not_the_nodes_that_point_to_it(caplog) -> None:
+    c = Cluster().begin()
+    c.loses(NODES[1])
+    while not caplog.messages:
+        for address in (NODES[0], NODES[2]):
+            c.hears(address)
+        for address, _, _ in c.asked:
+            if address == NODES[1]:
+                c.loses(address)
+            else:
+                c.hears(address, moved(1, leader=2))
+        c.asked.clear()
+        c.next(0.1)
+    assert caplog.messages[0].endswith(f"slot 1: {NODES[1]} is gone")
+
+
 def test_short_interruptions_do_not_add_up_to_a_warning(caplog) -> None:
     c = Cluster().begin()
     for old, new in pairwise([1, 2, 0, 1]):

@@ -54,10 +54,10 @@ class Site:
             await self.near.put(key, bytes(10_000))
         return keys
 
-    async def outdate(self, tag):
-        """Make the key log of a slot too short for earlier tokens; needs `short_logs`."""
+    async def outdate(self, tags):
+        """Make the key logs of these tags too short for earlier tokens; needs `short_logs`."""
         for _ in range(400):
-            await self.near.put(f"other{tag}", 0)
+            await self.near.put_many({f"other{tag}": 0 for tag in tags})
 
 
 @pytest.fixture(params=["asyncio", "blocking"])
@@ -171,20 +171,23 @@ async def test_a_value_that_never_gets_through_is_logged_and_arrives_after_the_r
 async def test_a_long_value_is_fetched_after_a_reset(site):
     token = await site.token("{t}")
     await site.near.put("{t}long", LONG_VALUE)
-    await site.outdate("{t}")
+    await site.outdate(["{t}"])
     site.link.bytes_per_s = len(LONG_VALUE) / 4
     poll = await site.watch("{t}", token)
     assert await keys_of(poll, 2) == ["", "{t}long"]
 
 
 @pytest.mark.usefixtures("short_logs")
-async def test_the_keys_after_a_reset_get_through_a_link_that_keeps_breaking(site):
-    token = await site.token("{t}")
-    keys = await site.put_values("{t}", 150)
-    await site.outdate("{t}")
+@pytest.mark.parametrize(("site", "slots"), [("blocking", 1), ("asyncio", 8)], indirect=["site"])
+async def test_the_keys_after_a_reset_get_through_a_link_that_keeps_breaking(site, slots):
+    token = await site.token("")
+    tags = [f"{{{n}}}" for n in range(slots)]
+    keys = [key for tag in tags for key in await site.put_values(tag, 120 // slots)]
+    await site.outdate(tags)
+    keys += [f"other{tag}" for tag in tags]
     site.link.breaks_after_bytes = 300_000
-    poll = await site.watch("{t}", token)
-    assert await keys_of(poll, 1 + len(keys)) == ["", *sorted(keys)]
+    poll = await site.watch("", token)
+    assert sorted(await keys_of(poll, 1 + len(keys))) == ["", *sorted(keys)]
 
 
 @pytest.mark.usefixtures("short_logs")
@@ -192,7 +195,7 @@ async def test_the_keys_after_a_reset_get_through_a_link_that_keeps_breaking(sit
 async def test_a_cancelled_wait_does_not_restart_a_fetch(site):
     token = await site.token("{t}")
     await site.near.put("{t}long", LONG_VALUE)
-    await site.outdate("{t}")
+    await site.outdate(["{t}"])
     site.link.bytes_per_s = len(LONG_VALUE) / 4
     poll = await site.watch("{t}", token)
 
