@@ -238,6 +238,17 @@ def test_a_slow_caller_is_not_mistaken_for_a_silent_node() -> None:
     assert c.dropped == []
 
 
+def test_a_caller_that_never_waits_still_leaves_a_silent_node() -> None:
+    c = Cluster().begin()
+    while not c.dropped:
+        c.now += 0.1
+        for node in (0, 2):
+            c.hears(NODES[node])
+        assert c.next(0) is None
+        assert c.now < 100 + HEARTBEAT_TIMEOUT_S + 1
+    assert c.dropped == [NODES[1]]
+
+
 def test_a_disconnected_watcher_gets_its_remaining_events_first() -> None:
     c = Cluster().begin()
     c.hears(NODES[0], changed(0, 6, b"k1", b"k2"))

@@ -148,11 +148,11 @@ async def test_a_resumed_watch_may_take_the_last_place_but_no_more(site, monkeyp
 
 
 async def test_a_backlog_gets_through_a_link_that_keeps_breaking(site):
-    token = await site.token("k")
-    keys = await site.put_values("k", 150)
-    site.link.breaks_after_bytes = 300_000
-    poll = await site.watch("k", token)
-    assert sorted(await keys_of(poll, len(keys))) == sorted(keys)
+    token = await site.token("{t}")
+    keys = await site.put_values("{t}", 60)
+    site.link.breaks_after_bytes = 150_000
+    poll = await site.watch("{t}", token)
+    assert await keys_of(poll, len(keys)) == keys
 
 
 async def test_a_value_that_never_gets_through_is_logged_and_arrives_after_the_repair(site, caplog):
