@@ -1,0 +1,187 @@
+"""A cell is one row, busy or idle, under one fault. It runs in a process of its own.
+
+A cell reports through its output, which also has the output of the commands that it starts. So a
+warning counts only if a user would see it. `Cell` is the side that prints, and `Observer` reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import os
+import re
+import threading
+import time
+from collections.abc import Callable
+from contextlib import contextmanager
+from math import inf
+from typing import NamedTuple
+
+import redis
+
+import kvstore
+from scripts.common.cluster import free_ports
+from tests.stalls.network import Machine
+from tests.stalls.processes import start_command, start_service
+from tests.stalls.site import PLAIN, Cluster
+from tests.stalls.verdicts import Event, Kind
+
+IDLE_S = 8.0
+"""An idle cell gets its next work this long after the fault."""
+
+QUIET_S = 3.0
+"""The feed of an idle cell stops this long before the fault."""
+
+POLL_S = 0.1
+
+STATES_A_CAUSE = re.compile(r"warning|error|will retry|try again|wait(s|ing)? for", re.IGNORECASE)
+"""Tells warnings and errors from other output, such as a command's summary."""
+
+SHOWS_PROGRESS = re.compile(r"\d+ of \d+ steps done|: freed ")
+
+fault_at = multiprocessing.RawValue("d", inf)
+"""The time of the fault, shared by all processes. It is set a few seconds ahead."""
+
+
+class Row(NamedTuple):
+    name: str
+    work: Callable[[Cell], None]
+    feed: Callable[[Cell, kvstore.Client], None] | None = None
+    """The other side of the row, such as the writes for a watch. It is called once a second."""
+    needs: tuple[Callable, ...] = ()
+    """See `site.NEEDS`."""
+    cluster: Cluster = PLAIN
+    machine: Machine = Machine.USER
+    can_be_busy: bool = True
+    can_be_idle: bool = True
+    may_wait: bool = False
+    """Whether the row may wait for the failing node under any fault. It must then say so."""
+    also_hides: tuple[str, ...] = ()
+    """Faults under which this row must go on, although other rows may wait."""
+
+
+def seconds_since_fault():
+    return time.monotonic() - fault_at.value
+
+
+def sleep_until(seconds_after_fault):
+    while seconds_since_fault() < seconds_after_fault:
+        time.sleep(POLL_S)
+
+
+def in_threads(work, arguments):
+    """Call `work` with each argument in a thread of its own, and wait for them."""
+    threads = [threading.Thread(target=work, args=(each,), daemon=True) for each in arguments]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+
+class Cell:
+    def __init__(self, row, site, *, is_idle):
+        self.row = row
+        self.site = site
+        self.is_idle = is_idle
+        self.name = re.sub(r"\W+", "-", f"{row.name} {'idle' if is_idle else 'busy'}")
+        self.url = site.url(row.cluster)
+        self.log = site.logs / f"{self.name}.log"
+        self.path = site.folder / self.name
+        """A free path for the row's data."""
+        self.port = free_ports(2)
+        """The first of two free ports."""
+        self._newest = {}
+        self._oldest = -inf
+
+    def run(self):
+        try:
+            self.row.work(self)
+        except Exception as error:
+            self.report(Kind.FAILED, repr(error))
+        else:
+            self.report(Kind.DONE)
+
+    def run_feed(self):
+        db = kvstore.connect(self.url)
+        while True:
+            if not (self.is_idle and -QUIET_S < seconds_since_fault() < IDLE_S):
+                with self.reporting_errors():
+                    self.row.feed(self, db)
+            time.sleep(1)
+
+    def report(self, kind, text=""):
+        os.write(1, f"[{kind.value}] {text}\n".encode())  # one write, so that lines do not mix
+
+    def progress(self):
+        self.report(Kind.PROGRESS)
+
+    def progress_of(self, part, *, among, as_of=None):
+        """Record the progress of one key or worker. The cell's progress is that of the slowest."""
+        self._newest[part] = time.monotonic() if as_of is None else as_of
+        if len(self._newest) >= among and (oldest := min(self._newest.values())) > self._oldest:
+            self._oldest = oldest
+            self.progress()
+
+    @contextmanager
+    def reporting_errors(self):
+        """Report and suppress the errors after which a program would try again."""
+        try:
+            yield
+        except (kvstore.KVError, redis.RedisError, OSError) as error:
+            self.report(Kind.MESSAGE, repr(error))
+
+    def is_resting(self):
+        """Whether the cell is idle, has shown that it works, and must now wait for the fault."""
+        return self.is_idle and fault_at.value < inf and seconds_since_fault() < IDLE_S
+
+    def pause(self, seconds):
+        time.sleep(seconds)
+        while self.is_resting():
+            time.sleep(POLL_S)
+
+    async def async_pause(self, seconds):
+        await asyncio.sleep(seconds)
+        while self.is_resting():  # noqa: ASYNC110 - another process sets the time
+            await asyncio.sleep(POLL_S)
+
+    def repeat(self, work, pause_s):
+        """Call `work` for ever. Each success is progress."""
+        while True:
+            with self.reporting_errors():
+                work()
+                self.progress()
+            self.pause(pause_s)
+
+    def start_service(self, words, machine=Machine.USER):
+        start_service(machine, self.log, words)
+
+    def run_command(self, words):
+        process = start_command(Machine.USER, self.log, words)
+        process.join()
+        if process.exitcode:
+            said = self.log.read_text().splitlines()[-1]
+            raise ChildProcessError(f"exit status {process.exitcode}: {said}")
+        self.progress()
+
+
+class Observer:
+    """Reads the output of a cell and of the servers that work for it, and records the times."""
+
+    def __init__(self, logs):
+        self.events = []
+        self._read_bytes = dict.fromkeys(logs, 0)
+
+    def read(self):
+        now = time.monotonic()
+        for log, offset in self._read_bytes.items():
+            with log.open("a+b") as file:
+                file.seek(offset)
+                lines, newline, _ = file.read().rpartition(b"\n")
+            self._read_bytes[log] += len(lines + newline)
+            for line in lines.decode(errors="replace").splitlines():
+                if report := re.fullmatch(r"\[(\w+)\] (.*)", line):
+                    self.events.append(Event(now, Kind(report[1]), report[2]))
+                elif SHOWS_PROGRESS.search(line):
+                    self.events.append(Event(now, Kind.PROGRESS, line))
+                elif STATES_A_CAUSE.search(line):
+                    self.events.append(Event(now, Kind.MESSAGE, line))

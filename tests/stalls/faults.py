@@ -1,0 +1,57 @@
+"""The columns of the table: the ways in which a peer fails without closing its connections."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tests.stalls.network import Machine, Mark
+from tests.stalls.processes import BREAK_TASKS, send_signal
+from tests.stalls.site import Site
+
+
+class Fault(NamedTuple):
+    cause: Callable[[Site], None]
+    must_be_hidden: bool
+    """Whether work must go on. Otherwise it may also wait or fail, if it says why."""
+
+
+def freeze(_):
+    send_signal(Machine.N3, signal.SIGSTOP)
+
+
+def hand_over(site):
+    """Make n3 hand over the slots that it leads. It keeps running, and keeps its connections."""
+    zones = "--zone n1=near --zone n2=near --zone n3=far"
+    for url in [site.admin_url(cluster) for cluster in site.clusters]:
+        site.run_command(f"rebalance {zones} --primary-zone near --url {url}")
+
+
+def break_tasks(_):
+    for machine in (Machine.N3, Machine.USER):
+        send_signal(machine, BREAK_TASKS)
+
+
+def repair(site):
+    site.network.repair()
+    send_signal(Machine.N3, signal.SIGCONT)
+
+
+FAULTS = {
+    "lost": Fault(lambda site: site.network.drop(Mark.OF_N3), must_be_hidden=True),
+    "frozen": Fault(freeze, must_be_hidden=True),
+    "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
+    "NAT forgets": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
+    "handover": Fault(hand_over, must_be_hidden=True),
+    "slow node": Fault(
+        lambda site: site.network.slow_down(Mark.OF_N3, queues=1), must_be_hidden=False
+    ),
+    # Each row stands for another user, so the rows do not share a queue.
+    "slow user": Fault(
+        lambda site: site.network.slow_down(Mark.OF_USER, queues=1_000), must_be_hidden=False
+    ),
+    "node breaks": Fault(lambda site: site.network.break_often(Mark.OF_N3), must_be_hidden=False),
+    "user breaks": Fault(lambda site: site.network.break_often(Mark.OF_USER), must_be_hidden=False),
+    "task dies": Fault(break_tasks, must_be_hidden=False),
+}

@@ -1,0 +1,162 @@
+"""Machines on one loopback device, and the firewall rules that break the links between them.
+
+A machine is a group id for its processes, and an address on which they listen. The firewall marks
+each new connection with the links that it uses, and a fault applies to the marked connections.
+Programs on one machine reach each other without a link, as they do through 127.0.0.1.
+
+All this happens in a network namespace of its own, so the host's network never changes.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from contextlib import contextmanager
+from enum import Enum, IntFlag
+from pathlib import Path
+
+from scripts.common import network_namespaces
+
+SLOW_BYTES_PER_S = 200_000
+BREAKS_AFTER_BYTES = 300_000
+
+PORT_MAPPING = "127.0.0.100"
+"""The only address that `Machine.OUTSIDE` reaches. It leads to `Machine.N1`."""
+
+
+class Machine(Enum):
+    N1 = 1
+    N2 = 2
+    N3 = 3
+    """The machine that fails."""
+    USER = 4
+    """Runs the rows."""
+    OUTSIDE = 5
+    """Runs the rows that reach the cluster only through `PORT_MAPPING`."""
+    HEALTHY = 6
+    """Runs the other side of a row, such as the writer for a watch. Its link stays healthy."""
+
+    @property
+    def group(self):
+        return 2_000 + self.value
+
+    @property
+    def host(self):
+        return f"127.0.0.{10 + self.value}"
+
+
+class Mark(IntFlag):
+    """What the firewall knows of a connection."""
+
+    FROM_N3 = 1
+    TO_N3 = 2
+    OF_N3 = FROM_N3 | TO_N3
+    OF_USER = 4
+    IS_NEW = 8
+    """The connection was opened after `Network.forget_connections`."""
+
+
+def available():
+    return network_namespaces.available() and all(map(shutil.which, ("nft", "tc")))
+
+
+@contextmanager
+def private_network():
+    """Move this thread into a new network namespace, and yield its `Network`."""
+    with network_namespaces.Namespaces(0) as namespaces:
+        yield Network(namespaces)
+
+
+class Network:
+    def __init__(self, namespaces):
+        self._namespaces = namespaces
+        # Packets of the usual size, so that a slow link delivers them evenly.
+        namespaces.run("ip link set lo mtu 1500 gso_max_size 8000")
+        Path("/proc/sys/net/netfilter/nf_conntrack_acct").write_text("1")  # for `ct bytes`
+        n3, outside = Machine.N3, Machine.OUTSIDE
+        users = _set_of([Machine.USER.group, outside.group])
+        self._run(
+            "nft -f -",
+            f"""
+            table ip machines {{
+                chain firewall_of_outside {{
+                    type filter hook output priority -150
+                    meta skgid {outside.group} ct state new ip daddr {_hosts_except(outside)} reject
+                }}
+                chain port_mapping {{
+                    type nat hook output priority -100
+                    ip daddr {PORT_MAPPING} dnat to {Machine.N1.host}
+                }}
+                chain marking {{
+                    type filter hook output priority 0
+                    ct state != new accept
+                    meta skgid {n3.group} ip daddr {_hosts_except(n3)} {_add(Mark.FROM_N3)}
+                    meta skgid != {n3.group} ip daddr {n3.host} {_add(Mark.TO_N3)}
+                    meta skgid {users} ip daddr {_hosts_except(Machine.USER)} {_add(Mark.OF_USER)}
+                }}
+                chain leaving {{ type filter hook output priority 10; }}
+                chain arriving {{ type filter hook input priority 0; }}
+            }}""",
+        )
+
+    def put_behind_users_link(self, port):
+        """Treat a server on 127.0.0.1 as one that the user reaches through the network."""
+        match = f"meta skgid {Machine.USER.group} tcp dport {port}"
+        self._add_rule("marking", f"{match} {_add(Mark.OF_USER)}")
+
+    def drop(self, marks):
+        """Lose all packets of the connections that have one of these marks."""
+        self._add_rule("arriving", f"{_has(marks)} drop")
+
+    def forget_connections(self):
+        """Lose the packets of all open connections, and allow new ones, as a restarted NAT does."""
+        self._add_rule("leaving", f"ct state new {_add(Mark.IS_NEW)}")
+        between_machines = f"ct original ip daddr {_hosts_except(Machine.USER)}"
+        self._add_rule("arriving", f"{between_machines} ct mark & {Mark.IS_NEW:d} == 0 drop")
+
+    def break_often(self, marks):
+        """Reset each connection when it has carried `BREAKS_AFTER_BYTES`."""
+        is_due = f"ct bytes > {BREAKS_AFTER_BYTES}"
+        self._add_rule("arriving", f"{_has(marks)} {is_due} reject with tcp reset")
+
+    def slow_down(self, marks, *, queues):
+        """Spread connections over this many queues, each with a rate of `SLOW_BYTES_PER_S`."""
+        classes = [f"1:{number + 1:x}" for number in range(queues)]
+        lines = ["qdisc add dev lo root handle 1: htb"]
+        for name in classes:
+            lines.append(
+                f"class add dev lo parent 1: classid {name} htb rate {SLOW_BYTES_PER_S}bps"
+            )
+            lines.append(f"qdisc add dev lo parent {name} bfifo limit {SLOW_BYTES_PER_S // 5}")
+        self._run("tc -batch -", "\n".join(lines))
+        class_of = _set_of(f"{number} : {name}" for number, name in enumerate(classes))
+        choice = f"meta priority set symhash mod {queues} map {class_of}"
+        self._add_rule("leaving", f"{_has(marks)} {choice}")
+
+    def repair(self):
+        self._run("nft -f -", "flush chain ip machines leaving; flush chain ip machines arriving")
+        self._namespaces.run("tc qdisc del dev lo root", check=False)
+
+    def _add_rule(self, chain, rule):
+        self._run("nft -f -", f"add rule ip machines {chain} meta l4proto tcp {rule}")
+
+    def _run(self, command, script):
+        words = [*self._namespaces.prefix(None), *command.split()]
+        done = subprocess.run(words, input=f"{script}\n", capture_output=True, text=True)
+        assert done.returncode == 0, f"`{command}` failed: {done.stderr}"
+
+
+def _set_of(items):
+    return "{ " + ", ".join(map(str, items)) + " }"
+
+
+def _hosts_except(machine):
+    return _set_of(other.host for other in Machine if other is not machine)
+
+
+def _add(mark):
+    return f"ct mark set ct mark | {mark:d}"
+
+
+def _has(marks):
+    return f"ct mark & {marks:d} != 0"

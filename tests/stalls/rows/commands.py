@@ -1,0 +1,110 @@
+"""Rows of operators' commands."""
+
+from __future__ import annotations
+
+import json
+import time
+from functools import partial
+
+from tests.stalls.cells import IDLE_S, Row, sleep_until
+from tests.stalls.network import Machine
+from tests.stalls.site import BULK, GROWING, SOURCE_URL, backups, bucket, sample_data
+from tests.support.s3_server import BUCKET
+from tests.support.waiting import wait_for
+
+HEAD_START_S = 0.3
+"""A busy cell starts its command this long before the fault."""
+
+
+def wait_for_start(cell):
+    """Wait so that the fault hits the command if the cell is busy, and precedes it otherwise."""
+    cell.progress()
+    if not cell.is_idle:
+        sleep_until(-HEAD_START_S)
+        return
+    sleep_until(IDLE_S + ROWS.index(cell.row))  # one each second, to spread the load
+    cell.progress()
+
+
+def run_once(cell, words):
+    wait_for_start(cell)
+    cell.run_command(words)
+
+
+def backup(cell):
+    run_once(cell, f"backup {cell.path} --url {cell.url}")
+
+
+def backup_to_bucket(cell):
+    run_once(cell, f"backup s3://{BUCKET}/{cell.name} --url {cell.url}")
+
+
+def backup_to_cluster(cell):
+    run_once(cell, f"backup {cell.url}/{cell.name} --url {SOURCE_URL}")
+
+
+def continuous(cell):
+    """Each new file in the backup's folder is progress, once the first point is complete."""
+    cell.start_service(f"backup {cell.path} --every 2s --url {cell.url}")
+    known = set()
+    while True:
+        time.sleep(0.5)
+        files = set(cell.path.rglob("*"))
+        if files - known and "can be restored" in cell.log.read_text():
+            known = files
+            cell.progress()
+
+
+def restore(cell):
+    run_once(cell, f"restore {cell.site.folder}/backup --into {cell.name}: --url {cell.url}")
+
+
+def restore_from_bucket(cell):
+    run_once(cell, f"restore s3://{BUCKET}/backup --into {cell.name}: --url {cell.url}")
+
+
+def restore_from_cluster(cell):
+    target = cell.site.start_local_node(cell.name, cell.port)
+    run_once(cell, f"restore {cell.url}/backup --url {target}")
+
+
+def load(cell):
+    file = cell.path.with_suffix(".jsonl")
+    entries = [{"key": f"{cell.name}:{number}", "value": "x" * 1_000} for number in range(1_200)]
+    file.write_text("".join(json.dumps(entry) + "\n" for entry in entries))
+    run_once(cell, f"load {file} --url {cell.url}")
+
+
+def dump(cell):
+    run_once(cell, f"dump {cell.path}.msgpack --prefix data: --url {cell.url}")
+
+
+def compact(cell):
+    run_once(cell, f"compact --url {cell.url}")
+
+
+def join_and_leave(cell):
+    wait_for_start(cell)
+    cell.site.start_node(GROWING, "n4", Machine.HEALTHY, f"--join {GROWING.addresses[0]}")
+    wait_for(lambda: len(cell.site.routing_table(GROWING).addresses) == 4, "n4 is a member")
+    cell.progress()
+    cell.run_command(f"rebalance --wait --url {cell.url}")
+    cell.run_command(f"leave n4 --force --url {cell.url}")
+
+
+_row = partial(Row, cluster=BULK)
+
+# A backup reads a snapshot that each node keeps for itself, so it may wait for the failing node.
+ROWS = [
+    _row("backup", backup, needs=(sample_data,), may_wait=True),
+    _row("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket), may_wait=True),
+    _row("backup to kv://", backup_to_cluster, needs=(sample_data,)),
+    _row("backup --every", continuous, needs=(sample_data,), can_be_idle=False, may_wait=True),
+    _row("restore", restore, needs=(sample_data, backups)),
+    _row("restore from a bucket", restore_from_bucket, needs=(sample_data, bucket)),
+    _row("restore from kv://", restore_from_cluster, needs=(sample_data, backups)),
+    _row("load", load),
+    _row("dump", dump, needs=(sample_data,)),
+    _row("compact", compact, may_wait=True),
+    _row("join, leave", join_and_leave, cluster=GROWING, can_be_idle=False, may_wait=True),
+]
