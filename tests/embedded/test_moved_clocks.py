@@ -7,6 +7,7 @@ import time
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -153,4 +154,30 @@ with kvstore.open(":memory:", timeout=100) as db:
     with freeze_time():
         db.incr("n")
     assert db.incr("n") == 2
+"""
+
+
+@pytest.mark.libraries
+def test_a_store_survives_time_machine_2_which_moves_the_monotonic_clock_too():
+    folder = Path(sys.prefix) / "time-machine-2"
+    if not folder.exists():
+        pytest.skip("`make test-libraries` installs time-machine 2")
+    subprocess.run([sys.executable, "-c", TRAVELS, folder], check=True, timeout=WAIT_S)
+
+
+TRAVELS = """
+import sys, time
+sys.path.insert(0, sys.argv[1])
+import kvstore, time_machine
+
+with kvstore.open(":memory:", timeout=100) as db:
+    for moment in (4e9, 1e9, 4e9):
+        with time_machine.travel(moment, tick=False) as clock, db.watch("session") as changes:
+            assert time.monotonic() == moment
+            db.put("session", "ada", ttl=60)
+            assert next(changes).value == "ada"
+            clock.shift(60)
+            assert next(changes).value is None
+        db.incr("travels")
+    assert db.get("travels") == 3
 """
