@@ -6,6 +6,8 @@ because no metadata refers to them yet.
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.backup.catalog import Catalog, find_backups
@@ -36,33 +38,45 @@ def keep_newest(backups: Mapping[str, str], keep: int) -> Retention:
     """
     deletable = [name for name, original in backups.items() if name == original]
     complete = [name for name in deletable if name.endswith(ENDING)]
-    partial = [name for name in deletable if not name.endswith(ENDING)]
+    incomplete = [name for name in deletable if not name.endswith(ENDING)]
     old = complete[: max(len(complete) - keep, 0)]
-    deleted = {*old, *partial}
-    return Retention([name for name in backups if name not in deleted], old, partial)
+    deleted = {*old, *incomplete}
+    return Retention([name for name in backups if name not in deleted], old, incomplete)
 
 
 def unneeded_files(
-    folder: BackupFolder, kept: Iterable[Backup], warn: Callable[[str], None]
+    folder: BackupFolder,
+    kept: Iterable[Backup],
+    warn: Callable[[str], None],
+    known: dict[str, list[str]] | None = None,
 ) -> list[str]:
     """Return the data files that no backup in ``kept`` needs, with indexes before their pieces.
 
     If an index of a kept backup cannot be read, it is unknown which pieces are needed, and the
     error might be temporary. Then no piece is returned, and ``warn`` is called.
+
+    ``known`` has the files of each slot by the name of its index. A caller that passes the same
+    dictionary again has each index read only once.
     """
-    unneeded = set(filter(is_generated, data_files(folder)))
+    known = {} if known is None else known
+    existing = data_files(folder)
+    unneeded = set(filter(is_generated, existing))
     slots: dict[str, SlotFile] = {}
     for backup in kept:
         slots |= {file.name: file for file in backup.slots if file is not None}
         unneeded.difference_update(backup.checksums)
     unneeded.difference_update(slots)
+    for name in [name for name in known if name not in slots or name not in existing]:
+        del known[name]
+    unknown = [file for name, file in slots.items() if name not in known]
     try:
-        for needed in read_ahead(folder, lambda file: files_of(folder, file), slots.values()):
-            unneeded.difference_update(needed)
+        read = read_ahead(folder, partial(files_of, folder), unknown)
+        for file, needed in zip(unknown, read, strict=True):
+            known[file.name] = [*map(sys.intern, needed)]  # indexes share most of their pieces
     except CorruptValue as error:
         warn(f"{error}. No pieces are deleted while a backup that needs this file is kept")
         unneeded = {name for name in unneeded if not name.startswith(PIECES)}
-    return sorted(unneeded)
+    return sorted(unneeded.difference(*known.values()))
 
 
 def prune(

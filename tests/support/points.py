@@ -22,6 +22,7 @@ from tests.support.waiting import WAIT_S, wait_for
 class Rounds:
     def __init__(self, runner, url, folder, keep_s):
         self.run = runner.run
+        self.url = url
         self.folder = folder
         self.said = []
         self.writer = Writer(parse_url(url, timeout=WAIT_S), folder, 10, keep_s, self.said.append)

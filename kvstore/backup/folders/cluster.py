@@ -15,9 +15,9 @@ from typing import IO, TYPE_CHECKING, Final
 
 from kvstore import recipes
 from kvstore.backup.folders.names import SUBFOLDERS
-from kvstore.backup.folders.protocol import lock_lost
+from kvstore.backup.folders.protocol import FolderBusy, lock_lost
 from kvstore.client.lowlevel import cluster_id_of
-from kvstore.errors import BadRequest, SetupError, Unavailable
+from kvstore.errors import BadRequest, Unavailable
 from kvstore.recipes import Lease, LeaseLost, NotAcquired
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     _Change = Callable[[Client | Transaction], None]
 
 DELETES_PER_TRANSACTION: Final = 50
+LEASE_S: Final = 10.0
 
 
 class ClusterFolder:
@@ -43,6 +44,7 @@ class ClusterFolder:
         self._client = client
         self.prefix = prefix
         self._lock: Lease | None = None
+        self._was_locked = False
 
     def __str__(self) -> str:
         return f"{self.prefix} in the cluster"
@@ -148,12 +150,14 @@ class ClusterFolder:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Hold a distributed lock on the folder during the ``with`` block."""
-        lock = recipes.lock(self._client, self.prefix + "lock")
+        lock = recipes.lock(self._client, self.prefix + "lock", ttl=LEASE_S)
         try:
-            lock.acquire(timeout=0)
+            # After an outage, the cluster may still have the lease that this backup has lost.
+            lock.acquire(timeout=1.5 * LEASE_S if self._was_locked else 0)
         except NotAcquired:
-            raise SetupError(f"another backup is being written to {self}") from None
+            raise FolderBusy(f"another backup is being written to {self}") from None
         self._lock = lock
+        self._was_locked = True
         try:
             yield
         finally:

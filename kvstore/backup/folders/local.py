@@ -11,7 +11,7 @@ from uuid import uuid4
 from filelock import FileLock, Timeout
 
 from kvstore.backup.folders.names import CHANGES, MARKER, SUBFOLDERS, UNFINISHED, is_generated
-from kvstore.backup.folders.protocol import lock_lost
+from kvstore.backup.folders.protocol import FolderBusy, lock_lost
 from kvstore.errors import SetupError
 from kvstore.system.files import release_pages, sync_file, sync_folder
 
@@ -100,7 +100,7 @@ class LocalFolder:
                 self._remove_unfinished()
                 yield
         except Timeout:
-            raise SetupError(f"another backup is being written to {self}") from None
+            raise FolderBusy(f"another backup is being written to {self}") from None
         except OSError as error:
             raise SetupError(f"{self} cannot be written: {error.strerror}") from None
         finally:

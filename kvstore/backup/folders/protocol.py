@@ -24,6 +24,10 @@ class FolderUnavailable(Unavailable):
     """The server of a backup folder has failed, also after retries."""
 
 
+class FolderBusy(SetupError):
+    """Another backup holds the folder's lock."""
+
+
 class LockLost(SetupError):
     """Another backup may have locked the folder since this backup did."""
 
@@ -84,7 +88,7 @@ class BackupFolder(Protocol):
         file outside the subfolders. Writing a data file is harmless, and need not fail.
 
         Raises:
-            SetupError: another backup holds the lock.
+            FolderBusy: another backup holds the lock.
         """
 
     def check_lock(self) -> None:

@@ -28,6 +28,7 @@ CONTINUOUS_FORMAT: Final = 3
 NO_PARENT: Final = "0" * 16
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
+_CENTURY_S: Final = [datetime(year, 1, 1, tzinfo=UTC).timestamp() for year in (2000, 2100)]
 
 
 class Point(NamedTuple):
@@ -72,6 +73,21 @@ def point_of(name: str) -> Point | None:
 def time_text(time: datetime) -> str:
     """Format a time so that ``--at`` accepts it."""
     return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def unix_time_advice(number: float) -> str:
+    """If a number can be a Unix time of this century, say how to write it; otherwise return "".
+
+    >>> unix_time_advice(1_798_639_500)
+    'If this is a Unix time, write it as 2026-12-30T14:05:00.000Z'
+    >>> unix_time_advice(1_798_639_500_000) == _, unix_time_advice(4_711)
+    (True, '')
+    """
+    for per_second in (1, 10**3, 10**6, 10**9):
+        if _CENTURY_S[0] * per_second <= number < _CENTURY_S[1] * per_second:
+            time = _EPOCH + timedelta(seconds=number / per_second)
+            return f"If this is a Unix time, write it as {time_text(time)}"
+    return ""
 
 
 class Tail(msgspec.Struct, frozen=True, array_like=True):
