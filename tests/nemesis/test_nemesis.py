@@ -12,6 +12,8 @@ from tests.nemesis.altered_node import set_offset, shift_clock
 from tests.nemesis.faults import flip
 from tests.nemesis.judge import LOOK, Span, Times, judge_chunk
 from tests.nemesis.ledger import CHUNK_EPOCHS, Files, Ledger, chunk_of, chunks_in, read_rows
+from tests.nemesis.watchers import Listener
+from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.checkers import Batch, Get, Incr, Put
 
 if TYPE_CHECKING:
@@ -96,6 +98,21 @@ def test_a_wall_clock_is_shifted_and_reset(tmp_path: Path, monkeypatch: pytest.M
     assert clock.unix_ms() == pytest.approx(1_000 * time.time() - 3_600_000, abs=60_000)
     set_offset(file, 0)
     assert clock.unix_ms() == pytest.approx(1_000 * time.time(), abs=60_000)
+
+
+def test_an_observer_prints_its_errors_and_tries_again(tmp_path, capsys):
+    cluster = CalmCluster(slot_count=2, nodes=1)
+    (machine,) = cluster.machines
+    machine.crash(silently=False)
+    observer = Listener(cluster.caller, slot_count=2).note(tmp_path, number=7)
+    observer.start()
+    assert cluster.universe.run(cluster.universe.now + 60, lambda: bool(observer.errors))
+    assert f"observer 7: Unavailable: {observer.errors[0]}" in capsys.readouterr().err
+    assert str(observer.errors[0]) in observer.describe_errors()
+
+    machine.start()
+    assert cluster.universe.run(cluster.universe.now + 60, lambda: observer.began_at is not None)
+    observer.close()
 
 
 def test_a_flip_changes_one_bit(tmp_path: Path) -> None:

@@ -53,6 +53,10 @@ class Listener(Observer):
         self.events = 0
         return self
 
+    def close(self) -> None:
+        """Close the log file."""
+        self._note.close()
+
     def _note_error(self, error: KVError) -> None:
         text = f"{type(error).__name__}: {error}"
         self._note.write(f"{time.monotonic():.6f} error {text}\n")
@@ -136,6 +140,7 @@ async def _watch(watching: Watching, judge: Flag) -> tuple[list[str], int]:
         faults = [repr(task.exception()) for task in process.tasks if task.done()]
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)
     for observer in observers:
+        observer.close()
         wrong = [f"not heard: {line}" for line in observer.missed(events)[:SHOWN]]
         wrong += [f"copy differs: {line}" for line in observer.differences(state)[:SHOWN]]
         faults += [f"{line} ({observer.describe_errors()})" for line in wrong]
