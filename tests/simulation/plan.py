@@ -55,6 +55,12 @@ PHANTOMS_SHARE = 0.35
 ONE_NODE_SHARE = 0.12
 """Share of the seeds with transactions whose cluster begins with one node (R36)."""
 
+LIVENESS_SHARE = 0.3
+LASTING_FAULTS = (
+    *("kill", "freeze", "lose", "cut from all"),
+    *("cut from nodes", "cut from some nodes", "cut from some nodes", "cut from clients"),
+)
+
 LATER_SHARE = 0.15
 CROWDED_SHARE = 0.15
 LONG_LOGS_SHARE = 0.75
@@ -94,6 +100,27 @@ class TransactionWork(NamedTuple):
     """The customers begin each round at the same moment, and do not pause."""
     root: str = ""
     """The prefix of the workloads of `tests.simulation.phantoms`, if `kinds` has any."""
+
+
+class LastingFault(NamedTuple):
+    """The fault of one node in the liveness phase (`tests.simulation.minority`)."""
+
+    kind: str
+    ways: str = "both"
+    """What a cut drops: "in", "out" or "both"."""
+
+
+class LivenessPlan(NamedTuple):
+    """The liveness phase (`tests.simulation.liveness`)."""
+
+    faults: tuple[LastingFault, ...]
+    """One for each faulty node. Those beyond a minority of the cluster are left out."""
+    is_busy: bool
+    """Whether a client starts work all the time, also when the faults begin."""
+    step: str
+    """In a busy run, the faults begin at this step of a transaction, and hit one end of it."""
+    idle_seconds: float
+    """Time from the faults until the idle client and the new client begin to work."""
 
 
 class Limits(NamedTuple):
@@ -160,6 +187,7 @@ class Plan:
     knobs: Knobs
     faults: tuple[Fault, ...]
     transactions: TransactionWork | None = None
+    liveness: LivenessPlan | None = None
 
     def __str__(self) -> str:
         parts = [f"{f.name}={getattr(self, f.name)!r}" for f in fields(self) if f.name != "faults"]
@@ -256,6 +284,24 @@ def draw_whole_plan(seed: int) -> Plan:
     plan = replace(plan, transactions=work, faults=faults, knobs=knobs)
     plan = _with_one_node(plan, rng_of(seed, "one node"))
     return _with_overload(_with_scans(plan, rng_of(seed, "scans")), rng_of(seed, "overload"))
+
+
+def with_liveness(seed: int, plan: Plan) -> Plan:
+    """In some seeds, add a liveness phase. Everything before it stays as it is."""
+    rng = rng_of(seed, "lasting faults")
+    if rng.random() >= LIVENESS_SHARE or plan.nodes < 3:
+        return plan
+    faults = tuple(
+        LastingFault(rng.choice(LASTING_FAULTS), rng.choice(("in", "out", "both")))
+        for _ in range(rng.choice((1, 2, 2)))
+    )
+    liveness = LivenessPlan(
+        faults,
+        is_busy=rng.random() < 0.7,
+        step=rng.choice(("Lock", "Vote", "Finish", "Finished")),
+        idle_seconds=rng.choice((0.01, 1.0, 4.0, 11.0)),
+    )
+    return replace(plan, liveness=liveness)
 
 
 def _with_one_node(plan: Plan, rng: Random) -> Plan:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from tests.simulation.plan import draw_whole_plan
+from tests.simulation.plan import Plan, draw_whole_plan, with_liveness
 from tests.simulation.points import with_points
 from tests.simulation.shrink import Shrinker, run, story
 
@@ -47,12 +47,19 @@ class Summary(NamedTuple):
     backups: int
     points: Counter[str]
     """See `Points.counts`."""
+    progress_seconds: list[float]
+    """The time that each job of the liveness phase took."""
+
+
+def plan_of(seed: int) -> Plan:
+    """Return the plan of a seed with all optional parts that it draws."""
+    return with_points(seed, with_liveness(seed, draw_whole_plan(seed)))
 
 
 def run_seed(seed: int) -> Summary:
     """Run one seed and return its result."""
     began = time.process_time()
-    plan = with_points(seed, draw_whole_plan(seed))
+    plan = plan_of(seed)
     world, fault = run(seed, plan)
     if seed % AGAIN_SEEDS == 0 and (again := run(seed, plan)[0].trace) != world.trace:
         fault = f"not one run: its trace is {world.trace} and then {again}\n{fault}"
@@ -72,6 +79,7 @@ def run_seed(seed: int) -> Summary:
         len(world.steps.committed),
         world.backups.checked,
         world.points.counts if world.points else Counter(),
+        world.liveness.progress_seconds if world.liveness else [],
     )
 
 
@@ -121,7 +129,7 @@ def main(seeds: str, jobs: int, shrink: bool, log: Path | None) -> None:
 def _show(seed: int, *, shrink: bool, log: Path | None) -> int:
     """Run one seed and print its log."""
     quiet()
-    world, fault = run(seed, with_points(seed, draw_whole_plan(seed)), logging=True)
+    world, fault = run(seed, plan_of(seed), logging=True)
     if fault and shrink:
         shrinker = Shrinker(seed, fault, world.plan)
         plan = shrinker.shrink()
@@ -141,6 +149,7 @@ def _total(summaries: list[Summary], seconds: float) -> str:
     bad = sum(bool(s.fault) for s in summaries)
     virtual = sum(s.virtual_seconds for s in summaries)
     points = sum((s.points for s in summaries), Counter[str]())
+    progress = [one for s in summaries for one in s.progress_seconds]
     cpu_s = sum(s.cpu_seconds for s in summaries)
     return (
         f"{len(summaries):,} seeds, {bad} violations; {sum(s.faults for s in summaries):,} faults, "
@@ -151,7 +160,9 @@ def _total(summaries: list[Summary], seconds: float) -> str:
         f"{sum(s.transactions > 0 for s in summaries):,} seeds, "
         f"{sum(s.backups for s in summaries):,} backups, {points['points']:,} points "
         f"({points['failovers']:,} slots proven across a failover, "
-        f"{points['unproven']:,} unproven); healed: served within "
+        f"{points['unproven']:,} unproven); with lasting faults: {len(progress):,} jobs in "
+        f"{sum(bool(s.progress_seconds) for s in summaries):,} seeds, done within "
+        f"{max(progress, default=0):.1f} s; healed: served within "
         f"{max(s.serving_seconds for s in summaries):.1f} s, equal within "
         f"{max(s.equal_seconds for s in summaries):.1f} s; {virtual:,.0f} s simulated by "
         f"{cpu_s:,.0f} s of CPU ({virtual / cpu_s:.0f} x) in {seconds:,.0f} s"

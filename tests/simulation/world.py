@@ -3,7 +3,8 @@
 Nodes and clients run the production code; only sockets, disks and clocks are simulated. The seed
 draws a `tests.simulation.plan.Plan`. As in TigerBeetle's VOPR, a run has three parts. During the
 chaos only safety is required. Then all faults stop, and everything must heal within a time limit.
-Then everything is read once more and the whole history is judged.
+Then everything is read once more and the whole history is judged. Some seeds have a fourth part
+after the chaos, in which a minority stays faulty and work must go on (`tests.simulation.liveness`).
 
 While the simulation runs, `tests.simulation.auditor` checks what must always hold. After it has
 healed, every slot must be where the topology wants it, and all replicas must be equal. No operation
@@ -26,8 +27,9 @@ from tests.simulation.checkers import Checker, invented, written_twice
 from tests.simulation.chronicle import Chronicle
 from tests.simulation.faults import COPIES_MIN, Chaos
 from tests.simulation.knobs import turned
+from tests.simulation.liveness import Liveness
 from tests.simulation.machines import PORT, SPARES, Caller, Machine, MachineSettings
-from tests.simulation.network import Network
+from tests.simulation.network import Network, ack_timeouts
 from tests.simulation.observer import Observer
 from tests.simulation.phantoms import Phantoms, faults_of
 from tests.simulation.plan import draw_plan, rng_of
@@ -94,12 +96,13 @@ class World:
             for n in range(1, plan.nodes + SPARES + 1)
         ]
         self.history = History(self.universe)
+        self.client_hosts: list[str] = []
         self.callers = [
-            self._caller(n, plan.timeout_s, balanced=plan.balanced) for n in range(plan.callers)
+            self.new_caller(n, plan.timeout_s, balanced=plan.balanced) for n in range(plan.callers)
         ]
         self.customers: list[Customer] = []
         self.observers = [
-            Observer(self._caller(n, 5.0, balanced=False), SLOT_COUNT)  # a watch needs primaries
+            Observer(self.new_caller(n, 5.0), SLOT_COUNT)  # not balanced: a watch needs primaries
             for n in range(100, 100 + plan.observers)
         ]
         self.auditor = Auditor(self, SLOT_COUNT)
@@ -111,14 +114,16 @@ class World:
         self._phantom_state: dict[str, Any] = {}
         self.backups = Backups(self)
         self.points: Points | None = None
+        self.liveness: Liveness | None = None
         self._last_look = 0
         self._healed_at = 0.0
         self.serving_seconds = 0.0
         self.equal_seconds = 0.0
 
-    def _caller(self, number: int, timeout_s: float, *, balanced: bool) -> Caller:
+    def new_caller(self, number: int, timeout_s: float, *, balanced: bool = False) -> Caller:
+        """Return a further client, in a process of its own."""
         rng = rng_of(self.seed, "caller", number)
-        return Caller(
+        caller = Caller(
             self.universe,
             self.network,
             number,
@@ -127,6 +132,8 @@ class World:
             rng,
             balanced=balanced,
         )
+        self.client_hosts.append(caller.host)
+        return caller
 
     def run(self) -> str:
         """Run from the founding to the verdict; return the trace.
@@ -137,16 +144,16 @@ class World:
         with ExitStack() as patches:
             patches.enter_context(turned(self.plan.knobs))
             patches.enter_context(self.auditor.listening())
-            if self.plan.transactions:
-                patches.enter_context(
-                    self.steps.disturbed(self.plan.transactions.step_fault_chance)
-                )
+            patches.enter_context(ack_timeouts())
+            work = self.plan.transactions
+            patches.enter_context(self.steps.disturbed(work.step_fault_chance if work else 0.0))
             self._begin()
             first_round = -self.universe.now % self.plan.round_seconds
             self.universe.run(self.universe.now + first_round)
             tasks = self._start_customers()
             with self._taking_points():
                 self._suffer()
+                self._demand_liveness()
                 self._heal(tasks)
             self._look_back()
             self._judge()
@@ -222,7 +229,7 @@ class World:
         if not isinstance(self.plan, PlanWithPoints):
             yield
             return
-        caller = self._caller(200, self.plan.timeout_s, balanced=False)
+        caller = self.new_caller(200, self.plan.timeout_s)
         self.points = Points(self.machines, caller)
         task = caller.process.spawn(self.points.run(self.plan.point_seconds))
         yield
@@ -243,10 +250,39 @@ class World:
             if faults and universe.now >= faults[-1][0]:
                 self.chaos.execute(faults.pop()[1])
             if universe.now >= next_look:
-                self._care()
-                self.auditor.look()
-                self.bank.check()
+                self._look()
                 next_look = universe.now + LOOK_S
+
+    def _look(self) -> None:
+        self._care()
+        self.auditor.look()
+        self.bank.check()
+
+    def _demand_liveness(self) -> None:
+        """Run the liveness phase, if the plan has one.
+
+        It begins as soon as no copy is lost or damaged, because another fault would then be one too
+        many. Copies may still be behind, and slots may be moving.
+        """
+        if self.plan.liveness is None:
+            return
+        self._end_faults()
+        self._healed_at = max(self._healed_at, *(m.disk.sync_ends_at for m in self.machines))
+        if not self._settles(EQUAL_S_MAX, self._is_undamaged):
+            why = "; ".join(self.auditor.unequal())
+            raise Violation(f"not repaired {EQUAL_S_MAX:g} s after the last fault: {why}")
+        self.liveness = Liveness(self, self.plan.liveness)
+        for _ in self.liveness.run():
+            self.universe.run(self.universe.now + LOOK_S)
+            self._look()
+
+    def _is_undamaged(self) -> bool:
+        self.chaos.resume_moves()
+        return (
+            self.universe.now >= self._healed_at
+            and self.auditor.is_served()
+            and self.auditor.may_lose_a_disk(copies_min=1)
+        )
 
     def start_later(self, machine: Machine, seconds: float) -> None:
         """Start a stopped node after this time."""
@@ -255,7 +291,7 @@ class World:
 
     def _start(self, machine: Machine) -> None:
         machine.start_is_due = False
-        if machine.running or machine.out or machine.disk.free_bytes == 0:
+        if machine.running or machine.out or machine.stays_down or machine.disk.free_bytes == 0:
             return
         if machine.disk.lost:  # R12: it returns with an empty disk, as a new member
             machine.new_disk()
@@ -287,10 +323,8 @@ class World:
                 machine.crash(silently=False)
                 machine.out = True
 
-    def _heal(self, tasks: list[asyncio.Task[None]]) -> None:
-        """End all faults; everything must be in order within the limits."""
-        universe = self.universe
-        universe.note("heal")
+    def _end_faults(self) -> None:
+        self.universe.note("heal")
         self.network.mend()
         self.chaos.settle()
         self.steps.settle()
@@ -300,6 +334,11 @@ class World:
                 self._start(machine)
             elif machine.process.paused:
                 machine.process.resume()
+
+    def _heal(self, tasks: list[asyncio.Task[None]]) -> None:
+        """End all faults; everything must be in order within the limits."""
+        universe = self.universe
+        self._end_faults()
         for customer in self.customers:
             customer.stopping = True
         if not self._settles(SERVING_S_MAX, self.auditor.is_served):
@@ -368,9 +407,9 @@ class World:
         if self.phantoms.root:
             self._call("the last scan", self._close_phantoms())
         until = universe.now + CLIENTS_S_MAX
-        while any(self._unheard()):
+        while unheard := next(self._unheard(), ""):
             if universe.now > until:
-                raise Violation(f"watch: {next(filter(None, self._unheard()))[:3]}")
+                raise Violation(f"watch: {unheard}")
             universe.run(universe.now + LOOK_S)
         self.auditor.check_exactly_once()
         until = universe.now + REST_S_MAX
@@ -390,14 +429,15 @@ class World:
         await db.transact(scan_and_write, timeout=CALM_TIMEOUT_S)
         self._phantom_state = await self.phantoms.close(db, CALM_TIMEOUT_S)
 
-    def _unheard(self) -> Iterator[list[str]]:
-        """Yield for each observer what it should have heard and has not."""
+    def _unheard(self) -> Iterator[str]:
+        """Describe what observers should have heard and have not."""
         state = self.bank.closing_state | self._phantom_state
         for event in self.history.events[self._last_look :]:
             if event.answer is not None:
                 state[event.key] = event.answer[0]
         for observer in self.observers:
-            yield observer.missed(self.history.events) + observer.differences(state)
+            if wrong := observer.missed(self.history.events) + observer.differences(state):
+                yield f"{wrong[:3]}; {observer.describe_errors()}"
 
     def _judge(self) -> None:
         checker = Checker(skew=self.plan.skew_seconds + 0.01)
