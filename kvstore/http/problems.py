@@ -161,6 +161,11 @@ class ProblemError(Exception):
         )
 
 
+def bad_operation(index: int, what: str) -> ProblemError:
+    """Return the 400 error for the operation at `index` of a batch; `what` says what is wrong."""
+    return ProblemError("bad-operation", f"Operation {index}: {what}.", members={"index": index})
+
+
 def conflict(result: Conflict, what: str) -> ProblemError:
     """Return the 412 error for a failed condition, with the key's current version if it exists.
 
