@@ -21,8 +21,9 @@ PARTS: Final = {"interface": check_interface, "tests": check_old_tests}
 def main(parts: tuple[str, ...]) -> None:
     """Check that programs written for earlier releases work with this checkout.
 
-    `interface` compares Python names, commands and routes with those of each release. `tests` runs
-    the last release's tests and examples. The default is both. They need the git history.
+    `interface` compares Python names, commands, routes and public key names with those of each
+    release. `tests` runs the last release's tests and examples. The default is both. They need the
+    git history.
     """
     is_broken = False
     for part in parts or PARTS:

@@ -31,7 +31,7 @@ def check_interface(directory: Path) -> list[str]:
     found: dict[str, list[str]] = {}
     for release, tree in trees.items():
         record = record_of(tree, paths[release])
-        print(f"{release}: {len(record):,} names, commands, flags and routes", flush=True)
+        print(f"{release}: {len(record):,} names, commands, flags, routes and keys", flush=True)
         for line in breaks(record, today):
             if line.partition(": ")[2] not in CORRECTED:
                 found.setdefault(line, []).append(release)

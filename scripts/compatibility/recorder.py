@@ -19,6 +19,7 @@ from scripts.compatibility.public import entry_points
 from scripts.compatibility.python_names import record_names
 from scripts.compatibility.record import Item
 from scripts.compatibility.routes import record_gateway_routes, record_node_routes
+from scripts.compatibility.stored_keys import record_stored_keys
 
 if TYPE_CHECKING:
     from types import ModuleType
@@ -55,6 +56,7 @@ def main(tree: Path, paths: list[str]) -> None:
 
     record = record_names(paths) | record_command("kvstore", cli)
     record |= record_node_routes(document()) | record_gateway_routes(package)
+    record |= record_stored_keys()
     for group, targets in entry_points(tree).items():
         record |= {f"entry point {group}: {name}": Item() for name in targets}
     sys.stdout.buffer.write(msgspec.json.encode(record))

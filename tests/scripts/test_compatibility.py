@@ -19,6 +19,7 @@ from scripts.compatibility.pruning import Pruner
 from scripts.compatibility.public import public_paths
 from scripts.compatibility.python_names import record_names
 from scripts.compatibility.routes import record_gateway_routes, record_node_routes
+from scripts.compatibility.stored_keys import record_stored_keys
 
 MODULE = """
 from __future__ import annotations
@@ -155,6 +156,19 @@ def test_breaks_of_a_nodes_routes_are_named():
         "node: GET /v1/watch: no longer true: it takes the query parameter prefix",
         "node: GET /v1/cluster/node: no longer true: it answers with the field name",
     } <= set(found)
+
+
+def test_a_renamed_key_of_a_lock_or_a_queue_is_a_break(monkeypatch):
+    before = record_stored_keys()
+    assert set(before) == {
+        "stored key lock:NAME",
+        "stored key queue:{NAME}:last",
+        "stored key queue:{NAME}:job:<20 digits>",
+    }
+    monkeypatch.setattr("kvstore.recipes.sync.queue.DIGITS", 21)
+    assert breaks(before, record_stored_keys()) == [
+        "stored key queue:{NAME}:job:<20 digits>: is gone"
+    ]
 
 
 def test_the_routes_of_the_model_gateway_are_found():
