@@ -18,7 +18,7 @@ NODE_MODULES = Path(sys.prefix) / "typescript/node_modules"
 PROGRAM = """
 from generated.api.keys import batch, delete, get, incr, list_, put
 from generated.client import Client
-from generated.models import ListValues, Operation, OperationOp
+from generated.models import BatchType1, ListValues, Operation, OperationOp
 
 client = Client(base_url="{url}", raise_on_unexpected_status=True)
 made = put.sync_detailed("user:1", client=client, body={{"name": "Ada"}}, if_none_match="*")
@@ -37,6 +37,19 @@ asked = [
 ]
 answer = batch.sync(client=client, body=asked)
 assert [result.value for result in answer.results] == [2, 2**40 + 1], answer
+gets = [Operation(op=OperationOp.GET, key=key) for key in ("user:1", "closed")]
+user, closed = batch.sync(client=client, body=BatchType1(gets, atomic=True)).results
+assert (user.value, closed.status) == (2, 404), (user, closed)
+commit = [
+    Operation(op=OperationOp.CHECK, key="closed", if_absent=True),
+    Operation(op=OperationOp.PUT, key="user:1", value=3, if_version=user.version),
+    Operation(op=OperationOp.INCR, key="visits"),
+]
+body = BatchType1(commit, atomic=True)
+answer = batch.sync(client=client, body=body, idempotency_key="first")
+assert [result.status for result in answer.results] == [200, 200, 200], answer
+refused = batch.sync(client=client, body=body, idempotency_key="second")
+assert (refused.status, refused.key) == (412, "user:1"), refused
 assert delete.sync_detailed("user:1", client=client).status_code == 204
 assert get.sync_detailed("user:1", client=client).status_code == 404
 """
@@ -89,4 +102,5 @@ def test_a_client_for_typescript(url, tmp_path, program, generator):
         "refused": "/problems/condition-failed",
         "listed": [["user/1 ä", 2]],
         "batch": [2, 2**40, None, {"$bytes": "AAEC"}],
+        "commits": [[200, 200, 200], "user/1 ä"],
     }

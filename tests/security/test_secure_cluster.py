@@ -488,7 +488,8 @@ async def test_a_page_of_another_site_watches_with_a_token(certs, tmp_path):
     """The program of docs/use/http.md, which also goes on where it was after its node was away."""
     from playwright.async_api import async_playwright
 
-    (program,) = re.findall(r"^```js\n(.*?)^```$", HTTP_PAGE.read_text(), re.M | re.S)
+    section = HTTP_PAGE.read_text().partition("## Web pages")[2]
+    (program,) = re.findall(r"^```js\n(.*?)^```$", section, re.M | re.S)
     secure = lambda: NodeSecurity(certs / "node")  # noqa: E731
     async with AsyncExitStack() as held:
         cluster = await held.enter_async_context(running_cluster(tmp_path, "", security=secure))

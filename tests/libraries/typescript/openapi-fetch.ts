@@ -27,12 +27,30 @@ async function main() {
     ],
   });
 
+  const { data: snapshot } = await db.POST("/v1/batch", {
+    body: { atomic: true, operations: [{ op: "get", ...path }, { op: "get", key: "closed" }] },
+  });
+  const commit = (id: string) => db.POST("/v1/batch", {
+    params: { header: { "Idempotency-Key": id } },
+    body: {
+      atomic: true,
+      operations: [
+        { op: "check", key: "closed", if_absent: true },
+        { op: "put", ...path, value: 3, if_version: snapshot?.results[0].version },
+        { op: "incr", key: "visits" },
+      ],
+    },
+  });
+  const committed = await commit("openapi-fetch-1");
+  const stale = await commit("openapi-fetch-2");
+
   console.log(JSON.stringify({
     puts: [made, first, second].map(({ response }) => response.status),
     got: got.data,
     refused: second.error?.type,
     listed: entries.map((entry) => [entry.key, "value" in entry && entry.value]),
     batch: batch?.results.map((result) => result.value),
+    commits: [committed.data?.results.map((result) => result.status), stale.error?.key],
   }));
 }
 
