@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-import os
 import re
 import threading
 import time
@@ -32,9 +31,14 @@ IDLE_S = 8.0
 QUIET_S = 3.0
 """The feed of an idle cell stops this long before the fault."""
 
+FEED_OUTAGE_S = 10.0
+"""A feed's errors count as messages of its cell when it has had no success for this long."""
+
 POLL_S = 0.1
 
-STATES_A_CAUSE = re.compile(r"warning|error|will retry|try again|wait(s|ing)? for", re.IGNORECASE)
+TEMPORARY_ERRORS = (kvstore.KVError, redis.RedisError, OSError)
+
+STATES_A_CAUSE = re.compile(r"warning|error|retrying|try again|waiting|wait for", re.IGNORECASE)
 """Tells warnings and errors from other output, such as a command's summary."""
 
 SHOWS_PROGRESS = re.compile(r"\d+ of \d+ steps done|: freed ")
@@ -102,15 +106,22 @@ class Cell:
             self.report(Kind.DONE)
 
     def run_feed(self):
+        """Call the row's feed for ever. If it keeps failing, that explains the cell's pause."""
         db = kvstore.connect(self.url)
+        worked_at = time.monotonic()
         while True:
-            if not (self.is_idle and -QUIET_S < seconds_since_fault() < IDLE_S):
-                with self.reporting_errors():
+            try:
+                if not (self.is_idle and -QUIET_S < seconds_since_fault() < IDLE_S):
                     self.row.feed(self, db)
+                worked_at = time.monotonic()
+            except TEMPORARY_ERRORS as error:
+                if time.monotonic() - worked_at > FEED_OUTAGE_S:
+                    self.report(Kind.MESSAGE, f"the feed fails: {error!r}")
             time.sleep(1)
 
     def report(self, kind, text=""):
-        os.write(1, f"[{kind.value}] {text}\n".encode())  # one write, so that lines do not mix
+        with self.log.open("a") as file:
+            file.write(f"[{kind.value}] {text}\n")
 
     def progress(self):
         self.report(Kind.PROGRESS)
@@ -127,7 +138,7 @@ class Cell:
         """Report and suppress the errors after which a program would try again."""
         try:
             yield
-        except (kvstore.KVError, redis.RedisError, OSError) as error:
+        except TEMPORARY_ERRORS as error:
             self.report(Kind.MESSAGE, repr(error))
 
     def is_resting(self):
@@ -155,9 +166,15 @@ class Cell:
     def start_service(self, words, machine=Machine.USER):
         start_service(machine, self.log, words)
 
-    def run_command(self, words):
+    def run_command(self, words, amount_done=lambda: 0):
+        """Run a command to its end. Each increase of `amount_done()` is progress."""
         process = start_command(Machine.USER, self.log, words)
-        process.join()
+        most = 0
+        while process.exitcode is None:
+            process.join(1)
+            if (amount := amount_done()) > most:
+                most = amount
+                self.progress()
         if process.exitcode:
             said = self.log.read_text().splitlines()[-1]
             raise ChildProcessError(f"exit status {process.exitcode}: {said}")

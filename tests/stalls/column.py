@@ -42,7 +42,7 @@ RECOVERY_S_MAX = 60.0
 MODULES_OF_COMMANDS = (
     *PRELOADED,
     *(f"kvstore.cli.{name}" for name in ("backup", "restore", "files.load", "files.dump")),
-    *("s3fs", "structlog"),
+    "structlog",
 )
 
 
@@ -74,18 +74,12 @@ def start_cells(site, rows):
     for row in rows:
         for is_idle in [False] * row.can_be_busy + [True] * row.can_be_idle:
             cell = Cell(row, site, is_idle=is_idle)
-            start(row.machine, cell.log, run_cell, cell)
+            start(row.machine, cell.log, cell.run)
             gateways = [redis_log(site, Machine.USER)] if redis_gateways in row.needs else []
             observers[cell] = Observer([cell.log, *gateways])
     fed = [cell for cell in observers if cell.row.feed]
     start(Machine.HEALTHY, site.logs / "feeds.log", in_threads, Cell.run_feed, fed)
     return observers
-
-
-def run_cell(cell):
-    # Python prints warnings by default, but without the level, which `Observer` looks for.
-    logging.lastResort.setFormatter(logging.Formatter("%(levelname)s: %(message)s"))
-    cell.run()
 
 
 def observe(observers, condition, timeout_s=WAIT_S):
@@ -152,6 +146,8 @@ def main(fault, rows, plant, logs, folder):
     os.environ |= {"KVSTORE_CONFIG": os.devnull, "no_proxy": "*"}
     for name in MODULES_OF_COMMANDS:
         importlib.import_module(name)
+    # Python prints warnings by default, but without the level, which `Observer` looks for.
+    logging.lastResort.setFormatter(logging.Formatter("%(levelname)s: %(message)s"))
     if plant:
         PLANTS[plant].apply(pytest.MonkeyPatch())
     gc.freeze()  # collections in the forks would copy every page

@@ -115,9 +115,8 @@ class Network:
         self._add_rule("arriving", f"{between_machines} ct mark & {Mark.IS_NEW:d} == 0 drop")
 
     def break_often(self, marks):
-        """Reset each connection when it has carried `BREAKS_AFTER_BYTES`."""
-        is_due = f"ct bytes > {BREAKS_AFTER_BYTES}"
-        self._add_rule("arriving", f"{_has(marks)} {is_due} reject with tcp reset")
+        """Lose all packets of each connection once it has carried `BREAKS_AFTER_BYTES`."""
+        self._add_rule("arriving", f"{_has(marks)} ct bytes > {BREAKS_AFTER_BYTES} drop")
 
     def slow_down(self, marks, *, queues):
         """Spread connections over this many queues, each with a rate of `SLOW_BYTES_PER_S`."""

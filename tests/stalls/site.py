@@ -49,8 +49,10 @@ class Cluster(NamedTuple):
 PLAIN = Cluster("plain", 7401)
 SECURE = Cluster("secure", 7402, has_tls=True)
 BULK = Cluster("bulk", 7403)
-"""For large values and commands, whose load would slow down the other rows on a busy machine."""
-GROWING = Cluster("growing", 7404)
+"""For rows that write much. On a busy machine, their load would slow down the other rows."""
+SAMPLE = Cluster("sample", 7404)
+"""For rows that read much. It has only the sample data, so each of them reads the same amount."""
+GROWING = Cluster("growing", 7405)
 """For changes of membership, which would disturb the other rows."""
 
 
@@ -142,15 +144,18 @@ class Site:
 
 
 def sample_data(site):
-    """Write keys and a large value under `data:`, into `BULK` and at `SOURCE_URL`."""
-    for url in (site.url(BULK), site.start_local_node("source", SOURCE_PORT)):
+    """Write keys and a large value under `data:`, at `SOURCE_URL` and into `SAMPLE` if it runs."""
+    urls = [site.start_local_node("source", SOURCE_PORT)]
+    if SAMPLE in site.clusters:
+        urls.append(site.url(SAMPLE))
+    for url in urls:
         with kvstore.connect(url, timeout=WAIT_S) as db:
             db.put_many({f"data:{number}": os.urandom(200) for number in range(1_000)})
             db.put("data:large", os.urandom(LARGE_BYTES))
 
 
 def backups(site):
-    """Back up the sample data into the folder `backup`, and into the cluster under `backup`."""
+    """Back up the sample data into the folder `backup`, and into `BULK` under `backup`."""
     for place in (f"{site.folder}/backup", f"{site.url(BULK)}/backup"):
         site.run_command(f"backup {place} --url {SOURCE_URL}")
 

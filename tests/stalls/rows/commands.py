@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import suppress
 from functools import partial
 
-from tests.stalls.cells import IDLE_S, Row, sleep_until
+from kvstore.backup.folders.s3 import Bucket
+from tests.stalls.cells import IDLE_S, Row, seconds_since_fault
 from tests.stalls.network import Machine
-from tests.stalls.site import BULK, GROWING, SOURCE_URL, backups, bucket, sample_data
+from tests.stalls.site import BULK, GROWING, SAMPLE, SOURCE_URL, backups, bucket, sample_data
 from tests.support.s3_server import BUCKET
 from tests.support.waiting import wait_for
 
@@ -18,17 +20,25 @@ HEAD_START_S = 0.3
 
 def wait_for_start(cell):
     """Wait so that the fault hits the command if the cell is busy, and precedes it otherwise."""
-    cell.progress()
-    if not cell.is_idle:
-        sleep_until(-HEAD_START_S)
-        return
-    sleep_until(IDLE_S + ROWS.index(cell.row))  # one each second, to spread the load
-    cell.progress()
+    # Idle cells start one after another, to spread the load.
+    start_s = IDLE_S + ROWS.index(cell.row) if cell.is_idle else -HEAD_START_S
+    while (left_s := start_s - seconds_since_fault()) > 0:
+        cell.progress()
+        time.sleep(min(left_s, 0.5))
+
+
+def bytes_in(folder):
+    total = 0
+    for file in folder.rglob("*"):
+        with suppress(FileNotFoundError):  # it was renamed
+            total += file.stat().st_size
+    return total
 
 
 def run_once(cell, words):
+    """Run a command. What it writes into the cell's folder is progress."""
     wait_for_start(cell)
-    cell.run_command(words)
+    cell.run_command(words, partial(bytes_in, cell.path))
 
 
 def backup(cell):
@@ -36,14 +46,20 @@ def backup(cell):
 
 
 def backup_to_bucket(cell):
-    run_once(cell, f"backup s3://{BUCKET}/{cell.name} --url {cell.url}")
+    listed = Bucket(BUCKET, "")
+
+    def count_objects():
+        return listed.call("list_objects_v2", Prefix=cell.name)["KeyCount"]
+
+    wait_for_start(cell)
+    cell.run_command(f"backup s3://{BUCKET}/{cell.name} --url {cell.url}", count_objects)
 
 
 def backup_to_cluster(cell):
     run_once(cell, f"backup {cell.url}/{cell.name} --url {SOURCE_URL}")
 
 
-def continuous(cell):
+def continuous_backup(cell):
     """Each new file in the backup's folder is progress, once the first point is complete."""
     cell.start_service(f"backup {cell.path} --every 2s --url {cell.url}")
     known = set()
@@ -76,7 +92,8 @@ def load(cell):
 
 
 def dump(cell):
-    run_once(cell, f"dump {cell.path}.msgpack --prefix data: --url {cell.url}")
+    cell.path.mkdir()
+    run_once(cell, f"dump {cell.path}/keys.msgpack --prefix data: --url {cell.url}")
 
 
 def compact(cell):
@@ -92,19 +109,20 @@ def join_and_leave(cell):
     cell.run_command(f"leave n4 --force --url {cell.url}")
 
 
-_row = partial(Row, cluster=BULK)
+_writer = partial(Row, cluster=BULK)
+_reader = partial(Row, cluster=SAMPLE, needs=(sample_data,))
+_backup = partial(_reader, may_wait=True)  # it reads a snapshot that each node keeps for itself
 
-# A backup reads a snapshot that each node keeps for itself, so it may wait for the failing node.
 ROWS = [
-    _row("backup", backup, needs=(sample_data,), may_wait=True),
-    _row("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket), may_wait=True),
-    _row("backup to kv://", backup_to_cluster, needs=(sample_data,)),
-    _row("backup --every", continuous, needs=(sample_data,), can_be_idle=False, may_wait=True),
-    _row("restore", restore, needs=(sample_data, backups)),
-    _row("restore from a bucket", restore_from_bucket, needs=(sample_data, bucket)),
-    _row("restore from kv://", restore_from_cluster, needs=(sample_data, backups)),
-    _row("load", load),
-    _row("dump", dump, needs=(sample_data,)),
-    _row("compact", compact, may_wait=True),
-    _row("join, leave", join_and_leave, cluster=GROWING, can_be_idle=False, may_wait=True),
+    _backup("backup", backup),
+    _backup("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket)),
+    _backup("backup --every", continuous_backup, can_be_idle=False),
+    _writer("backup to kv://", backup_to_cluster, needs=(sample_data,)),
+    _writer("restore", restore, needs=(sample_data, backups)),
+    _writer("restore from a bucket", restore_from_bucket, needs=(sample_data, bucket)),
+    _writer("restore from kv://", restore_from_cluster, needs=(sample_data, backups)),
+    _writer("load", load),
+    _reader("dump", dump),
+    _writer("compact", compact, may_wait=True),
+    Row("join, leave", join_and_leave, cluster=GROWING, can_be_idle=False, may_wait=True),
 ]
