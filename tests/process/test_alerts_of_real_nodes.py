@@ -203,6 +203,17 @@ def test_a_wrong_clock(watched):
     watched.site.set_clock(0)
 
 
+def test_another_cluster_at_the_address_of_a_node(watched, tmp_path):
+    alert, node = "RingkvOtherCluster", watched.nodes[2]
+    watched.wait_for(without={alert})
+    node.stop()
+    node.start(["--new-cluster"], [*watched.site.cluster.extra, "--data-dir", str(tmp_path)])
+    watched.wait_for(alert)
+    node.stop()
+    watched.start(node)
+    watched.wait_for(without={alert})
+
+
 def test_cut_links_page_nobody_while_clients_work(watched):
     network, third = watched.site.network, watched.nodes[2]
     links = [(1, 3), (3, 1), (2, 3), (3, 2)]

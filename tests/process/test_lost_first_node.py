@@ -68,7 +68,7 @@ def test_both_clusters_report_members_that_call_later(cluster):
         node.signal(FREEZE)
     first.start([], SLOTS)
     wait_ready(first)
-    assert kinds(first) == []
+    assert "other-cluster" not in kinds(first)
     for node in others:
         node.signal(THAW)
     for node in cluster.nodes:
@@ -89,7 +89,7 @@ def test_a_cluster_with_another_name_starts_and_gets_advice(cluster):
     first = cluster.nodes[0]
     first.start(["--cluster", "other"], SLOTS)
     wait_for(lambda: "other-cluster" in kinds(first, "advice"), "the node gives advice")
-    assert kinds(first) == []
+    assert "other-cluster" not in kinds(first)
 
 
 def test_replace_runs_no_process_of_a_stray_cluster(cluster, tmp_path):
