@@ -1,17 +1,23 @@
 """A new node at the address of a member of another cluster, with and without TLS."""
 
 import asyncio
+import time
 
 import pytest
 
 import kvstore
+from kvstore.client.exchange import NotSent, Send
+from kvstore.client.transport.greeting import Greeting
 from kvstore.errors import SetupError
+from kvstore.http.cluster_client import _NodeTransport
 from kvstore.http.overview import Overview
 from kvstore.node.dialling import Dialler
 from kvstore.node.membership.founding import greet
 from kvstore.security.node_security import NodeSecurity
+from kvstore.wire.frames import encode_frame
+from kvstore.wire.protocol import PROTOCOL_VERSION, RouteQuery, Welcome
 from tests.support.cluster_harness import running_cluster
-from tests.support.waiting import until
+from tests.support.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.virtual_time
 
@@ -67,3 +73,26 @@ async def test_the_report_of_another_node_at_the_address_of_a_member_is_ignored(
         await overview.close()
     assert report.nodes[0].figures is None
     assert "other-cluster" in [problem.kind for problem in report.diagnosis]
+
+
+async def test_watches_and_backups_of_a_node_do_not_use_the_other_cluster(tmp_path):
+    async with running_cluster(tmp_path, "", "") as cluster:
+        lost, member = cluster.sites
+        await lost.stop()
+        await cluster.wiped(lost).start()
+        node = member.node
+        query = Send(lost.address, RouteQuery(1))
+        for transport in (
+            node._relay._transport,
+            node.snapshots._transport,
+            _NodeTransport(node)._remote,
+        ):
+            (reply,) = await transport.exchange([query], time.monotonic() + WAIT_S)
+            assert isinstance(reply, NotSent)
+            assert "cluster" in reply.detail
+
+
+def test_a_client_keeps_to_its_cluster_at_a_starting_node_of_0_8():
+    greeting = Greeting("ours")
+    assert greeting.feed(encode_frame(Welcome(PROTOCOL_VERSION, "", "", 0, ""))) is None
+    assert greeting.cluster_id == "ours"
