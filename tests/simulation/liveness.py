@@ -53,6 +53,9 @@ WORK_S = 12.0
 """Time from the faults until the last job begins. A client avoids a silent node for 10 s at most,
 so it tries the faulty node again."""
 CALL_TIMEOUT_S = 5.0
+WITHOUT_CREDIT_S = 2 * CALL_TIMEOUT_S
+"""Added to the limit in seeds whose clients never have credit for retries (`kvstore.client.retry`).
+Each of their requests waits for its whole timeout at a faulty node, and a job has several."""
 BUSY_INTERVAL_S = 0.15
 RETRY_PAUSE_S = 0.05
 BATCHES_AT_FAULT = 4
@@ -85,6 +88,7 @@ class Liveness:
         self._rng = rng_of(world.seed, "jobs")
         self._numbers = count(1)
         self._slots = range(world.auditor.slot_count)
+        self._limit_s = PROGRESS_S_MAX + (WITHOUT_CREDIT_S if world.plan.knobs.crowded else 0)
         self._jobs: list[Job] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._observers: dict[str, Observer] = {}
@@ -165,10 +169,10 @@ class Liveness:
                 continue
             if job.is_transaction and self.minority.separates_primaries(job.slots):
                 continue
-            if seconds > PROGRESS_S_MAX:
+            if seconds > self._limit_s:
                 slots = ", ".join(f"slot {slot}" for slot in sorted(job.slots))
                 raise Violation(
-                    f"stalled {job.what} ({slots}), {PROGRESS_S_MAX:g} s after it began at "
+                    f"stalled {job.what} ({slots}), {self._limit_s:g} s after it began at "
                     f"{job.began_at:.1f}, with {self.minority}: {job.describe_errors()}"
                 )
             if job.is_done():
