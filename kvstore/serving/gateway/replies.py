@@ -10,12 +10,15 @@ Nothing is sent before the first token, so the client does not notice a failure 
 
 An engine may be silent for a long time while it reads a prompt, buffers a tool call, or works
 through its queue. So its comments and its answers to other requests also reset the timeouts. A
-machine that has died closes no connection, so a silent replica also gets health checks.
+machine that has died closes no connection, so a silent replica also gets health checks. These
+cannot tell that a NAT or a firewall has dropped one connection, so TCP probes each connection too.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import socket
 import time
 from contextlib import suppress
 from enum import Enum, auto
@@ -29,6 +32,7 @@ from kvstore.serving.gateway.watchdog import Watchdog
 from kvstore.serving.headers import REVISION
 from kvstore.serving.records import EXTERNAL
 from kvstore.serving.transcript import DONE, Phase, Transcript
+from kvstore.system.sockets import enable_keepalive, set_ack_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -48,6 +52,9 @@ The replica has no engine, is overloaded, or has a wrong API key for its engine.
 
 _DRAIN_TIMEOUT_S: Final = 0.2
 """Time to wait for the end of a response after its last event, so that the connection is reused."""
+
+_PROBE_INTERVAL_S_MAX: Final = 32_767
+"""The longest interval of TCP keepalive that Linux accepts."""
 
 _FORWARDED: Final = (Phase.STREAMING, Phase.FINISHED)
 """The phases in which events are sent to the client as soon as they arrive."""
@@ -80,6 +87,16 @@ class TimeLimits(NamedTuple):
     silence: float = 60.0
     whole: float = 600.0
     health_check: float = 5.0
+
+
+def probed_socket(health_check_s: float, address: aiohttp.AddrInfoType) -> socket.socket:
+    """Return a socket that fails once its packets have been lost for two health check intervals."""
+    family, kind, protocol, _, _ = address
+    sock = socket.socket(family, kind, protocol)
+    interval_s = math.ceil(min(health_check_s, _PROBE_INTERVAL_S_MAX))
+    enable_keepalive(sock, every_s=interval_s, probes_max=3)
+    set_ack_timeout(sock, after_ms=2_000 * interval_s)  # on Linux, this also limits the probes
+    return sock
 
 
 class Reply(NamedTuple):
