@@ -38,6 +38,9 @@ POLL_S = 0.1
 
 TEMPORARY_ERRORS = (kvstore.KVError, redis.RedisError, OSError)
 
+REPORT = re.compile(r"\[(progress|message|done|failed)\] (.*)")
+"""A line of `Cell.report`."""
+
 STATES_A_CAUSE = re.compile(r"warning|error|retrying|try again|waiting|wait for", re.IGNORECASE)
 """Tells warnings and errors from other output, such as a command's summary."""
 
@@ -176,8 +179,8 @@ class Cell:
                 most = amount
                 self.progress()
         if process.exitcode:
-            said = self.log.read_text().splitlines()[-1]
-            raise ChildProcessError(f"exit status {process.exitcode}: {said}")
+            said = [line for line in self.log.read_text().splitlines() if not REPORT.match(line)]
+            raise ChildProcessError(f"exit status {process.exitcode}: {''.join(said[-1:])}")
         self.progress()
 
 
@@ -196,7 +199,7 @@ class Observer:
                 lines, newline, _ = file.read().rpartition(b"\n")
             self._read_bytes[log] += len(lines + newline)
             for line in lines.decode(errors="replace").splitlines():
-                if report := re.fullmatch(r"\[(\w+)\] (.*)", line):
+                if report := REPORT.match(line):
                     self.events.append(Event(now, Kind(report[1]), report[2]))
                 elif SHOWS_PROGRESS.search(line):
                     self.events.append(Event(now, Kind.PROGRESS, line))

@@ -52,8 +52,16 @@ class Mark(IntFlag):
     TO_N3 = 2
     OF_N3 = FROM_N3 | TO_N3
     OF_USER = 4
-    IS_NEW = 8
+    BETWEEN_MACHINES = 8
+    IS_NEW = 16
     """The connection was opened after `Network.forget_connections`."""
+
+
+_MARKS_BY_ORIGIN = {
+    Machine.N3: Mark.FROM_N3,
+    Machine.USER: Mark.OF_USER,
+    Machine.OUTSIDE: Mark.OF_USER,
+}
 
 
 def available():
@@ -73,8 +81,7 @@ class Network:
         # Packets of the usual size, so that a slow link delivers them evenly.
         namespaces.run("ip link set lo mtu 1500 gso_max_size 8000")
         Path("/proc/sys/net/netfilter/nf_conntrack_acct").write_text("1")  # for `ct bytes`
-        n3, outside = Machine.N3, Machine.OUTSIDE
-        users = _set_of([Machine.USER.group, outside.group])
+        outside = Machine.OUTSIDE
         self._run(
             "nft -f -",
             f"""
@@ -90,14 +97,17 @@ class Network:
                 chain marking {{
                     type filter hook output priority 0
                     ct state != new accept
-                    meta skgid {n3.group} ip daddr {_hosts_except(n3)} {_add(Mark.FROM_N3)}
-                    meta skgid != {n3.group} ip daddr {n3.host} {_add(Mark.TO_N3)}
-                    meta skgid {users} ip daddr {_hosts_except(Machine.USER)} {_add(Mark.OF_USER)}
                 }}
                 chain leaving {{ type filter hook output priority 10; }}
                 chain arriving {{ type filter hook input priority 0; }}
             }}""",
         )
+        for machine in Machine:
+            marks = Mark.BETWEEN_MACHINES | _MARKS_BY_ORIGIN.get(machine, 0)
+            is_leaving = f"meta skgid {machine.group} ip daddr {_hosts_except(machine)}"
+            self._add_rule("marking", f"{is_leaving} {_add(marks)}")
+        is_to_n3 = f"{_has(Mark.BETWEEN_MACHINES)} ip daddr {Machine.N3.host}"
+        self._add_rule("marking", f"{is_to_n3} {_add(Mark.TO_N3)}")
 
     def put_behind_users_link(self, port):
         """Treat a server on 127.0.0.1 as one that the user reaches through the network."""
@@ -111,8 +121,8 @@ class Network:
     def forget_connections(self):
         """Lose the packets of all open connections, and allow new ones, as a restarted NAT does."""
         self._add_rule("leaving", f"ct state new {_add(Mark.IS_NEW)}")
-        between_machines = f"ct original ip daddr {_hosts_except(Machine.USER)}"
-        self._add_rule("arriving", f"{between_machines} ct mark & {Mark.IS_NEW:d} == 0 drop")
+        is_old = f"ct mark & {Mark.IS_NEW:d} == 0"
+        self._add_rule("arriving", f"{_has(Mark.BETWEEN_MACHINES)} {is_old} drop")
 
     def break_often(self, marks):
         """Lose all packets of each connection once it has carried `BREAKS_AFTER_BYTES`."""

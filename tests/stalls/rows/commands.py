@@ -59,6 +59,10 @@ def backup_to_cluster(cell):
     run_once(cell, f"backup {cell.url}/{cell.name} --url {SOURCE_URL}")
 
 
+def write_key(cell, db):
+    db.put(cell.name, time.monotonic())
+
+
 def continuous_backup(cell):
     """Each new file in the backup's folder is progress, once the first point is complete."""
     cell.start_service(f"backup {cell.path} --every 2s --url {cell.url}")
@@ -116,7 +120,7 @@ _backup = partial(_reader, may_wait=True)  # it reads a snapshot that each node 
 ROWS = [
     _backup("backup", backup),
     _backup("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket)),
-    _backup("backup --every", continuous_backup, can_be_idle=False),
+    _backup("backup --every", continuous_backup, write_key, can_be_idle=False),
     _writer("backup to kv://", backup_to_cluster, needs=(sample_data,)),
     _writer("restore", restore, needs=(sample_data, backups)),
     _writer("restore from a bucket", restore_from_bucket, needs=(sample_data, bucket)),
