@@ -10,8 +10,8 @@ import msgpack
 import pytest
 
 from kvstore.client.core import ClientCore
+from kvstore.client.delays import QUIET_S, REPEAT_S
 from kvstore.client.exchange import Exchange, LinkLost, Listen
-from kvstore.client.watch.delays import QUIET_S, REPEAT_S
 from kvstore.client.watch.queue import KeyChange, Reset, State
 from kvstore.client.watch.resets import AwaitFetch
 from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S, WatchSession
@@ -482,7 +482,7 @@ def test_a_fetch_that_keeps_failing_is_logged_and_goes_on(caplog) -> None:
     c.hears(NODES[1], SlotTold(1, WatchState.TOO_OLD, 400, 0))
     c.pages[1] = Failed(Code.UNAVAILABLE, "no quorum")
     refuse_for(c, 3 * QUIET_S)
-    (message,) = caplog.messages
+    (message,) = [each for each in caplog.messages if each.startswith("watch")]
     assert "after a reset" in message
     assert "slot 1: no quorum" in message
     c.pages[1] = Page([b"k1"], [record(390)], more=False)

@@ -10,10 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.client import AsyncClient, ClientCore, InProcessTransport
+from kvstore.client import AsyncClient, ClientCore, InProcessTransport, delays
 from kvstore.client.routing import RoutingTable
 from kvstore.client.transport.in_process import IN_PROCESS
-from kvstore.client.watch import delays
 from kvstore.client.watch.resets import FETCH_WAIT_S
 from kvstore.client.watch.session import BACKLOG_BYTES_MAX, HEARTBEAT_TIMEOUT_S
 from kvstore.node import watching
