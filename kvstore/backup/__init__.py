@@ -9,7 +9,7 @@ From the operations down to the storage::
     checking, opened         verify a backup; use it as a read-only store
     reader                   the rows and large values of one backup
     overlay                  a point as a backup: its base with the later changes
-    history                  the points of a continuous backup
+    history, point_list      the points of a continuous backup
     catalog                  the backups of a folder
     formats/                 what is in the files
     folders/                 where the files are, their names, and the lock

@@ -81,7 +81,7 @@ def wait_until_saved(db, place, process):
 
     def is_saved():
         assert process.poll() is None
-        points = History(folder).restorable.values()
+        points = History(folder).restorable
         if not any(point.taken_ms >= begun_ms for point in points):
             return False
         with kvstore.open(place, read_only=True, timeout=WAIT_S) as saved:

@@ -56,7 +56,10 @@ class ClusterFolder:
 
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder, by scanning their keys."""
-        found: set[str] = set()
+        return set(self.iter_names(folder))
+
+    def iter_names(self, folder: str) -> Iterator[str]:
+        """Like `names`, one page at a time."""
         cut = len(self.prefix)
         cursor = None
         while True:
@@ -64,10 +67,10 @@ class ClusterFolder:
                 self.prefix + folder, limit=1_000, cursor=cursor, values=False
             )
             names = [str(key)[cut:] for key in page.keys]
-            found.update(name for name in names if "/" not in name[len(folder) :])
+            yield from (name for name in names if "/" not in name[len(folder) :])
             cursor = page.cursor
             if cursor is None:
-                return found
+                return
 
     def read(self, name: str) -> bytes:
         """Return the content of a file."""

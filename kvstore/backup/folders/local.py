@@ -37,14 +37,15 @@ class LocalFolder:
 
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder, except partly written files."""
-        return {name for name in self._files(folder) if not name.endswith(UNFINISHED)}
+        return set(self.iter_names(folder))
 
-    def _files(self, folder: str) -> list[str]:
-        try:
-            with os.scandir(self._path / folder) as entries:
-                return [folder + entry.name for entry in entries if not entry.is_dir()]
-        except FileNotFoundError:
-            return []
+    def iter_names(self, folder: str) -> Iterator[str]:
+        """Like `names`, without holding them all."""
+        return (name for name in self._files(folder) if not name.endswith(UNFINISHED))
+
+    def _files(self, folder: str) -> Iterator[str]:
+        with suppress(FileNotFoundError), os.scandir(self._path / folder) as entries:
+            yield from (folder + entry.name for entry in entries if not entry.is_dir())
 
     def read(self, name: str) -> bytes:
         """Return the content of a file."""

@@ -59,6 +59,9 @@ class BackupFolder(Protocol):
     def names(self, folder: str = "") -> set[str]:
         """Return the names of the files directly in a folder."""
 
+    def iter_names(self, folder: str) -> Iterator[str]:
+        """Like `names`, without holding them all. They come in any order, and may repeat."""
+
     def read(self, name: str) -> bytes:
         """Return the content of a file.
 

@@ -34,4 +34,4 @@ def test_a_resumed_backup_adds_no_point_beside_its_successor(
         node_db.put("a", 1)
         with new_folder().locked(), pytest.raises(LockLost):
             suspended.take()
-    assert history_of(bucket).points == [first]
+    assert [*history_of(bucket).points] == [first]

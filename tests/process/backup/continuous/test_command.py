@@ -219,7 +219,7 @@ def test_every_point_has_the_total_while_processes_are_killed(node_url, node_db,
             for name in folder.names() | folder.names("changes/") | data_files(folder):
                 LocalFolder(copy).write(name, [folder.read(name)])
         balances = set()
-        for point in history_of(place).restorable.values():
+        for point in history_of(place).restorable:
             content = content_at(copy, point.number)
             assert content["large"] in (LARGE, LARGE[1:])
             balances.add(tuple(content[account] for account in ACCOUNTS))
