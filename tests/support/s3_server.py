@@ -48,6 +48,8 @@ class _Server:
 
     def __init__(self, directory):
         self._directory = directory
+        self.key_id = KEY_ID
+        """The only key that SeaweedFS and MinIO accept after their next start."""
         self.port = free_ports(1)  # another process could take an ephemeral port first
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
@@ -91,12 +93,14 @@ class S3Server(_Server):
         create_authority(directory / "ca")
         create_node_certificate(directory / "ca", directory / "tls", ["127.0.0.1"])
         self.ca_bundle = str(directory / "ca" / "ca.crt")
-        credentials = [{"accessKey": KEY_ID, "secretKey": SECRET}]
-        identity = {"name": "tests", "credentials": credentials, "actions": ["Admin"]}
-        (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        (directory / "data").mkdir(exist_ok=True)
 
     def launch(self, prefix=()):
-        command = [*prefix, "weed", "-logtostderr", "server", "-dir=.", "-s3", "-s3.config=s3.json"]
+        credentials = [{"accessKey": self.key_id, "secretKey": SECRET}]
+        identity = {"name": "tests", "credentials": credentials, "actions": ["Admin"]}
+        (self._directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        command = [*prefix, "weed", "-logtostderr", "server", "-dir=data", "-master.dir=."]
+        command += ["-s3", "-s3.config=s3.json", "-volume.minFreeSpace=0"]
         command += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
         command += ["-master.peers=none", "-volume.max=100", "-s3.port.iceberg=0"]
         command += ["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]
@@ -116,7 +120,7 @@ class Minio(_Server):
     def launch(self):
         self._spawn(
             ["minio", "server", "--quiet", "--address", f"127.0.0.1:{self.port}", "data"],
-            MINIO_ROOT_USER=KEY_ID,
+            MINIO_ROOT_USER=self.key_id,
             MINIO_ROOT_PASSWORD=SECRET,
             MINIO_BROWSER="off",
             MINIO_UPDATE="off",

@@ -28,6 +28,10 @@ class FolderBusy(SetupError):
     """Another backup holds the folder's lock."""
 
 
+class UploadAborted(SetupError):
+    """Another program, or a lifecycle rule, has aborted an upload before it was complete."""
+
+
 class LockLost(SetupError):
     """Another backup may have locked the folder since this backup did."""
 

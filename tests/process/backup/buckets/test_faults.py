@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
+import sys
 import threading
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -11,9 +13,12 @@ from http.client import HTTPConnection
 
 import pytest
 
+import kvstore
 from scripts.common.cluster import free_ports
 from tests.support.s3_proxy import Response, s3_error
 from tests.support.s3_server import (
+    KEY_ID,
+    SECRET,
     S3Server,
 )
 
@@ -112,6 +117,102 @@ def test_a_multipart_upload_survives_the_loss_of_its_last_response(proxy, run, n
     run("backup --check")
     node_db.put("never completed", bytes(9 << 20))
     assert "NoSuchUpload" in run("backup", status=2)
+
+
+@pytest.mark.parametrize("code", ["IncompleteBody", "BadDigest"])
+def test_an_upload_that_was_harmed_on_its_way_is_repeated(proxy, bucket, monkeypatch, code):
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    failures = iter([s3_error(400, code)])
+    proxy.intercept = lambda _: next(failures, None)
+    bucket.call("put_object", "delta", Body=b"content")
+    assert bucket.read("delta") == b"content"
+
+
+def test_an_upload_that_s3fs_repeats_has_its_whole_body(proxy, bucket, monkeypatch):
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
+    failures = iter([s3_error(503, "SlowDown")])
+    proxy.intercept = lambda _: next(failures, None)
+    bucket.call_once("put_object", "delta", Body=b"content")
+    assert [request.body for request in proxy.requests] == [b"content"] * 2
+
+
+def test_the_settings_of_fsspec_apply(server, bucket, monkeypatch):
+    settings = {
+        "endpoint_url": server.https_endpoint,
+        "client_kwargs": {"verify": server.ca_bundle},
+        "config_kwargs": {"request_checksum_calculation": "when_supported"},
+    }
+    monkeypatch.setattr("fsspec.config.conf", {"s3": settings})
+    content = bytes(range(256)) * 10_000
+    sent = []
+    bucket.register("before-send.s3", lambda request, **_: sent.append(request))
+    bucket.call("put_object", "a", Body=content)
+    assert sent[0].url.startswith(server.https_endpoint)
+    assert "X-Amz-Trailer" in sent[0].headers
+    assert bucket.read("a") == content
+
+
+@pytest.fixture
+def key_file(tmp_path, monkeypatch):
+    """A file with the key that the profile's `credential_process` prints."""
+    file = tmp_path / "key"
+    file.write_text(json.dumps({"Version": 1, "AccessKeyId": KEY_ID, "SecretAccessKey": SECRET}))
+    program = f"{sys.executable} -S -c \"print(open('{file}').read())\""
+    (tmp_path / "config").write_text(f"[default]\ncredential_process = {program}\n")
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    return file
+
+
+@pytest.mark.parametrize("refusal", [s3_error(400, "ExpiredToken"), DENIED])
+def test_credentials_are_read_again_during_deletes(proxy, new_folder, refusal):
+    def refuse_first_delete(request):
+        if request.method == "DELETE" and "/pieces/" in request.path:
+            deletes.append(request)
+        # The old key stays refused until the server's time has been asked with it.
+        if deletes and len(refused) < 2:
+            refused.append(request)
+            return refusal
+
+    deletes = []
+    refused = []
+    proxy.intercept = refuse_first_delete
+    folder = new_folder()
+    with folder.locked():
+        folder.remove("pieces/a")
+    assert len(deletes) == 2
+    assert "X-Amz-Expires" in deletes[-1].path
+
+
+def test_a_failing_credential_process_is_waited_for_once_it_has_worked(proxy, key_file, bucket):
+    from kvstore.backup.folders.s3 import Bucket
+
+    key = key_file.read_text()
+    key_file.unlink()
+    with pytest.raises(kvstore.SetupError, match="CredentialRetrievalError"):
+        bucket.call("put_object", "a")
+    key_file.write_text(key)
+    with closing(Bucket("backups", bucket.prefix, lambda _: key_file.write_text(key))) as repaired:
+        repaired.call("put_object", "a")
+        key_file.unlink()
+        failures = iter([s3_error(400, "ExpiredToken")])
+        proxy.intercept = lambda _: next(failures, None)
+        repaired.call("put_object", "b")
+        assert [*repaired.names("")] == ["a", "b"]
+
+
+def test_credentials_that_stay_refused_end_the_retries(proxy, bucket, monkeypatch):
+    refusal = s3_error(403, "InvalidAccessKeyId")
+    proxy.intercept = lambda _: refusal
+    with pytest.raises(kvstore.AuthError):
+        bucket.call("put_object", "a")
+    assert len(proxy.requests) == 1
+    proxy.intercept = lambda request: request.path.endswith("/b") and refusal
+    bucket.call("put_object", "a")
+    monkeypatch.setattr("kvstore.backup.folders.s3.RETRY_S", 0.1)
+    with pytest.raises(kvstore.AuthError):
+        bucket.call("put_object", "b")
 
 
 def test_a_wrong_address_is_not_waited_for(proxy, run, monkeypatch):
