@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvstore.client.exchange import Flow
 
 OPTIMISTIC_READS_MAX: Final = 16
-"""How often a run tries to take a snapshot in one slot, where it cannot pause the writers."""
+"""How often a run tries to take a snapshot in one slot, if the writers cannot be paused."""
 
 
 class ExpectedKeys:
@@ -42,7 +42,7 @@ class ExpectedKeys:
             self._is_read_only = False
         elif _spans_slots(self._core, keys) or not _spans_slots(self._core, {*self._keys, *keys}):
             self._keys.update(keys)
-        else:  # R31: runs that each stay in one slot must not cause a paused read
+        else:  # R31: runs that each stay in one slot must not enable transactions across slots
             self._keys = set(keys)
 
     def prefetch(self) -> Prefetch | None:
@@ -78,12 +78,15 @@ class Prefetch:
             return None
         if _spans_slots(core, self._expected):
             return (yield from read_paused(core, deadline, keys))
-        if not _spans_slots(core, keys):
-            until = (core.now() + deadline) / 2
-            with suppress(KVError):  # the function may not need the key that has failed
-                for _ in range(OPTIMISTIC_READS_MAX):
-                    if records := (yield from read_validated(core, until, keys)):
-                        return records
+        if _spans_slots(core, keys):
+            return None
+        until = (core.now() + deadline) / 2
+        if records := (yield from read_paused(core, until, keys)):
+            return records
+        with suppress(KVError):  # the function may not need the key that has failed
+            for _ in range(OPTIMISTIC_READS_MAX):
+                if records := (yield from read_validated(core, until, keys)):
+                    return records
         return None
 
 
