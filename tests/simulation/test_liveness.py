@@ -32,6 +32,7 @@ FAULTS = [
     LastingFault("cut from all", "in"),
     LastingFault("cut from nodes", "out"),
     LastingFault("cut from some nodes"),
+    LastingFault("cut from clients"),
 ]
 
 
