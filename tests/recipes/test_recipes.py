@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 import kvstore
 from kvstore import recipes
-from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher
+from kvstore.errors import AuthError, BadRequest, OutcomeUnknown, SlowWatcher, Unavailable
 from kvstore.recipes.fence import acquire_with_fence
 from kvstore.recipes.same_slot import list_keys
 from kvstore.recipes.sync import line, rate_limit
@@ -424,6 +424,37 @@ class Watched:
 
     def __getattr__(self, name):
         return getattr(self.db, name)
+
+
+@pytest.mark.long
+def test_a_live_copy_keeps_its_watch_if_it_cannot_list_the_keys_after_a_reset(db, caplog):
+    """A new watch would begin to fetch the values again."""
+
+    class SlowLink(Watched):
+        watches = 0
+        failures = 2
+
+        def watch(self, *arguments, **options):
+            self.watches += 1
+            return super().watch(*arguments, **options)
+
+        def scan_page(self, *arguments, **options):
+            assert not options["values"]
+            self.failures -= 1
+            if self.failures >= 0:
+                raise Unavailable("no answer in time")
+            return self.db.scan_page(*arguments, **options)
+
+    db.put("slow:{a}:kept", 1)
+    client = SlowLink(db)
+    with recipes.live_copy(client, "slow:{a}:") as copy:
+        copy._values["slow:{a}:deleted"] = 2
+        client.events.append(SimpleNamespace(type="reset", covers=lambda _: True))
+        db.put("slow:{a}:new", 3)
+        wait_for(lambda: "slow:{a}:deleted" not in copy, "the keys are listed")
+        assert dict(copy) == {"slow:{a}:kept": 1, "slow:{a}:new": 3}
+    assert client.watches == 1
+    assert caplog.text.count("is out of date") == 1
 
 
 def test_a_live_copy_is_right_after_missed_changes(db):

@@ -6,15 +6,15 @@ named. Changes that the scans already showed are left out.
 
 A *fetch* reads the next page of several slots. On a slow link that may take longer than the caller
 wants to wait for an event, and a page that is abandoned has to be sent again. So a fetch runs in
-the background (`AwaitFetch`), and goes on while its bytes arrive. If connections break before the
-pages are complete, the next fetches ask for less.
+the background (`AwaitFetch`), and goes on while its bytes arrive. If connections break or pause
+before the pages are complete, the next fetches ask for less.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.client.exchange import Broken, Exchange
+from kvstore.client.exchange import Broken, Exchange, TimedOut
 from kvstore.client.watch.delays import Delay, warn_of_delay
 from kvstore.client.watch.queue import Reset, State
 from kvstore.cluster.operations import Failed, Operation, Page, Scan
@@ -34,7 +34,7 @@ FETCH_BYTES: Final = 1_048_576
 """Limits on one fetch. Each of its pages may exceed its share of the bytes by one record."""
 
 SHRINK_FACTOR: Final = 8
-"""A fetch that has failed with a broken connection makes the next one this much smaller."""
+"""A fetch that has failed with a lost answer makes the next one this much smaller."""
 
 FETCH_RETRY_S: Final = 3.0
 """Seconds for which a fetch retries its scans, and the longest pause before the next fetch."""
@@ -47,7 +47,7 @@ FETCH_WAIT_S: Final = 0.5
 
 
 class Fetched(NamedTuple):
-    """The result of a fetch: a page or a failure for each slot, and whether a connection broke."""
+    """The result of a fetch: a page or a failure for each slot, and whether an answer was lost."""
 
     outcomes: dict[int, Outcome]
     has_broken: bool
@@ -167,7 +167,7 @@ def _fetch(core: ClientCore, scans: list[Operation], slots: list[int]) -> Flow[F
             if isinstance(step, Exchange):
                 step = Exchange(step.sends, core.now() + TRANSFER_TIMEOUT_S)
             replies = yield step
-            has_broken |= any(isinstance(reply, Broken) for reply in replies)
+            has_broken |= any(isinstance(reply, Broken | TimedOut) for reply in replies)
             step = flow.send(replies)
     except StopIteration as stop:
         return Fetched(dict(zip(slots, stop.value, strict=True)), has_broken)

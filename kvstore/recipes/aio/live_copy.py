@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import LargeValue
 from kvstore.client.lowlevel import replacement_check
-from kvstore.errors import ClientClosed, KVError
+from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import AsyncRenewal, async_call, async_notify, log
 
 if TYPE_CHECKING:
@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 
 _PAUSE_S: Final = 1.0
 """Seconds before a failed watch is retried, as after a revoked token or reading too slowly."""
+
+_LISTED_MAX: Final = 1_000
+
+_OUT_OF_DATE: Final = "the live copy of %r is out of date, will retry: %s"
 
 
 class AsyncLiveCopy(Mapping["Key", Any]):
@@ -36,6 +40,7 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         self._values: dict[Key, Any] = {}
         self._doubtful: set[Key] = set()
         """Keys that may have been deleted while the watch missed changes (a reset event)."""
+        self._listing_has_failed = False
         self._watch: AsyncWatch
         self._following: AsyncRenewal
         self._has_failed = False
@@ -94,9 +99,7 @@ class AsyncLiveCopy(Mapping["Key", Any]):
             return False
         except KVError as error:
             if not self._has_failed:
-                log.warning(
-                    "the live copy of %r is out of date, will retry: %s", self._prefix, error
-                )
+                log.warning(_OUT_OF_DATE, self._prefix, error)
             self._has_failed = True
             self._watch.close()
         except Exception:
@@ -128,11 +131,26 @@ class AsyncLiveCopy(Mapping["Key", Any]):
         self._has_failed = False
 
     async def _remove_deleted(self) -> None:
-        """Rescan the prefix, and remove the keys that were deleted while the watch missed events.
+        """List the keys, and remove those that were deleted while the watch missed events.
 
-        During an outage the scan fails, and the copy stays as it is.
+        If the listing fails, the watch stays open, because it may be fetching the values.
         """
-        present = {key async for key, _ in self._client.scan(self._prefix)}
+        present: set[Key] = set()
+        cursor = None
+        try:
+            while True:
+                page = await self._client.scan_page(
+                    self._prefix, limit=_LISTED_MAX, cursor=cursor, values=False
+                )
+                present.update(page.keys)
+                if (cursor := page.cursor) is None:
+                    break
+        except Unavailable as error:
+            if not self._listing_has_failed:
+                log.warning(_OUT_OF_DATE, self._prefix, error)
+            self._listing_has_failed = True
+            return
+        self._listing_has_failed = False
         for key in self._doubtful - present:
             await self._remove(key)
         self._doubtful = set()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvstore.client import LargeValue
 from kvstore.client.lowlevel import replacement_check
-from kvstore.errors import ClientClosed, KVError
+from kvstore.errors import ClientClosed, KVError, Unavailable
 from kvstore.recipes.concurrency import Renewal, call, log, notify
 
 if TYPE_CHECKING:
@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
 _PAUSE_S: Final = 1.0
 """Seconds before a failed watch is retried, as after a revoked token or reading too slowly."""
+
+_LISTED_MAX: Final = 1_000
+
+_OUT_OF_DATE: Final = "the live copy of %r is out of date, will retry: %s"
 
 
 class LiveCopy(Mapping["Key", Any]):
@@ -37,6 +41,7 @@ class LiveCopy(Mapping["Key", Any]):
         self._values: dict[Key, Any] = {}
         self._doubtful: set[Key] = set()
         """Keys that may have been deleted while the watch missed changes (a reset event)."""
+        self._listing_has_failed = False
         self._watch: Watch
         self._following: Renewal
         self._has_failed = False
@@ -95,9 +100,7 @@ class LiveCopy(Mapping["Key", Any]):
             return False
         except KVError as error:
             if not self._has_failed:
-                log.warning(
-                    "the live copy of %r is out of date, will retry: %s", self._prefix, error
-                )
+                log.warning(_OUT_OF_DATE, self._prefix, error)
             self._has_failed = True
             self._watch.close()
         except Exception:
@@ -129,11 +132,26 @@ class LiveCopy(Mapping["Key", Any]):
         self._has_failed = False
 
     def _remove_deleted(self) -> None:
-        """Rescan the prefix, and remove the keys that were deleted while the watch missed events.
+        """List the keys, and remove those that were deleted while the watch missed events.
 
-        During an outage the scan fails, and the copy stays as it is.
+        If the listing fails, the watch stays open, because it may be fetching the values.
         """
-        present = {key for key, _ in self._client.scan(self._prefix)}
+        present: set[Key] = set()
+        cursor = None
+        try:
+            while True:
+                page = self._client.scan_page(
+                    self._prefix, limit=_LISTED_MAX, cursor=cursor, values=False
+                )
+                present.update(page.keys)
+                if (cursor := page.cursor) is None:
+                    break
+        except Unavailable as error:
+            if not self._listing_has_failed:
+                log.warning(_OUT_OF_DATE, self._prefix, error)
+            self._listing_has_failed = True
+            return
+        self._listing_has_failed = False
         for key in self._doubtful - present:
             self._remove(key)
         self._doubtful = set()
