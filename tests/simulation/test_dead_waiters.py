@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from random import Random
 from types import SimpleNamespace
 
@@ -136,6 +137,20 @@ def test_a_released_lock_passes_the_dead(cluster, dead):
         return now() - released
 
     assert cluster.call(scenario(cluster.caller.client)) < DELAY_S_MAX
+
+
+@pytest.mark.parametrize("dead", [3, 40])
+def test_callers_that_are_cancelled_after_a_second_pass_the_dead(cluster, dead):
+    async def scenario(db):
+        await leave_places(recipes.lock(db, "report"), dead)
+        served = []
+        for number in range(3):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1), recipes.lock(db, "report"):
+                    served.append(number)
+        return served
+
+    assert cluster.call(scenario(cluster.caller.client)) == [1, 2]
 
 
 @pytest.mark.long
