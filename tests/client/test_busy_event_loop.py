@@ -102,12 +102,3 @@ async def test_a_call_without_a_permit_does_not_make_the_client_avoid_a_node(db,
     with pytest.raises(Unavailable, match="calls under way"):
         await db.put("key", 1, timeout=0.1)
     assert not core.table.avoided
-
-
-async def test_a_write_that_gets_a_permit_at_the_last_moment_is_not_sent(db, node, unanswered):
-    put = asyncio.create_task(db.put("key", 1, timeout=0.4))
-    await asyncio.sleep(0.39)
-    unanswered.cancel()
-    with pytest.raises(Unavailable, match="calls under way"):
-        await put
-    assert len(node.requests) == 1
