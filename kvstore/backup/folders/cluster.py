@@ -44,7 +44,7 @@ class ClusterFolder:
         self._client = client
         self.prefix = prefix
         self._lock: Lease | None = None
-        self._was_locked = False
+        self._has_lost_lease = False
 
     def __str__(self) -> str:
         return f"{self.prefix} in the cluster"
@@ -156,15 +156,15 @@ class ClusterFolder:
         lock = recipes.lock(self._client, self.prefix + "lock", ttl=LEASE_S)
         try:
             # After an outage, the cluster may still have the lease that this backup has lost.
-            lock.acquire(timeout=1.5 * LEASE_S if self._was_locked else 0)
+            lock.acquire(timeout=1.5 * LEASE_S if self._has_lost_lease else 0)
         except NotAcquired:
             raise FolderBusy(f"another backup is being written to {self}") from None
         self._lock = lock
-        self._was_locked = True
         try:
             yield
         finally:
             self._lock = None
+            self._has_lost_lease = not lock.is_held
             lock.release()
 
     def check_lock(self) -> None:
