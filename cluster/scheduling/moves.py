@@ -39,8 +39,9 @@ from kvstore.cluster.replication.reconfigure import (
     is_ready,
     next_config,
 )
+from kvstore.cluster.replication.replica import SEND_AGAIN_MS
 from kvstore.cluster.replication.slot import Primary
-from kvstore.cluster.replication.transfer import SEND_AGAIN_MS, on_fetch, on_gap, on_more
+from kvstore.cluster.replication.transfer import on_fetch, on_gap, on_more
 from kvstore.cluster.scheduling.incoming_copies import IncomingCopies
 from kvstore.cluster.scheduling.surplus import Surpluses
 from kvstore.cluster.scheduling.waves import Waves
