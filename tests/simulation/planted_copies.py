@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from kvstore.cluster.replication import candidate, transfer
+from kvstore.cluster.replication import candidate, copying, transfer
 from kvstore.cluster.replication.slot import Copy, Slot
 
 if TYPE_CHECKING:
@@ -42,8 +42,33 @@ def copy_continues_without_its_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Copy, "has_log_after", lambda copy, common: True)
 
 
+def emptying_loses_the_position(patch: pytest.MonkeyPatch) -> None:
+    """R11: an emptied member has no key-log entry, so it restarts at sequence 0."""
+    good = copying.empty
+
+    def bad(slot: Slot, ctx: Any) -> None:
+        good(slot, ctx)
+        ctx.store.drop_log(slot.prefix, slot.sequence, slot.sequence + 1)
+
+    patch.setattr(copying, "empty", bad)
+
+
+def emptying_is_not_stored(patch: pytest.MonkeyPatch) -> None:
+    """R11: after a restart, an emptied member counts as undamaged."""
+    row = Slot.row
+    patch.setattr(Slot, "row", lambda slot: replace(row(slot), damaged=False))
+
+
+def primary_alone_allows_emptying(patch: pytest.MonkeyPatch) -> None:
+    """R11: a member deletes its content although only the primary is ahead of it."""
+    patch.setattr(transfer, "others_hold", lambda slot, ballot, peer: slot.sequence)
+
+
 OF_COPIES: list[Plant] = [
     copy_keeps_uncommitted_tail,
     copy_skips_missed_records,
     copy_continues_without_its_log,
+    emptying_loses_the_position,
+    emptying_is_not_stored,
+    primary_alone_allows_emptying,
 ]
