@@ -17,6 +17,7 @@ from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import unpack_version
 from kvstore.cluster.replication.outputs import WatchState
 from kvstore.node import watching
+from kvstore.node.watch_index import WatchIndex
 from kvstore.wire.protocol import FROM_NOW, Refused, SlotChanged, SlotTold, Watch, Watched
 from tests.support.node_harness import SLOT_COUNT, Harness, Wire, running, working
 from tests.support.waiting import until
@@ -106,6 +107,36 @@ async def test_every_64th_change_outside_the_prefix_moves_the_position() -> None
         sequences = [unpack_version(item.version).sequence for item in changes]
         assert sequences == [64, 128, 131]
         assert [[key for key, _ in item.changes] for item in changes] == [[], [], [b"{t}mine"]]
+
+
+async def test_many_idle_watches_get_few_reports_and_end_at_the_newest_write(monkeypatch) -> None:
+    monkeypatch.setattr(watching, "FEW_WATCHERS", 1)
+    async with (
+        running() as harness,
+        watching_connection(harness, b"{t}idle") as idle,
+        watching_connection(harness, b"{t}rare") as rare,
+        harness.client() as good,
+    ):
+        for _ in range(16):
+            await good.ask([Put(b"{t}other", msgspec.Raw(b"\x01"))] * 128)
+        await good.ask([Put(b"{t}rare", VALUE)])
+        for wire, last_keys in (idle, []), (rare, [b"{t}rare"]):
+            items = []
+            while not items or unpack_version(items[-1].version).sequence < 2_049:
+                items += (await wire.receive()).items
+            assert len(items) < 2_048 // watching.PROGRESS_STEP // 2
+            assert [key for item in items for key, _ in item.changes] == last_keys
+
+
+def test_the_index_selects_only_the_watchers_of_the_changed_keys() -> None:
+    index = WatchIndex()
+    prefixes = (b"room:10:", b"room:1:", b"room:2:", b"room:3:", b"room", b"hall")
+    for prefix in *prefixes, b"room:1":  # the last one watches another slot
+        index.add(prefix, prefix)
+    index.remove(b"hall", b"hall")
+    assert [*index.select(prefixes, [(b"hall", None)])] == []
+    changes = [(b"room:3:a", None), (b"room:1:a", None)]
+    assert [*index.select(prefixes, changes)] == [b"room:1:", b"room:3:", b"room"]
 
 
 async def test_an_idle_watch_gets_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
