@@ -17,6 +17,7 @@ TINY_FILES_MAX: Final = 128
 """Limits on the number of adjacent tiny files that are merged in one step."""
 
 _FILE_NUMBER: Final = re.compile(r"^ ([0-9]+):", re.MULTILINE)
+_RAW_BYTES: Final = re.compile(r"raw (?:key|value) size=([0-9]+)")
 
 
 class TableFile(NamedTuple):
@@ -45,6 +46,13 @@ class Level(NamedTuple):
 def figure(table: rocksdict.Rdict, name: str) -> int:
     """Return a numeric property of a table."""
     return table.property_int_value(f"rocksdb.{name}") or 0
+
+
+def compressed_share(table: rocksdict.Rdict) -> float:
+    """Return the size of a table's files as a share of their keys and values; 1 if unknown."""
+    properties = table.property_value("rocksdb.aggregated-table-properties") or ""
+    raw_bytes = sum(map(int, _RAW_BYTES.findall(properties)))
+    return min(figure(table, "live-sst-files-size") / raw_bytes, 1.0) if raw_bytes else 1.0
 
 
 def levels(table: rocksdict.Rdict) -> list[Level]:

@@ -68,6 +68,47 @@ def test_a_few_small_deletes_in_each_run_rewrite_nothing(store):
     assert files <= set(store.glob("*.sst"))
 
 
+def put_text(engine, keys, size):
+    text = (b'{"name": "a customer", "city": "a city"}' * size)[:size]
+    batch = engine.batch()
+    batch.change(Table.RECORDS, [(key, text) for key in keys])
+    engine.write(batch)
+
+
+@pytest.fixture
+def text_store(tmp_path, monkeypatch):
+    """Return a function that stores 2 MB of repetitive values of a size, and returns their keys."""
+    monkeypatch.setattr(compaction, "WASTE_BYTES_MIN", 1)
+
+    def fill(size):
+        keys = [b"%06d" % number for number in range(2_000_000 // size)]
+        with opened(tmp_path) as engine:
+            put_text(engine, keys, size)
+            engine._db.compact_range(None, None)
+        return keys
+
+    return fill
+
+
+@pytest.mark.parametrize("size", [500, 10_000])
+@pytest.mark.parametrize(("every", "is_rewritten"), [(50, False), (2, True)])
+def test_waste_is_measured_compressed(text_store, tmp_path, size, every, is_rewritten):
+    keys = text_store(size)
+    files = set(tmp_path.glob("*.sst"))
+    with opened(tmp_path) as engine:
+        put_text(engine, keys[::every], size)
+    assert bool(files - set(tmp_path.glob("*.sst"))) == is_rewritten
+
+
+def test_large_random_values_among_repetitive_ones_count_in_full(text_store, tmp_path):
+    text_store(500)
+    with opened(tmp_path) as engine:
+        write(engine, [b"random"], VALUE_BYTES)
+    with opened(tmp_path) as engine:
+        write(engine, [b"random"], None)
+        assert engine._compactor.waste.size_bytes >= VALUE_BYTES
+
+
 def test_the_time_that_a_scan_loses_among_tombstones_counts_as_waste(tmp_path):
     with opened(tmp_path) as engine:
         write(engine, [b"%06d" % number for number in range(1_000)], None)
@@ -163,7 +204,7 @@ def test_a_requested_compaction_reports_a_bad_block(store):
 
 
 def test_the_estimate_is_close_for_a_periodic_workload():
-    waste = Waste(0, lambda key: 1_000 if key == b"large" else 0)
+    waste = Waste(0, lambda key: bytes(995) if key == b"large" else None)
     for _ in range(4_000):
         waste.add([b"large", b"a", b"b", b"c"] * 16, [])
     assert waste.size_bytes == pytest.approx(64_000_000, rel=0.15)
