@@ -154,6 +154,27 @@ def test_a_large_slot_is_counted_in_stretches(counted: CountedSlots) -> None:
     assert counted.estimate() == (SLOTS * KEYS + 95, True)
 
 
+def count_until_done(counted: CountedSlots) -> None:
+    while counted.count.is_behind:
+        counted.now_ms += 50
+        counted.count.tick(is_idle=True)
+
+
+@pytest.mark.parametrize(("added", "is_counted_at_once"), [(1, False), (100, True)])
+def test_a_large_slot_is_counted_again_after_a_rest_or_many_writes(added, is_counted_at_once):
+    counted = CountedSlots(written=0)
+    slot = counted.slot(0)
+    counted.put(slot, 5_000)
+    count_until_done(counted)
+    for key in range(added):
+        counted.store.write(slot.prefix + b"new %d" % key, b"")
+    counted.put(slot, 0)
+    count_until_done(counted)
+    assert counted.count._counts[0].keys == 5_000 + added * is_counted_at_once
+    counted.tick()
+    assert counted.estimate() == (5_000 + added, True)
+
+
 async def test_a_report_counts_all_keys_right_after_an_import(counted: CountedSlots) -> None:
     for number in range(SLOTS):
         counted.put(counted.slot(number), KEYS + number % 40)
