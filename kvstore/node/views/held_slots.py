@@ -27,6 +27,18 @@ class WaitingSlots(msgspec.Struct, frozen=True):
     slots: bytes
 
 
+class SlotSize(msgspec.Struct, frozen=True):
+    """What a node has of a slot without a primary, to show the progress of a full copy.
+
+    ``size_bytes`` is the size of the node's own replica, or 0 if that is unknown.
+    ``received_bytes`` is the size of the unfinished copy, or None if the node receives none.
+    """
+
+    slot: int
+    size_bytes: int
+    received_bytes: int | None = None
+
+
 class HeldSlots(msgspec.Struct, frozen=True):
     """A node's report on the slots of which it has a copy.
 
@@ -36,6 +48,8 @@ class HeldSlots(msgspec.Struct, frozen=True):
         waiting: The slots for which the node knows no serving primary.
         damaged: The slots with a copy known to be damaged, by the name of that copy's node.
         held: All slots of which the node has a copy, as a bitmap; None from older releases.
+        stalled: The slots that have long been without a primary (`views.unserved`), as a bitmap.
+        sizes: The sizes of some of the stalled slots: those being copied, and the largest.
     """
 
     served: bytes
@@ -43,6 +57,8 @@ class HeldSlots(msgspec.Struct, frozen=True):
     waiting: list[WaitingSlots] = []
     damaged: dict[str, list[int]] = {}
     held: bytes | None = None
+    stalled: bytes = b""
+    sizes: list[SlotSize] = []
 
 
 def slot_bits(numbers: Iterable[int]) -> bytes:

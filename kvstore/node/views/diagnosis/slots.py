@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.common.units import human_bytes
 from kvstore.node.views.cluster_report import Diagnosis
 from kvstore.node.views.diagnosis.wording import (
     counted,
@@ -17,8 +18,10 @@ from kvstore.node.views.status_records import name_order
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from kvstore.node.views.cluster_report import ClusterReport
+    from kvstore.node.views.cluster_report import AwaitedCopy, ClusterReport
     from kvstore.node.views.status_records import BlockedKeys
+
+COPIES_LISTED_MAX: Final = 3
 
 BLOCKED_MS: Final = 10_000
 """A lock of this age is a problem even if its home has a quorum. A contended transaction of
@@ -150,7 +153,7 @@ def stopped_slots(report: ClusterReport) -> list[Diagnosis]:
     This check runs only if no node is known to be down. So the missing replicas are on nodes that
     have left the cluster or are still restarting.
     """
-    if not report.slots.stopped:
+    if not report.slots.without_quorum:
         return []
     names = sorted({name for group in report.stopped for one in group.sets for name in one})
     return [
@@ -163,6 +166,35 @@ def stopped_slots(report: ClusterReport) -> list[Diagnosis]:
             names,
         )
     ]
+
+
+def stalled_slots(report: ClusterReport) -> list[Diagnosis]:
+    """Report slots that have a quorum of running members, but have long been without a primary."""
+    explained = {one.slot for one in (*report.damaged, *report.mostly_damaged)}
+    copies = report.awaited_copies
+    if not report.slots.stalled or (report.slots.stalled <= len(explained) and not copies):
+        return []
+    share = share_of_keys(report.slots.stalled, report.slot_count)
+    verb = "has" if report.slots.stalled == 1 else "have"
+    cause = f"{share} cannot be used: {counted(report.slots.stalled, 'slot')} {verb} no primary"
+    effect = "Enough members are running, but one of them may have to catch up first"
+    remedy = "start any missing node; if this persists, look for full disks and slow links"
+    if copies:
+        effect = "; ".join(map(_progress, copies[:COPIES_LISTED_MAX]))
+        if len(copies) > COPIES_LISTED_MAX:
+            effect += f"; {len(copies) - COPIES_LISTED_MAX} more copies are under way"
+        effect = f"A full copy must finish first. So far, {effect}"
+        remedy = "wait for the copy, or start a missing node that is up to date"
+    names = sorted({copy.node for copy in copies}, key=name_order)
+    return [Diagnosis("no-quorum", "problem", cause, effect, remedy, names)]
+
+
+def _progress(copy: AwaitedCopy) -> str:
+    received = f"{copy.node} has received {human_bytes(copy.received_bytes)} of slot {copy.slot}"
+    left_bytes = copy.size_bytes - copy.received_bytes
+    return (
+        f"{received}, and about {human_bytes(left_bytes)} are left" if left_bytes > 0 else received
+    )
 
 
 def under_replicated_slots(report: ClusterReport) -> list[Diagnosis]:
