@@ -20,6 +20,7 @@ from scripts.common.cluster import NODES, new_cluster, stop
 from scripts.common.machine import examine
 from scripts.common.page import page_option, with_figures
 from scripts.common.runner import dir_option, measuring
+from scripts.faults import large_slot
 from scripts.faults.load import Load
 from scripts.faults.recovery import Return, fill, keys_of_few_slots, missed, serves_after_s
 from scripts.faults.scenarios import Rows, freeze, kill, rolling_restart, table, wait_back
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
     from kvstore.cli.local.local_cluster import LocalCluster
 
-PARTS: Final = ("faults", "recovery")
+PARTS: Final = ("faults", "recovery", "large-slot")
 MIB: Final = 1_048_576
 
 
@@ -50,6 +51,13 @@ MIB: Final = 1_048_576
     show_default=True,
     help="Number of stored keys for the timed restarts.",
 )
+@click.option(
+    "--slot-mb",
+    type=click.IntRange(200, 100_000),
+    default=1_000,
+    show_default=True,
+    help="Size of the large slot, which is also measured at a tenth of this.",
+)
 @click.option("--tls", is_flag=True, help="Give the nodes certificates.")
 @dir_option
 @page_option
@@ -57,6 +65,7 @@ def bench(
     runs: int,
     parts: tuple[str, ...],
     keys: int,
+    slot_mb: int,
     tls: bool,
     parent: Path | None,
     page: Path | None,
@@ -70,10 +79,13 @@ def bench(
             paragraphs.append(faults(directory / "faults", runs, tls=tls))
         if "recovery" in chosen:
             paragraphs.append(recovery(directory / "recovery", keys, tls=tls))
-    text = "\n\n".join(paragraphs)
-    click.echo(text)
+        figures = {"failover": "\n\n".join(paragraphs)} if len(paragraphs) > 1 else {}
+        if "large-slot" in chosen:
+            figures["large-slot"] = full_copies(directory, slot_mb)
+    click.echo("\n\n".join(figures.values()))
     if page is not None:
-        page.write_text(with_figures(page.read_text(), "failover", text))
+        for mark, text in figures.items():
+            page.write_text(with_figures(page.read_text(), mark, text))
 
 
 def faults(directory: Path, runs: int, *, tls: bool) -> str:
@@ -116,6 +128,16 @@ def recovery(directory: Path, keys: int, *, tls: bool) -> str:
         f"{statistics.median(starts):.2f} s (worst {max(starts):.2f})"
     )
     return "\n".join([restart, *map(describe_return, returns)])
+
+
+def full_copies(directory: Path, slot_mb: int) -> str:
+    """Time full copies of one large slot, always without TLS."""
+    lines = [*examine(directory).lines(), ""]
+    cluster = new_cluster(directory / "large-slot", *large_slot.SETTINGS)
+    for line in large_slot.measure(cluster, (slot_mb // 10, slot_mb)):
+        click.echo(line, err=True)
+        lines.append(line)
+    return "\n".join(lines)
 
 
 def describe_return(one: Return) -> str:
