@@ -78,6 +78,9 @@ class IncomingContent:
         receive: Passes messages of a peer to the replication core.
         has_gathered: Takes a slot number and a part's key. Returns whether the core is buffering
             that part, to add it to the database later. The part's file is kept in that case.
+        lacks_room: Takes a slot number. Returns whether the core only measures the pages of that
+            slot's full copy, or waits for disk space. Their files would fill the disk, so none are
+            written. A page that the core stores after all goes into the database.
     """
 
     def __init__(
@@ -87,12 +90,14 @@ class IncomingContent:
         offload: Offload,
         receive: Receive,
         has_gathered: Callable[[int, bytes], bool],
+        lacks_room: Callable[[int], bool],
     ) -> None:
         self._store = store
         self._files = files
         self._offload = offload
         self._receive = receive
         self._has_gathered = has_gathered
+        self._lacks_room = lacks_room
         self._offered: dict[bytes, int | None] = {}
         """Key of a part whose file the store may still use -> `IncomingParts.replicated_slot`."""
         self._arrived: list[IncomingParts] = []
@@ -166,6 +171,8 @@ class IncomingContent:
         """
         if type(message) is Accept and len(message.changes) > 1:
             return False  # a client stores each part alone; these are the keys of an import
+        if type(message) is Chunk and self._lacks_room(slot):
+            return False
         # Not copied: a frame may have several parts, and copying all of them takes too long.
         contents = {
             key: cast("bytes", memoryview(record)[RECORD_HEAD_BYTES:])

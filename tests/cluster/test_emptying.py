@@ -91,6 +91,17 @@ def test_r11_an_emptied_member_keeps_its_position_and_is_not_reported_as_damaged
     assert scrub.repaired_total == 0
 
 
+def test_the_node_knows_when_pages_are_not_stored():
+    c = behind()
+    table = c.nodes[3].table
+    exchange(c, lambda: c.slot(3).copy is not None)
+    assert not table.lacks_room(SLOT)
+    exchange(c, lambda: c.slot(3).copy.counted_to is not None)
+    assert table.lacks_room(SLOT)
+    exchange(c, lambda: c.slot(3).is_emptied)
+    assert table.lacks_room(SLOT)
+
+
 def test_r11_a_slot_with_an_emptied_member_survives_its_primary():
     c = emptied()
     set_spare(c, PLENTY)

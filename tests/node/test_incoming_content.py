@@ -27,7 +27,12 @@ async def test_a_gathered_part_keeps_its_file_until_the_difference_ends(is_store
     store = TickStore(engine)
     gathered = {(7, PART)}
     content = IncomingContent(
-        store, engine.files, asyncio.to_thread, lambda *_: None, lambda *place: place in gathered
+        store,
+        engine.files,
+        asyncio.to_thread,
+        lambda *_: None,
+        lambda *place: place in gathered,
+        lambda _: False,
     )
     content.receive(2, [Chunk(7, Ballot(1, 2), None, 1, b"", [(PART, RECORD)], more=True)])
     await content.close()
@@ -41,3 +46,21 @@ async def test_a_gathered_part_keeps_its_file_until_the_difference_ends(is_store
     content.end_offers()
     assert len(store.pop_unused_files()) == (0 if is_stored else 1)
     assert store.offered_bytes == 0
+
+
+async def test_a_page_that_is_only_measured_gets_no_file():
+    """The files of such pages once filled the disk to the last byte, and the node ended."""
+    engine = MemoryEngine()
+    received = []
+    content = IncomingContent(
+        TickStore(engine),
+        engine.files,
+        asyncio.to_thread,
+        lambda _, messages: received.extend(messages),
+        has_gathered=lambda *_: False,
+        lacks_room=lambda slot: slot == 7,
+    )
+    page = Chunk(7, Ballot(1, 2), None, 1, b"", [(PART, RECORD)], more=True)
+    content.receive(2, [page])
+    assert received == [page], "it waits for no file"
+    assert not content.held
