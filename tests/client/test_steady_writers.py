@@ -57,3 +57,19 @@ async def test_a_loop_of_gets_succeeds_too(tmp_path, monkeypatch):
             first, second, *_ = await db.transact(audit)
         assert first == second
         assert not any(site.node.transaction_support.is_used for site in cluster.sites)
+
+
+async def test_gets_of_unchanged_keys_do_not_move_the_snapshot(tmp_path, monkeypatch):
+    async def report(tx):
+        assert next(runs) <= 6
+        return [await tx.get(key) for key in (*PRESENT, *quiet)]
+
+    runs = count(1)
+    quiet = {f"{{t}}quiet{n}": n for n in range(30)}
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        async with kvstore.connect_async(f"kv://{cluster.sites[0].address}") as other:
+            await other.put_many(quiet, timeout=WAIT_S)
+        async with beside_a_writer(cluster, monkeypatch) as db:
+            first, second, *others = await db.transact(report)
+    assert first == second
+    assert others == [*quiet.values()]
