@@ -88,7 +88,24 @@ def test_the_rollback_of_a_nested_transaction_leaves_the_job_with_its_worker(db,
     with queue.take(timeout=0) as job:
         db.transact(outer)
         assert (job.is_held, queue.waiting()) == (True, 1)
-    assert state(db) == (0, set()), "a block that ends without an error finishes its job"
+        job.done()
+    assert state(db) == (0, set())
+
+
+@pytest.mark.parametrize("attempts", [1, 5])
+def test_a_job_has_failed_if_the_error_of_its_transaction_is_caught(db, queue, attempts):
+    def give_up(tx):
+        job.done(tx=tx)
+        raise KeyError
+
+    queue = recipes.queue(db, "q", pause=0.001, attempts=attempts)
+    with queue.take(timeout=0) as job, suppress(KeyError):
+        db.transact(give_up)
+    if attempts == 1:
+        assert [failed.error for failed in queue.failed()] == ["its transaction did not commit"]
+    else:
+        with queue.take(timeout=60) as job:
+            assert job.attempt == 2
 
 
 def test_a_function_that_runs_again_finishes_the_job_once(db, queue):
