@@ -1,0 +1,42 @@
+"""Options that select keys. Users repeat them to select more, but click keeps only the last."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+
+class KeyOption(click.Option):
+    """An option that takes its last value, and warns if it was also given with another."""
+
+    def __init__(self, *names: Any, default: str | None = None, **attributes: Any) -> None:
+        super().__init__(*names, multiple=True, callback=self._choose, **attributes)
+        self._absent = default
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        """Also accept a single value, as the configuration file has it."""
+        is_single = isinstance(value, str | int | float)
+        return super().type_cast_value(ctx, [value] if is_single else value)
+
+    def _choose(self, _: click.Context, __: object, given: tuple[str, ...]) -> str | None:
+        if len(set(given)) > 1:
+            self._report_conflict(given)
+        return given[-1] if given else self._absent
+
+    def _report_conflict(self, given: tuple[str, ...]) -> None:
+        click.echo(
+            f"kvstore: {self.opts[0]} is repeated, and only the last one counts: {given[-1]!r}",
+            err=True,
+        )
+
+
+class PrefixOption(KeyOption):
+    """An option that refuses different prefixes, because the keys of one would be left out."""
+
+    def _report_conflict(self, given: tuple[str, ...]) -> None:
+        prefixes = " and ".join(map(repr, dict.fromkeys(given)))
+        raise click.UsageError(
+            f"{self.opts[0]} takes one prefix, but got {prefixes}. Nothing was done: run the "
+            "command once for each prefix"
+        )

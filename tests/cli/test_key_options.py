@@ -1,0 +1,50 @@
+"""Repeated options that select keys."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from tests.cli.test_main import run  # noqa: F401
+
+
+@pytest.mark.parametrize("command", [("restore", "folder"), ("dump", "-"), ("delete", "--yes")])
+def test_different_prefixes_are_refused_before_anything_is_done(run, command):
+    status, text = run(*command, "--prefix", "a:", "--prefix", "{a:", "--url", "kv+file:///no/such")
+    assert status == 2
+    assert "'a:' and '{a:'" in text
+    assert "once for each prefix" in text
+
+
+@pytest.fixture
+def db(monkeypatch):
+    with kvstore.open(":memory:") as store:
+        store.put_many({"a b:1": 1, "b:1": 2, "7:1": 3})
+        monkeypatch.setattr(kvstore.Client, "__exit__", lambda *_: None)
+        for module in ("data", "files.load"):
+            monkeypatch.setattr(f"kvstore.cli.{module}.connect", lambda *_: store)
+        yield store
+        store.close()
+
+
+def test_the_same_prefix_may_be_repeated(run, db):
+    assert run("delete", "--yes", "--prefix", "b:", "--prefix", "b:") == (0, "1\n")
+
+
+@pytest.mark.parametrize(("setting", "key"), [('"a b:"', "a b:1"), ("7", "7:1")])
+def test_a_prefix_in_the_configuration_file_is_a_default(run, db, tmp_path, setting, key):
+    (tmp_path / "config.toml").write_text(f"[delete]\nprefix = {setting}")
+    assert run("delete", "--yes", "--prefix", "b:") == (0, "1\n")
+    assert db.get(key)
+    assert run("delete", "--yes") == (0, "1\n")
+    assert db.get(key) is None
+
+
+def test_other_options_that_select_keys_take_the_last_value_and_warn(run, db, tmp_path):
+    warning = "kvstore: --start is repeated, and only the last one counts: 'b'\n"
+    words = ["scan", "--ordered", "-o", "json", "-o", "name", "--start", "a", "--start", "b"]
+    assert run(*words) == (0, f"b:1\n{warning}")
+    (tmp_path / "rows.csv").write_text("key,value\nx,1\ny,2\n")
+    status, text = run("load", "rows.csv", "--only", "x", "--only", "y")
+    assert (status, db.get_many(["x", "y"])) == (0, {"y": "2"})
+    assert "--only is repeated" in text
