@@ -123,6 +123,14 @@ def test_all_rows_below_a_header_in_a_comment_keep_their_content_and_line_number
     assert [*bad] == [5, 106]
 
 
+def test_a_remark_shows_the_comment_that_is_the_header_and_the_first_row():
+    notes = []
+    read("# export\n# id,name\n\nnumber,person\n1,Ada\n", "id", comment="#", notes=notes)
+    (note,) = notes
+    assert "comment in line 2 is read as the header" in note
+    assert note.endswith("The first row is line 4: 'number,person'")
+
+
 def test_a_header_below_a_title_is_preferred_to_a_comment():
     assert read("# id,other\nPeople\nid,name\n1,Ada\n2,Zoë\n", "id", comment="#") == (PEOPLE, {})
 
