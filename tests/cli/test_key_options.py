@@ -5,11 +5,16 @@ from __future__ import annotations
 import pytest
 
 import kvstore
-from tests.cli.test_main import run  # noqa: F401
+from tests.support.cluster_processes import command_here
+
+
+def run(*words):
+    done = command_here(*map(str, words))
+    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("command", [("restore", "folder"), ("dump", "-"), ("delete", "--yes")])
-def test_different_prefixes_are_refused_before_anything_is_done(run, command):
+def test_different_prefixes_are_refused_before_anything_is_done(command):
     status, text = run(*command, "--prefix", "a:", "--prefix", "{a:", "--url", "kv+file:///no/such")
     assert status == 2
     assert "'a:' and '{a:'" in text
@@ -27,24 +32,25 @@ def db(monkeypatch):
         store.close()
 
 
-def test_the_same_prefix_may_be_repeated(run, db):
+def test_the_same_prefix_may_be_repeated(db):
     assert run("delete", "--yes", "--prefix", "b:", "--prefix", "b:") == (0, "1\n")
 
 
 @pytest.mark.parametrize(("setting", "key"), [('"a b:"', "a b:1"), ("7", "7:1")])
-def test_a_prefix_in_the_configuration_file_is_a_default(run, db, tmp_path, setting, key):
-    (tmp_path / "config.toml").write_text(f"[delete]\nprefix = {setting}")
-    assert run("delete", "--yes", "--prefix", "b:") == (0, "1\n")
+def test_a_prefix_in_the_configuration_file_is_a_default(db, tmp_path, setting, key):
+    config = tmp_path / "config.toml"
+    config.write_text(f"[delete]\nprefix = {setting}")
+    assert run("--config", config, "delete", "--yes", "--prefix", "b:") == (0, "1\n")
     assert db.get(key)
-    assert run("delete", "--yes") == (0, "1\n")
+    assert run("--config", config, "delete", "--yes") == (0, "1\n")
     assert db.get(key) is None
 
 
-def test_other_options_that_select_keys_take_the_last_value_and_warn(run, db, tmp_path):
+def test_other_options_that_select_keys_take_the_last_value_and_warn(db, tmp_path):
     warning = "kvstore: --start is repeated, and only the last one counts: 'b'\n"
     words = ["scan", "--ordered", "-o", "json", "-o", "name", "--start", "a", "--start", "b"]
     assert run(*words) == (0, f"b:1\n{warning}")
     (tmp_path / "rows.csv").write_text("key,value\nx,1\ny,2\n")
-    status, text = run("load", "rows.csv", "--only", "x", "--only", "y")
+    status, text = run("load", tmp_path / "rows.csv", "--only", "x", "--only", "y")
     assert (status, db.get_many(["x", "y"])) == (0, {"y": "2"})
     assert "--only is repeated" in text
