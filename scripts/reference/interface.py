@@ -31,7 +31,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
 _LOW_LEVEL: Final = ("AsyncTransport", "ClientCore", "InProcessTransport", "Transport")
 """The parts from which `connect` and `open` build a client. Only the index names them."""
 
-_MADE_BY_FUNCTIONS: Final = ("AsyncClient", "Client", "KeyMapping")
+_MADE_BY_FUNCTIONS: Final = ("AsyncClient", "BackupClient", "Client", "KeyMapping")
 """Classes whose docstring describes a constructor that only the library calls."""
 
 _INTERNAL: Final = (
@@ -217,9 +217,10 @@ def _link(class_name: str, method: str) -> str:
 
 
 def _members(item: Any) -> dict[str, Any]:
+    extends_client = any(base.name == "Client" for base in item.mro())
     return {
         name: member
-        for name, member in item.all_members.items()
+        for name, member in (item.members if extends_client else item.all_members).items()
         if name[0] != "_" and f"{item.name.removeprefix('Async')}.{name}" not in _INTERNAL
     }
 

@@ -35,6 +35,9 @@ SUBJECTS: Final = {
     "large-values": Subject(
         "Large values", "large-values.md", "Client.open ValueReader ValueWriter LargeValue"
     ),
+    "history": Subject(
+        "History and backups", "../operate/undo.md", "history PointChanges BackupClient"
+    ),
     "mapping": Subject("Keys as a dict", "python.md", "Client.mapping KeyMapping"),
     "locks": Subject(
         "Locks, leases and elections",

@@ -22,7 +22,7 @@ from kvstore.backup.formats.encoding import decompress, reading
 from kvstore.errors import CorruptValue, SetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 CONTINUOUS_FORMAT: Final = 3
 NO_PARENT: Final = "0" * 16
@@ -135,7 +135,7 @@ def read_delta(folder: BackupFolder, point: Point) -> Delta:
     return _decoded(point, _content(folder, point))
 
 
-def read_deltas(folder: BackupFolder, points: list[Point]) -> Iterator[Delta]:
+def read_deltas(folder: BackupFolder, points: Sequence[Point]) -> Iterator[Delta]:
     """Like `read_delta` for each point. Files that are read ahead stay compressed until needed."""
     return map(_decoded, points, read_ahead(folder, partial(_content, folder), points))
 

@@ -1,0 +1,47 @@
+"""The options with which `get`, `scan` and `dump` read a backup instead of a store."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from kvstore.errors import BadRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from kvstore.backup.opened import BackupClient
+
+_F = TypeVar("_F", bound="Callable[..., Any]")
+
+
+def backup_options(command: _F) -> _F:
+    """Add the options ``--backup`` and ``--at``, for `chosen_backup`."""
+    command = click.option(
+        "--at",
+        metavar="POINT",
+        help="With --backup: a time such as 2026-12-30T14:05Z, an age such as 10m, or a point's "
+        "number.  [default: the newest]",
+    )(command)
+    return click.option(
+        "--backup", metavar="FOLDER", help="Read the backup in FOLDER instead of --url."
+    )(command)
+
+
+def chosen_backup(folder: str | None, at: str | None, timeout: float) -> BackupClient | None:
+    """Open the backup that the options select, and print which it is. Return None without one."""
+    if folder is None:
+        if at is not None:
+            raise BadRequest("--at needs --backup FOLDER, because the store keeps no old values")
+        return None
+    # Imported here, because they take longer than a whole `kvstore get`.
+    from kvstore.backup.formats.deltas import time_text
+    from kvstore.backup.opened import open_backup
+    from kvstore.cli.points import LATEST, PointType
+
+    point = PointType().convert(LATEST if at is None else at, None, None)
+    client = open_backup(folder, at=None if isinstance(point, str) else point, timeout=timeout)
+    name = "the backup" if client.point is None else f"point {client.point}"
+    click.echo(f"reading {name} ({time_text(client.taken_at)})", err=True)
+    return client
