@@ -10,7 +10,6 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from datetime import UTC, datetime
 from functools import partial
 
 import pytest
@@ -57,9 +56,10 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         line = line.replace("s3://bucket", str(tmp_path)).replace("10s", "0.2s")
         return running_command(url, *line.split()[1:])
 
-    def saved_time():
+    def saved_point():
         wait_until_saved(db, place, backup)
-        return datetime.now(UTC).isoformat()
+        with kvstore.open(place, read_only=True) as saved:
+            return saved.point
 
     place = tmp_path / "ringkv"
     store = tmp_path / "store"
@@ -69,15 +69,22 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
     terminal.variables["KVSTORE_URL"] = url
     every, listing, check = commands(PAGE, "Before you need it")
     with kvstore.open(store, shared=True, timeout=WAIT_S) as db, start(every, url) as backup:
-        saved_time()
-        db.put_many({"user:1": "Ada", "price:1": 10, "price:2": 20})
-        terminal.words["2026-12-30T14:05Z"] = saved_time()
+        saved_point()
+        db.put_many({"user:1": "Ada", "price:42": 10, "price:2": 20})
+        terminal.words["at=7000"] = f"at={saved_point()}"
         db.delete_prefix("user:")
-        db.put_many({"price:1": 0, "price:2": 0})
-        terminal.words["2026-12-30T14:10Z"] = saved_time()
-        db.put("price:2", 21)
+        db.put_many({"price:42": 0, "price:2": 0})
+        terminal.words["at=7024"] = f"at={saved_point()}"
+        db.put_many({"price:42": 0, "price:2": 21})  # the bad value again, with a new version
         assert re.search(r"(?s)points 1 to (\d+).*selects point \1:", terminal.paste(listing))
         assert "intact" in terminal.paste(check)
+
+        counts, values, get = commands(PAGE, "Find the time")
+        _, _, before, *deleted = terminal.paste(counts).splitlines()[-1].split()
+        assert deleted[1:] == ["0", "0", "1", "0"]
+        terminal.words["--at 5640"] = f"--at {before}"
+        assert [line.split()[-1] for line in terminal.paste(values).splitlines()[1:]] == ["10", "0"]
+        assert terminal.paste(get) == "Ada\n"
 
         preview, restore = commands(PAGE, "A deleted prefix")
         assert "user:1" in terminal.paste(preview)
@@ -88,12 +95,12 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         assert terminal.paste(f"python <<'END'\n{program}END").endswith("alone: price:2\n")
 
         kill_owner(store)
-        saved_time()
-        expected = {"user:1": "Ada", "price:1": 10, "price:2": 21, "saved": db.get("saved")}
+        saved_point()
+        expected = {"user:1": "Ada", "price:42": 10, "price:2": 21, "saved": db.get("saved")}
     end_owner(store)
     shutil.rmtree(store)
 
-    restore, every = commands(PAGE, "A lost machine")
+    restore, every = commands("operate/disaster-recovery.md", "Restore a continuous backup")
     terminal.variables["KVSTORE_URL"] = node_url
     terminal.paste(restore)
     assert content_of(node_db) == expected
