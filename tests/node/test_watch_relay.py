@@ -132,3 +132,59 @@ async def test_a_long_value_is_relayed_over_a_slow_link(tmp_path, monkeypatch) -
                 await db.put(key, bytes(900_000))
                 assert await values(watch, 1) == {bytes(900_000)}
             assert link.carried_bytes < 1_000_000
+
+
+def cut_off_from(cluster: Cluster, unreachable: set[str]) -> AsyncClient:
+    """Return a client whose new connections to these addresses are refused."""
+
+    async def dial(make: Callable[[], Any], address: str) -> Any:
+        if address in unreachable:
+            raise ConnectionRefusedError
+        host, _, port = address.rpartition(":")
+        return (await asyncio.get_running_loop().create_connection(make, host, int(port)))[1]
+
+    transport = StreamTransport(connect_timeout=2, dial=dial)
+    return AsyncClient(ClientCore([cluster.sites[0].address]), transport, timeout=WAIT_S)
+
+
+@pytest.mark.long
+async def test_a_relay_ends_once_the_client_reaches_the_primary_again(tmp_path: Path) -> None:
+    def relays() -> int:
+        return sum(len(site.node._relay._tasks) for site in cluster.sites)
+
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        unreachable = {cluster.sites[2].address}
+        async with cut_off_from(cluster, unreachable) as db, db.watch("k") as watch:
+            assert relays()
+            unreachable.clear()
+            written = 0
+            async with asyncio.timeout(WAIT_S):
+                while relays():
+                    keys = range(written, written + SLOT_COUNT)
+                    await db.put_many({f"k{n}": n for n in keys})
+                    assert await values(watch, SLOT_COUNT) == set(keys)
+                    assert await watch.poll(0.3) is None
+                    written += SLOT_COUNT
+            await db.put_many({f"k{n}": n for n in range(4 * SLOT_COUNT)})
+            assert await values(watch, 4 * SLOT_COUNT) == set(range(4 * SLOT_COUNT))
+            assert not relays()
+
+
+@pytest.mark.long
+async def test_a_client_with_a_choice_asks_for_no_relay_of_0_8(tmp_path: Path, monkeypatch) -> None:
+    """Such a relay can stop silently, whereas the client's retries are logged."""
+    asked = []
+    subscribe = watch_relay.WatchRelay.subscribe
+
+    def noted(relay, client, watch):
+        asked.append(watch)
+        return subscribe(relay, client, watch)
+
+    monkeypatch.setattr(watch_relay.WatchRelay, "subscribe", noted)
+    async with (
+        running_cluster(tmp_path, "", "", "") as cluster,
+        cut_off_from(cluster, {cluster.sites[2].address}) as db,
+        db.watch("k"),
+    ):
+        assert asked
+        assert not any(watch.relay for watch in asked)
