@@ -110,6 +110,13 @@ def test_replace_runs_no_process_of_a_stray_cluster(cluster, tmp_path):
         assert done.returncode == ExitStatus.NO_MEMBER
         assert "of its own" in done.stderr
 
+        stray.log_path.unlink()
+        nobody = f"127.0.0.1:{free_ports(1)}"
+        stray.start(["--join", nobody, "--replace", "n1", "--processes", "2"], [])
+        wait_for(lambda: "belongs to its cluster" in stray.log_path.read_text(), "it waits")
+        stray.stop(WAIT_S)
+        assert "stray.1" not in stray.log_path.read_text()
+
         # The bootstrap script leaves these settings after it has replaced a further process.
         stray.start(["--join", stray.address, "--replace", "stray.1", "--processes", "2"], [])
         wait_ready(further)

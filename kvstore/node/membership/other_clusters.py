@@ -41,6 +41,8 @@ node at least once a second (`ports.peers.PAUSE_S_MAX`), however long it has bee
 FORGET_AFTER_S: Final = 10.0
 """A node that has not called for this long has stopped, or no longer lists this address."""
 
+ASK_AGAIN_S: Final = 1.0
+
 CALLERS_MAX: Final = 64
 """Limit on the remembered callers. Without TLS, anybody can send a handshake."""
 
@@ -105,7 +107,7 @@ async def check_replacement(
     """Check that a node that founded its cluster alone may start with ``--replace``.
 
     Such a node has replaced nobody. The option may still be meant for another process of its
-    machine, so the node starts unless its cluster is provably not the one at ``join``.
+    machine. So the node starts if ``join`` leads to its own cluster, and waits if that is unknown.
 
     Raises:
         StrayCluster: its cluster has never had another node, or another cluster answers at an
@@ -114,12 +116,25 @@ async def check_replacement(
     others = [address for address in join if address != me.address]
     if not others:
         return
-    if topology.epoch != FOUNDING_EPOCH:
+    has_logged = False
+    while topology.epoch != FOUNDING_EPOCH:
         greetings = [greet(address, hello, dialler) for address in others]
         answers = await asyncio.gather(*greetings, return_exceptions=True)
-        clusters = {answer.cluster_id for answer in answers if isinstance(answer, Welcome)}
-        if topology.cluster_id in clusters or not any(clusters):
+        clusters = {answer.cluster_id for answer in answers if isinstance(answer, Welcome)} - {""}
+        if topology.cluster_id in clusters:
             return
+        if clusters:
+            break
+        if any(node.address in others for node in topology.nodes):
+            return
+        if not has_logged:
+            log.warning(
+                "waiting for a node to tell whether this data directory belongs to its cluster",
+                join=",".join(others),
+                fix="correct --join; if this node replaces no other, remove --replace",
+            )
+            has_logged = True
+        await asyncio.sleep(ASK_AGAIN_S)
     raise StrayCluster(
         f"this node cannot replace a node of the cluster at {','.join(join)}, because its data "
         f"directory holds a cluster of its own (id {topology.cluster_id}). Save any keys that you "
