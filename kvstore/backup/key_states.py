@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvstore.backup.formats.encoding import Row
 
 KEYS_MAX: Final = 2_000_000
-"""Limit on the keys in the range. Each takes about 170 bytes, or 250 with an expiry time."""
+"""Limit on the keys in the range. Each takes about 170 bytes, and more with an expiry time."""
 
 _HASH_BITS: Final = 64
 _HASH_MASK: Final = (1 << _HASH_BITS) - 1

@@ -89,9 +89,8 @@ def write_random_points(folder, chance, count):
                 folder.add(second, Delta(rows={0: rows}))
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(20))
 def test_counts_equal_the_differences_between_opened_points(tmp_path, seed):
     chance = random.Random(seed)
     write_random_points(Points(tmp_path), chance, 30)
