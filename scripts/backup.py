@@ -4,8 +4,8 @@ Eight callers put and get small values all the time, on a client of their own. F
 then beside a backup. The restore goes into a new cluster, after the first one was deleted. So the
 disk needs room for three copies of the data and two of the backup.
 
-Then one large slot is measured on a single node, for the memory of each command. The last part is
-continuous backups (`scripts.backup_points`).
+Then one large slot is measured on a single node, for the memory of each command. The last parts are
+continuous backups (`scripts.backup_points`) and their history (`scripts.backup_history`).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 import kvstore
+from scripts.backup_history import KEYS, PREFIX, PREFIX_KEYS, GeneratedFolder
 from scripts.backup_points import (
     CHAIN_CHANGES,
     CHANGED_KEYS,
@@ -68,6 +69,8 @@ with kvstore.open(sys.argv[1], read_only=True, timeout=600) as db:
     print(f"{sum(1 for _ in db.scan()):,} keys")
 """
 
+OPENER: Final = "import sys, kvstore; kvstore.open(sys.argv[1], read_only=True).close()"
+
 
 def fill(db: Client, keys: int, large_mib: int) -> None:
     """Store small values of random bytes, and large values of `LARGE_MIB`."""
@@ -86,12 +89,18 @@ def fill(db: Client, keys: int, large_mib: int) -> None:
 
 def run_python(*arguments: str) -> str:
     """Run Python, and return its duration, CPU time and peak memory as the cell of a table."""
-    command = [sys.executable, "-c", LAUNCHER, sys.executable, *arguments]
     begun = time.monotonic()
+    used = resources_of(*arguments)
+    return f"{time.monotonic() - begun:.1f} s ({used})"
+
+
+def resources_of(*arguments: str) -> str:
+    """Run Python, and return its CPU time and peak memory."""
+    command = [sys.executable, "-c", LAUNCHER, sys.executable, *arguments]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(done.stderr)
-    return f"{time.monotonic() - begun:.1f} s ({done.stdout.splitlines()[-1]})"
+    return done.stdout.splitlines()[-1]
 
 
 run = partial(run_python, "-m", "kvstore")
@@ -205,6 +214,22 @@ def measure_points(directory: Path, keys: int, points: int, write_seconds: float
     }
 
 
+def measure_history(directory: Path, days: int) -> Column:
+    """Measure `kvstore history` for one day, and for several."""
+    path = directory / "history"
+    history = partial(resources_of, "-m", "kvstore", "history", str(path))
+    folder = GeneratedFolder(path)
+    folder.add_days(1)
+    cells = {
+        "opening the last point of a day": resources_of("-c", OPENER, str(path)),
+        "a day, one key": history(f"{PREFIX}1"),
+        f"a day, {PREFIX_KEYS:,} keys": history("--prefix", PREFIX),
+        f"a day, all {KEYS:,} keys": history("--prefix", ""),
+    }
+    folder.add_days(days - 1)
+    return cells | {f"{days} days, {PREFIX_KEYS:,} keys": history("--prefix", PREFIX)}
+
+
 def publish_columns(page: Path | None, mark: str, columns: dict[str, Column]) -> None:
     """Publish a table with these columns, if there are any."""
     if not columns:
@@ -224,6 +249,8 @@ def publish_columns(page: Path | None, mark: str, columns: dict[str, Column]) ->
 @click.option("--point-keys", default=200_000, show_default=True, help="For continuous backups.")
 @click.option("--points", default=8_640, show_default=True, help="Length of the opened chain.")
 @click.option("--write-seconds", default=40.0, show_default=True, help="Writers beside --every.")
+@click.option("--history-days", default=7, show_default=True, help="For `kvstore history`.")
+@click.option("--only-history", is_flag=True, help="Skip all other parts.")
 @dir_option
 @page_option
 def main(
@@ -235,10 +262,14 @@ def main(
     point_keys: int,
     points: int,
     write_seconds: float,
+    history_days: int,
+    only_history: bool,
     parent: Path | None,
     page: Path | None,
 ) -> None:
     """Measure small keys, large values, large slots and continuous backups. 0 skips a part."""
+    if only_history:
+        keys = large_mib = slot_mb = slot_keys = point_keys = 0
     columns = {}
     for title, count, mib in (
         (f"{keys:,} keys of {VALUE_BYTES} bytes", keys, 0),
@@ -260,6 +291,11 @@ def main(
         with measuring(parent) as directory:
             column = measure_points(directory, point_keys, points, write_seconds)
         publish_columns(page, "points", {"result": column})
+    if history_days:
+        with measuring(parent) as directory:
+            column = measure_history(directory, history_days)
+        figures = table(["", "CPU time, peak memory"], column.items())
+        publish(page, "history", figures, "The folder is local.")
 
 
 if __name__ == "__main__":
