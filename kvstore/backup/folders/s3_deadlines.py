@@ -1,7 +1,8 @@
-"""Gives uploads a deadline that their progress extends.
+"""Gives requests a deadline that their progress extends.
 
-aiohttp's read timeout begins only when a request has been sent in full. Without this module, an
-upload waits for ever for ``100 Continue``, or for a server that has stopped reading.
+aiohttp's read timeout begins only when a request has been sent in full. Without this module, a
+request waits for ever for a proxy's answer to ``CONNECT``, for ``100 Continue``, or for a server
+that has stopped reading.
 
 Progress is aiohttp's reading of the body, which waits until the socket has room. So the kernel must
 queue only a little: megabytes would take longer than the read timeout to cross a slow link.
@@ -27,7 +28,7 @@ CHUNK_BYTES: Final = 32 << 10
 
 
 class SessionWithDeadlines(AIOHTTPSession):  # type: ignore[misc]
-    """Fails a request with a body after its connect and read timeouts without any progress."""
+    """Fails a request after its connect and read timeouts without any progress."""
 
     def __init__(
         self,
@@ -44,14 +45,15 @@ class SessionWithDeadlines(AIOHTTPSession):  # type: ignore[misc]
     async def send(self, request: Any) -> Any:
         """Send one attempt of a request, and return the response."""
         stall_s = self._stall_s
-        if not request.body or stall_s is None:
+        if stall_s is None:
             return await super().send(request)
 
         def extend() -> None:
             with suppress(RuntimeError):  # the deadline has passed, or the response came early
                 deadline.reschedule(asyncio.get_running_loop().time() + stall_s)
 
-        request.body = _observed(request.body, extend)
+        if request.body:
+            request.body = _observed(request.body, extend)
         # Return with the headers. The read timeout covers the content, which can take minutes.
         request.stream_output = True
         try:
