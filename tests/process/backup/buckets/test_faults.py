@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import socket
 import sys
@@ -202,6 +203,30 @@ def test_a_failing_credential_process_is_waited_for_once_it_has_worked(proxy, ke
         assert [*repaired.names("")] == ["a", "b"]
 
 
+def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch):
+    from kvstore.backup.folders.s3 import Bucket
+
+    def repair(message):
+        warnings.append(message)
+        key_file.unlink()
+        key_file.write_text(key)
+
+    # A key that is about to expire is fetched again for each request.
+    expiry = (datetime.now(UTC) + timedelta(minutes=5)).isoformat()
+    key = json.dumps(json.loads(key_file.read_text()) | {"Expiration": expiry})
+    key_file.write_text(key)
+    warnings = []
+    with closing(Bucket("backups", bucket.prefix, repair)) as watched:
+        watched.call("put_object", "a")
+        key_file.unlink()
+        os.mkfifo(key_file)
+        with open(key_file, "r+b", buffering=0):  # the process reads until this is closed
+            monkeypatch.setattr("kvstore.backup.folders.s3.CREDENTIALS_TIMEOUT_S", 3, raising=False)
+            watched.call("put_object", "b")
+        assert "have not arrived within 3 s" in warnings[0]
+        assert [*watched.names("")] == ["a", "b"]
+
+
 def test_credentials_that_stay_refused_end_the_retries(proxy, bucket, monkeypatch):
     refusal = s3_error(403, "InvalidAccessKeyId")
     proxy.intercept = lambda _: refusal
@@ -260,6 +285,19 @@ def test_backups_work_on_a_server_without_the_newer_checksum_headers(proxy, run)
     proxy.intercept = lambda request: "x-amz-sdk-checksum-algorithm" in request.headers and refusal
     for _ in range(2):
         run("backup --keep 1")
+
+
+def test_deletes_work_where_presigned_requests_have_a_wrong_signature(
+    proxy, new_folder, bucket, monkeypatch
+):
+    monkeypatch.setattr("kvstore.backup.folders.s3.RETRY_S", 0)
+    refusal = s3_error(403, "SignatureDoesNotMatch")
+    proxy.intercept = lambda request: "X-Amz-Expires" in request.path and refusal
+    bucket.call("put_object", "pieces/a")
+    folder = new_folder()
+    with folder.locked():
+        folder.remove("pieces/a")
+    assert not [*bucket.names("pieces/")]
 
 
 @pytest.mark.longest
