@@ -20,7 +20,7 @@ from kvstore.backup.folders.protocol import FolderBusy, LockLost
 from kvstore.backup.nodes import Nodes
 from kvstore.cli.backup_output import warn
 from kvstore.cli.output import Duration, ExitStatus
-from kvstore.errors import OutcomeUnknown, Unavailable
+from kvstore.errors import KVError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -59,7 +59,7 @@ class Period(NamedTuple):
         ['7 days', '1 hour 30 minutes', '0.5 seconds']
         """
         words = []
-        rest = self.seconds
+        rest = round(self.seconds, 6) or self.seconds  # 1.1 * 3600 is not exactly 3960
         for unit, unit_s in _UNITS_S.items():
             number = rest if unit_s == 1 else rest // unit_s
             rest -= number * unit_s
@@ -115,13 +115,21 @@ def write_points(
                 asyncio.get_running_loop().add_signal_handler(number, stop, writer)
         await writer.run()
 
+    def run() -> None:
+        try:
+            asyncio.run(write())
+        except KVError as error:
+            if not isinstance(error, LockLost):
+                log("stopped by an error")  # its own line has no time, as in all commands
+            raise
+
     lock: AbstractContextManager[object] | None = folder.locked()
     try:
         while lock is not None:
             try:
                 with lock:
                     log(_retention_text(keep_for))
-                    asyncio.run(write())
+                    run()
                 return
             except LockLost as lost:
                 if exit_timer.is_alive():

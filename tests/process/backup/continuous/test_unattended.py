@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore.backup.folders.opening import open_folder
-from tests.support.cluster_processes import running_cluster
+from tests.support.cluster_processes import command_here, running_cluster
 from tests.support.points import history_of, running_command, taking_rounds, wait_until_saved
 from tests.support.waiting import WAIT_S, wait_for
 
@@ -60,6 +60,16 @@ def test_a_short_period_without_a_unit_deletes_nothing(node_url, place, log, run
     first, deleted, *_ = log.read_text().splitlines()
     assert re.fullmatch(r"kvstore: [\d-]+T[\d:]+Z keeping .* at least 0.001 seconds", first)
     assert "Points: 1, full copies: 1" in deleted
+
+
+def test_the_log_has_the_time_of_a_fatal_error(node_url, place, log, running_backup):
+    assert command_here("backup", str(place), url=node_url).returncode == 0
+    with running_backup(place, "--keep-for", "1.1h") as backup:
+        assert backup.wait(WAIT_S) == 2
+    period, end, error = log.read_text().splitlines()
+    assert period.endswith("at least 1 hour 6 minutes")
+    assert re.fullmatch(r"kvstore: [\d-]+T[\d:]+Z stopped by an error", end)
+    assert error.startswith(f"kvstore: {place} has other backups")
 
 
 def test_now_skips_the_wait_after_many_starts(node_url, place, log, running_backup, monkeypatch):
