@@ -17,11 +17,15 @@ COMMAND_CHARS_MAX: Final = 1_200
 
 
 class LostValues(CorruptValue):
-    """Large values in the store lack a part, as after `kvstore accept-loss`."""
+    """Large values in the store lack a part, as after `kvstore accept-loss`.
 
-    def __init__(self, keys: Collection[bytes]) -> None:
+    ``url`` names the store in the suggested command, and must not contain a token.
+    """
+
+    def __init__(self, keys: Collection[bytes], url: str = "") -> None:
         self.keys = sorted(keys)
-        named = _arguments(self.keys)
+        delete = shlex.join(["kvstore", "delete", *(["--url", url] if url else []), "--"])
+        named = _arguments(self.keys, COMMAND_CHARS_MAX - len(delete))
         count = f"{len(keys):,} large value{'' if len(keys) == 1 else 's'}"
         message = f"the store has {count} with a missing or damaged part, so no backup is possible"
         if not named:
@@ -30,14 +34,13 @@ class LostValues(CorruptValue):
             advice = f"Replace them, or delete these {len(named)} and try again for the rest"
         else:
             advice = "Replace them, or delete them"
-        command = f": kvstore delete -- {' '.join(named)}" if named else ""
+        command = f": {delete} {' '.join(named)}" if named else ""
         super().__init__(f"{message}. {advice}{command}")
 
 
-def _arguments(keys: list[bytes]) -> list[str]:
-    """Return as many keys as fit into a message, quoted for a shell."""
+def _arguments(keys: list[bytes], room: int) -> list[str]:
+    """Return as many keys as fit into ``room`` characters, quoted for a shell."""
     arguments: list[str] = []
-    room = COMMAND_CHARS_MAX
     for key in keys:
         argument = _quoted(key)
         if b"\0" not in key and len(argument) < room and len(arguments) < KEYS_NAMED_MAX:

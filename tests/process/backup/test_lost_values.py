@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
+
 import pytest
 
 from kvstore.backup.lost_values import KEYS_NAMED_MAX, LostValues
+from kvstore.backup.nodes import Nodes
 from kvstore.cli.output import describe
+from kvstore.client.address import parse_url
 from kvstore.client.lowlevel import run_flow
 from kvstore.cluster.large_values import manifest_of
 from kvstore.cluster.operations import Delete, Get
@@ -37,7 +41,7 @@ def test_the_error_has_a_command_that_deletes_all_lost_values(node_url, node_db,
         assert failed.returncode == 3
         assert "4 large values" in failed.stderr
     terminal = Terminal(tmp_path, {})
-    terminal.variables["KVSTORE_URL"] = node_url
+    terminal.variables["KVSTORE_URL"] = f"kv+file://{tmp_path}/another-store"
     terminal.paste(failed.stderr[failed.stderr.index("kvstore delete") :])
     assert command_here("backup", str(place), url=node_url).returncode == 0
     assert content_at(place) == {"intact": LARGE}
@@ -49,3 +53,13 @@ def test_the_command_has_only_whole_keys(key_bytes, named):
     message = describe(LostValues(keys))
     assert "30 large values" in message
     assert message.partition("kvstore delete -- ")[2].encode().split() == keys[:named]
+
+
+@pytest.mark.parametrize(
+    ("given", "named"),
+    [("kv://secret@127.0.0.1:1,[::1]:2", "kv://127.0.0.1:1,[::1]:2"), ("kv+file:///a%20b",) * 2],
+)
+def test_the_command_names_the_store_without_its_token(given, named):
+    message = str(LostValues([b"a"], Nodes(parse_url(given)).url))
+    command = shlex.split(message[message.index("kvstore delete") :])
+    assert command == ["kvstore", "delete", "--url", named, "--", "a"]
