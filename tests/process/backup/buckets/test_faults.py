@@ -221,7 +221,7 @@ def test_a_hanging_credential_process_is_run_again(key_file, bucket, monkeypatch
         key_file.unlink()
         os.mkfifo(key_file)
         with open(key_file, "r+b", buffering=0):  # the process reads until this is closed
-            monkeypatch.setattr("kvstore.backup.folders.s3.CREDENTIALS_TIMEOUT_S", 3, raising=False)
+            monkeypatch.setattr("kvstore.backup.folders.s3.CREDENTIALS_TIMEOUT_S", 3)
             watched.call("put_object", "b")
         assert "have not arrived within 3 s" in warnings[0]
         assert [*watched.names("")] == ["a", "b"]
