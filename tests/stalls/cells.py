@@ -35,6 +35,7 @@ FEED_OUTAGE_S = 10.0
 """A feed's errors count as messages of its cell when it has had no success for this long."""
 
 POLL_S = 0.1
+MEASURE_INTERVAL_S = 3.0
 
 TEMPORARY_ERRORS = (kvstore.KVError, redis.RedisError, OSError)
 
@@ -173,11 +174,12 @@ class Cell:
         """Run a command to its end. Each increase of `amount_done()` is progress."""
         process = start_command(Machine.USER, self.log, words)
         most = 0
+        process.join(MEASURE_INTERVAL_S)
         while process.exitcode is None:
-            process.join(1)
             if (amount := amount_done()) > most:
                 most = amount
                 self.progress()
+            process.join(MEASURE_INTERVAL_S)
         if process.exitcode:
             said = [line for line in self.log.read_text().splitlines() if not REPORT.match(line)]
             raise ChildProcessError(f"exit status {process.exitcode}: {''.join(said[-1:])}")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.stalls.network import Machine, Mark
-from tests.stalls.processes import BREAK_TASKS, send_signal
+from tests.stalls.processes import BREAK_TASKS, send_signal, start
 from tests.stalls.site import Site
 
 
@@ -23,9 +23,23 @@ def freeze(_):
 
 def hand_over(site):
     """Make n3 hand over the slots that it leads. It keeps running, and keeps its connections."""
-    zones = "--zone n1=near --zone n2=near --zone n3=far"
-    for url in [site.admin_url(cluster) for cluster in site.clusters]:
-        site.run_command(f"rebalance {zones} --primary-zone near --url {url}")
+
+    def prefer_other_zone(cluster):
+        zones = "--zone n1=near --zone n2=near --zone n3=far"
+        site.run_command(f"rebalance {zones} --primary-zone near --url {site.admin_url(cluster)}")
+
+    for cluster in site.clusters:  # in the background, so that the cells are observed meanwhile
+        process = start(Machine.HEALTHY, site.setup_log, prefer_other_zone, cluster)
+        site.exits.callback(site.wait_for_success, process)
+
+
+def slow_node(site):
+    site.network.slow_down(Mark.OF_N3, queues=1)
+
+
+def slow_user(site):
+    """Each row stands for another user, so the rows do not share a queue."""
+    site.network.slow_down(Mark.OF_USER | Mark.TO_BUCKET, queues=1_000)
 
 
 def break_tasks(_):
@@ -44,13 +58,8 @@ FAULTS = {
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
     "NAT forgets": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
     "handover": Fault(hand_over, must_be_hidden=True),
-    "slow node": Fault(
-        lambda site: site.network.slow_down(Mark.OF_N3, queues=1), must_be_hidden=False
-    ),
-    # Each row stands for another user, so the rows do not share a queue.
-    "slow user": Fault(
-        lambda site: site.network.slow_down(Mark.OF_USER, queues=1_000), must_be_hidden=False
-    ),
+    "slow node": Fault(slow_node, must_be_hidden=False),
+    "slow user": Fault(slow_user, must_be_hidden=False),
     "node breaks": Fault(lambda site: site.network.break_often(Mark.OF_N3), must_be_hidden=False),
     "user breaks": Fault(lambda site: site.network.break_often(Mark.OF_USER), must_be_hidden=False),
     "task dies": Fault(break_tasks, must_be_hidden=False),

@@ -52,8 +52,9 @@ class Mark(IntFlag):
     TO_N3 = 2
     OF_N3 = FROM_N3 | TO_N3
     OF_USER = 4
-    BETWEEN_MACHINES = 8
-    IS_NEW = 16
+    TO_BUCKET = 8
+    BETWEEN_MACHINES = 16
+    IS_NEW = 32
     """The connection was opened after `Network.forget_connections`."""
 
 
@@ -109,10 +110,10 @@ class Network:
         is_to_n3 = f"{_has(Mark.BETWEEN_MACHINES)} ip daddr {Machine.N3.host}"
         self._add_rule("marking", f"{is_to_n3} {_add(Mark.TO_N3)}")
 
-    def put_behind_users_link(self, port):
-        """Treat a server on 127.0.0.1 as one that the user reaches through the network."""
+    def mark_bucket(self, port):
+        """Mark the user's connections to the S3 server, which listens on 127.0.0.1."""
         match = f"meta skgid {Machine.USER.group} tcp dport {port}"
-        self._add_rule("marking", f"{match} {_add(Mark.OF_USER)}")
+        self._add_rule("marking", f"{match} {_add(Mark.TO_BUCKET)}")
 
     def drop(self, marks):
         """Lose all packets of the connections that have one of these marks."""

@@ -130,7 +130,9 @@ class Site:
             return run_flow(db, fetch)
 
     def run_command(self, words):
-        process = start_command(Machine.HEALTHY, self.setup_log, words)
+        self.wait_for_success(start_command(Machine.HEALTHY, self.setup_log, words))
+
+    def wait_for_success(self, process):
         process.join()
         assert process.exitcode == 0, self.setup_log.read_text()
 
@@ -177,7 +179,7 @@ def bucket(site):
             server.kill()
 
     use_endpoint(site.exits.enter_context(pytest.MonkeyPatch.context()), server.endpoint)
-    site.network.put_behind_users_link(server.port)
+    site.network.mark_bucket(server.port)
     process = start(Machine.HEALTHY, site.setup_log, serve)
     site.exits.callback(process.join)
     site.exits.callback(process.terminate)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import logging
 import time
 from contextlib import suppress
 from functools import partial
 
+import kvstore
 from kvstore.backup.folders.s3 import Bucket
 from tests.stalls.cells import IDLE_S, Row, seconds_since_fault
 from tests.stalls.network import Machine
@@ -41,6 +43,19 @@ def run_once(cell, words):
     cell.run_command(words, partial(bytes_in, cell.path))
 
 
+def run_import(cell, words):
+    """Run a command that writes keys under the cell's name. Each new key is progress."""
+
+    def count_keys():
+        logging.disable()  # only the command may say why it waits
+        with suppress(kvstore.KVError), kvstore.connect(cell.url, timeout=2) as db:
+            return db.count(cell.name)
+        return 0
+
+    wait_for_start(cell)
+    cell.run_command(words, count_keys)
+
+
 def backup(cell):
     run_once(cell, f"backup {cell.path} --url {cell.url}")
 
@@ -56,7 +71,7 @@ def backup_to_bucket(cell):
 
 
 def backup_to_cluster(cell):
-    run_once(cell, f"backup {cell.url}/{cell.name} --url {SOURCE_URL}")
+    run_import(cell, f"backup {cell.url}/{cell.name} --url {SOURCE_URL}")
 
 
 def write_key(cell, db):
@@ -76,11 +91,11 @@ def continuous_backup(cell):
 
 
 def restore(cell):
-    run_once(cell, f"restore {cell.site.folder}/backup --into {cell.name}: --url {cell.url}")
+    run_import(cell, f"restore {cell.site.folder}/backup --into {cell.name}: --url {cell.url}")
 
 
 def restore_from_bucket(cell):
-    run_once(cell, f"restore s3://{BUCKET}/backup --into {cell.name}: --url {cell.url}")
+    run_import(cell, f"restore s3://{BUCKET}/backup --into {cell.name}: --url {cell.url}")
 
 
 def restore_from_cluster(cell):
@@ -92,7 +107,7 @@ def load(cell):
     file = cell.path.with_suffix(".jsonl")
     entries = [{"key": f"{cell.name}:{number}", "value": "x" * 1_000} for number in range(1_200)]
     file.write_text("".join(json.dumps(entry) + "\n" for entry in entries))
-    run_once(cell, f"load {file} --url {cell.url}")
+    run_import(cell, f"load {file} --url {cell.url}")
 
 
 def dump(cell):
