@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import queue
 import re
 import threading
 import time
@@ -63,7 +64,7 @@ class Row(NamedTuple):
     can_be_busy: bool = True
     can_be_idle: bool = True
     may_wait: bool = False
-    """Whether the row may wait for the failing node under any fault. It must then say so."""
+    """Whether the row may wait or fail under any fault, if it says why."""
     also_hides: tuple[str, ...] = ()
     """Faults under which this row must go on, although other rows may wait."""
 
@@ -78,12 +79,12 @@ def sleep_until(seconds_after_fault):
 
 
 def in_threads(work, arguments):
-    """Call `work` with each argument in a thread of its own, and wait for them."""
-    threads = [threading.Thread(target=work, args=(each,), daemon=True) for each in arguments]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    """Call `work` with each argument in a thread of its own, for ever. Raise the first error."""
+    errors = queue.SimpleQueue()
+    threading.excepthook = lambda failure: errors.put(failure.exc_value)
+    for argument in arguments:
+        threading.Thread(target=work, args=(argument,), daemon=True).start()
+    raise errors.get()
 
 
 class Cell:

@@ -38,8 +38,8 @@ def new_jobs_restart_the_wait(patch):
     """A waiter passes the dead ones ahead of it only when the queue has been quiet for a while."""
     sleep = line.Line._sleep
 
-    def sleep_until_quiet(waiter, place, before, end):
-        if sleep(waiter, place, before, end):
+    def sleep_until_quiet(waiter, *arguments):
+        if sleep(waiter, *arguments):
             return True
         with waiter._watch() as changes:
             while changes.poll(line.SLEEP_S_MAX):

@@ -76,7 +76,9 @@ def check_plants():
     for name, plant in PLANTS.items():
         click.echo(f"with the bug {name}:")
         verdicts, failed = check_column(plant.fault, f"^{re.escape(plant.row)}$", name)
-        if not failed or worst(verdicts[plant.row]).outcome is Outcome.NOT_STARTED:
+        verdict = worst(verdicts[plant.row])
+        is_outdated = verdict.detail.startswith(("TypeError", "AttributeError"))
+        if not failed or is_outdated or verdict.outcome is Outcome.NOT_STARTED:
             missed.append(f"{name} was not found")
     return missed
 

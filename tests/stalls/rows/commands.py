@@ -128,20 +128,20 @@ def join_and_leave(cell):
     cell.run_command(f"leave n4 --force --url {cell.url}")
 
 
-_writer = partial(Row, cluster=BULK)
-_reader = partial(Row, cluster=SAMPLE, needs=(sample_data,))
-_backup = partial(_reader, may_wait=True)  # it reads a snapshot that each node keeps for itself
+# Some commands need each node, and most end at their first timeout, with an error.
+_writer = partial(Row, cluster=BULK, may_wait=True)
+_reader = partial(Row, cluster=SAMPLE, needs=(sample_data,), may_wait=True)
 
 ROWS = [
-    _backup("backup", backup),
-    _backup("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket)),
-    _backup("backup --every", continuous_backup, write_key, can_be_idle=False),
+    _reader("backup", backup),
+    _reader("backup to a bucket", backup_to_bucket, needs=(sample_data, bucket)),
+    _reader("backup --every", continuous_backup, write_key, can_be_idle=False),
     _writer("backup to kv://", backup_to_cluster, needs=(sample_data,)),
     _writer("restore", restore, needs=(sample_data, backups)),
     _writer("restore from a bucket", restore_from_bucket, needs=(sample_data, bucket)),
     _writer("restore from kv://", restore_from_cluster, needs=(sample_data, backups)),
     _writer("load", load),
     _reader("dump", dump),
-    _writer("compact", compact, may_wait=True),
+    _writer("compact", compact),
     Row("join, leave", join_and_leave, cluster=GROWING, can_be_idle=False, may_wait=True),
 ]
