@@ -166,3 +166,20 @@ def test_r11_the_receiver_does_not_count_among_the_others():
     miss(c, 5, node=2)
     assert transfer.others_hold(c.slot(1), ballot, 3) == sequence
     assert transfer.others_hold(c.slot(1), ballot, 2) == sequence + 5
+
+
+def test_r18_an_emptied_member_counts_in_an_election_if_a_damaged_one_is_ahead():
+    c = emptied()
+    c.put(1, b"1", "never committed")
+    c.drop(1, 2)
+    c.drop(1, 3)
+    c.nodes[1].table.scrub._mark_damaged(c.slot(1))  # as a rebuild does
+    c.nodes[1].end_tick()
+    c.sync(1)
+    c.reconnect(3)
+    c.crash(1)
+    set_spare(c, PLENTY)
+    c.calm_down()
+    c.calm_down()
+    assert any(map(c.serves, (1, 2, 3)))
+    assert_equal(c)
