@@ -100,6 +100,16 @@ def test_waste_is_measured_compressed(text_store, tmp_path, size, every, is_rewr
     assert bool(files - set(tmp_path.glob("*.sst"))) == is_rewritten
 
 
+def test_small_random_values_among_repetitive_ones_count_in_full(text_store, tmp_path):
+    text_store(500)
+    keys = [b"random %d" % number for number in range(100)]
+    with opened(tmp_path) as engine:
+        write(engine, keys, 768)
+    with opened(tmp_path) as engine:
+        write(engine, keys, None)
+        assert engine._compactor.waste.size_bytes >= 0.9 * 768 * len(keys)
+
+
 def test_large_random_values_among_repetitive_ones_count_in_full(text_store, tmp_path):
     text_store(500)
     with opened(tmp_path) as engine:
