@@ -170,7 +170,7 @@ def test_a_large_slot_is_counted_again_after_a_rest_or_many_writes(added, is_cou
         counted.store.write(slot.prefix + b"new %d" % key, b"")
     counted.put(slot, 0)
     count_until_done(counted)
-    assert counted.count._counts[0].keys == 5_000 + added * is_counted_at_once
+    assert counted.estimate() == (5_000 + added * is_counted_at_once, True)
     counted.tick()
     assert counted.estimate() == (5_000 + added, True)
 
