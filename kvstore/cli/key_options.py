@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import date, time
 from typing import Any
 
 import click
@@ -16,7 +17,7 @@ class KeyOption(click.Option):
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         """Also accept a single value, as the configuration file has it."""
-        is_single = isinstance(value, str | int | float)
+        is_single = isinstance(value, str | int | float | date | time)
         return super().type_cast_value(ctx, [value] if is_single else value)
 
     def _choose(self, _: click.Context, __: object, given: tuple[str, ...]) -> str | None:

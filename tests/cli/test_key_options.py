@@ -36,8 +36,11 @@ def test_the_same_prefix_may_be_repeated(db):
     assert run("delete", "--yes", "--prefix", "b:", "--prefix", "b:") == (0, "1\n")
 
 
-@pytest.mark.parametrize(("setting", "key"), [('"a b:"', "a b:1"), ("7", "7:1")])
+@pytest.mark.parametrize(
+    ("setting", "key"), [('"a b:"', "a b:1"), ("7", "7:1"), ("2026-12-30", "2026-12-30:1")]
+)
 def test_a_prefix_in_the_configuration_file_is_a_default(db, tmp_path, setting, key):
+    db.put(key, 1)
     config = tmp_path / "config.toml"
     config.write_text(f"[delete]\nprefix = {setting}")
     assert run("--config", config, "delete", "--yes", "--prefix", "b:") == (0, "1\n")
