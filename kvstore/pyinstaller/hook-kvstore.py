@@ -8,4 +8,10 @@ from pathlib import Path
 _ENGINE_DEFAULTS = "storage/rocksdb_defaults"
 
 datas = [(str(Path(__file__).parents[1] / _ENGINE_DEFAULTS), f"kvstore/{_ENGINE_DEFAULTS}")]
-hiddenimports = ["kvstore.embedded.store", "kvstore.embedded.aio", "kvstore.hash_ring"]
+hiddenimports = [
+    "kvstore.backup.opened",
+    "kvstore.backup.timeline",
+    "kvstore.embedded.aio",
+    "kvstore.embedded.store",
+    "kvstore.hash_ring",
+]

@@ -243,7 +243,8 @@ def batches(mutator: Mutator) -> None:
     else:
         form, body = MSGPACK, mutator.packed(document)
     with suppress(BadRequest, ProblemError):
-        ops, _ = _parse(form, body)
+        batch = _parse(form, body)
+        ops = batch if isinstance(batch, list) else batch[0]  # a snapshot's gets, a commit's parts
         assert all(0 < len(op.key) <= KEY_BYTES_MAX for op in ops)  # type: ignore[union-attr]
 
 

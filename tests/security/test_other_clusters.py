@@ -6,7 +6,7 @@ import time
 import pytest
 
 import kvstore
-from kvstore.client.exchange import NotSent, Send
+from kvstore.client.exchange import LinkLost, NotSent, Send
 from kvstore.client.transport.greeting import Greeting
 from kvstore.errors import SetupError
 from kvstore.http.cluster_client import _NodeTransport
@@ -82,11 +82,9 @@ async def test_watches_and_backups_of_a_node_do_not_use_the_other_cluster(tmp_pa
         await cluster.wiped(lost).start()
         node = member.node
         query = Send(lost.address, RouteQuery(1))
-        for transport in (
-            node._relay._transport,
-            node.snapshots._transport,
-            _NodeTransport(node)._remote,
-        ):
+        for_streams = _NodeTransport(node)
+        assert isinstance(await for_streams._open(lost.address, None), LinkLost)
+        for transport in (node._relay._transport, node.snapshots._transport):
             (reply,) = await transport.exchange([query], time.monotonic() + WAIT_S)
             assert isinstance(reply, NotSent)
             assert "cluster" in reply.detail

@@ -76,7 +76,7 @@ def test_the_guide_works_for_a_directory(node_url, node_db, tmp_path, request):
         db.put_many({"price:42": 0, "price:2": 0})
         terminal.words["at=7024"] = f"at={saved_point()}"
         db.put_many({"price:42": 0, "price:2": 21})  # the bad value again, with a new version
-        assert re.search(r"(?s)points 1 to (\d+).*selects point \1:", terminal.paste(listing))
+        assert re.search(r"(?s)points 1 to (\d+).*since point \1:", terminal.paste(listing))
         assert "intact" in terminal.paste(check)
 
         counts, values, get = commands(PAGE, "Find the time")
