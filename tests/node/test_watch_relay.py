@@ -188,3 +188,18 @@ async def test_a_client_with_a_choice_asks_for_no_relay_of_0_8(tmp_path: Path, m
     ):
         assert asked
         assert not any(watch.relay for watch in asked)
+
+
+@pytest.mark.long
+async def test_the_end_of_a_relay_costs_a_lagging_reader_no_values(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, "", "", "") as cluster:
+        unreachable = {cluster.sites[2].address}
+        async with cut_off_from(cluster, unreachable) as db, db.watch("k") as watch:
+            unreachable.clear()
+            keys = [f"k{n}" for n in range(SLOT_COUNT)]
+            for _ in range(8):
+                for value in range(12):  # more than the watch's inbox holds
+                    await db.put_many(dict.fromkeys(keys, bytes([value]) * (200_000 // len(keys))))
+                await asyncio.sleep(1)
+                for _ in range(12 * len(keys)):
+                    assert (await anext(watch)).type == "put"
