@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from datetime import date, time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 
 class KeyOption(click.Option):
     """An option that takes its last value, and warns if it was also given with another."""
 
-    def __init__(self, *names: Any, default: str | None = None, **attributes: Any) -> None:
-        super().__init__(*names, multiple=True, callback=self._choose, **attributes)
-        self._absent = default
+    def __init__(self, names: Sequence[str], default: str | None = None, **attributes: Any) -> None:
+        super().__init__(names, multiple=True, callback=self._choose, **attributes)
+        if default is not None:  # click's constructor would demand a list
+            self.default = default
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         """Also accept a single value, as the configuration file has it."""
@@ -23,7 +27,7 @@ class KeyOption(click.Option):
     def _choose(self, _: click.Context, __: object, given: tuple[str, ...]) -> str | None:
         if len(set(given)) > 1:
             self._report_conflict(given)
-        return given[-1] if given else self._absent
+        return given[-1] if given else None
 
     def _report_conflict(self, given: tuple[str, ...]) -> None:
         click.echo(
