@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import io
 import socket
+import sys
 from collections.abc import AsyncIterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
@@ -93,6 +94,7 @@ async def _observed_chunks(
 def _new_socket(address: tuple[Any, ...]) -> socket.socket:
     family, kind, protocol, *_ = address
     new = socket.socket(family, kind, protocol)
-    with suppress(AttributeError, OSError):  # Windows lacks this option
-        new.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
+    if sys.platform != "win32":
+        with suppress(AttributeError, OSError):  # not every system has this option
+            new.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, CHUNK_BYTES)
     return new
