@@ -49,7 +49,7 @@ async def test_two_damaged_copies_and_a_replaced_disk_are_named_as_the_cause(tmp
         await until(lambda: len({copy.sequence for copy in copies}) == 1, "all copies are equal")
         await third.stop()
         corrupt(first, b"{a}0")
-        corrupt(second, b"{a}8")
+        corrupt(second, b"{a}0")  # from other damage, a continued copy can take the intact parts
         await cluster.wiped(third).join(first, replaces="n3")
         report = await report_when(first, lambda report: report.damaged and report.nodes[2].figures)
     assert report.headline == f"All remaining copies of slot {SLOT} are damaged, on n1 and n2"
