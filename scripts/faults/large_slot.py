@@ -39,6 +39,9 @@ STEP_BYTES: Final = 4 * MB
 """The slot grows by one large value of half this size, and as many bytes in ordinary values."""
 
 MISSED_BATCHES: Final = 600
+MISSED_S_MIN: Final = 3.0
+"""The missed writes last this long, because a primary may trim its key log only once a second."""
+
 BATCH_KEYS: Final = 64
 WRITER_REST_S: Final = 0.005
 POLL_S: Final = 0.2
@@ -115,6 +118,7 @@ class LargeSlot:
         with kvstore.connect(self.url, timeout=TIMEOUT_S) as client:
             for number in range(MISSED_BATCHES):
                 client.batch(dict.fromkeys(keys, number))
+                time.sleep(MISSED_S_MIN / MISSED_BATCHES)
 
     def copy(self, breaks: int, *, kills_primary: bool) -> Copied:
         """Start the receiver, and measure its copy. The faults are spread evenly over the bytes."""
