@@ -60,7 +60,13 @@ class PrivateOwner(LocalAddress):
     """Closes the store, and returns when the directory is free."""
 
     @classmethod
-    def start(cls, path: Path, durability: str, disk_reserve_bytes: int | None) -> Self:
+    def start(
+        cls,
+        path: Path,
+        durability: str,
+        disk_reserve_bytes: int | None,
+        slot_count: int | None = None,
+    ) -> Self:
         """Start a helper process that opens the embedded store, and wait until it has done so.
 
         Raises:
@@ -81,7 +87,12 @@ class PrivateOwner(LocalAddress):
             with theirs:
                 theirs.settimeout(None)
                 owner = spawn_owner(
-                    "private", self, durability, disk_reserve_bytes, theirs.fileno()
+                    "private",
+                    self,
+                    durability,
+                    disk_reserve_bytes,
+                    theirs.fileno(),
+                    slot_count=slot_count,
                 )
             assert owner.stdout is not None
             with owner:
