@@ -63,6 +63,8 @@ def test_an_old_path_works_as_an_attribute_and_in_a_patch():
     [
         "client.scanning:Walk",
         "embedded:EmbeddedTransport",
+        "embedded.store:EmbeddedLinks",
+        "embedded.store:offload",
         "node.views.diagnosis:join_names",
         "serving.gateway:Gateway",
         "serving.replica:Replica",

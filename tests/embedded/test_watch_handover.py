@@ -27,7 +27,7 @@ def test_events_survive_a_wait_that_times_out_as_they_arrive(monkeypatch):
 
 async def test_events_survive_a_wait_that_is_cancelled_as_they_arrive():
     async with kvstore.open_async(":memory:", timeout=WAIT_S) as db, db.watch("key") as changes:
-        store = db._driver.transport._store
+        store = db._driver.transport._transport
         reading = asyncio.ensure_future(anext(changes))
         await until(lambda: store.thread._calls, "the watch waits on the store's thread")
         (listening,) = store.thread._calls

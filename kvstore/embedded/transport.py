@@ -1,0 +1,246 @@
+"""The transport between a blocking client and the node of an embedded store.
+
+The client passes the store's thread the same frames that it would send over a socket. So all rules,
+the log on disk and all answers are the same as in a cluster. Gets of committed records do not need
+that thread (`Reads.read_alone`).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from kvstore.client import InProcessTransport
+from kvstore.client.clock import monotonic
+from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
+from kvstore.cluster.operations import Get, Write, results_of
+from kvstore.embedded.forked import PICKLED
+from kvstore.embedded.lifecycle import EmbeddedNode
+from kvstore.embedded.thread import CallTimedOut, Stopped
+from kvstore.node.tasks import report_fault
+from kvstore.system.forks import after_fork_in_child
+from kvstore.wire.protocol import Request, Response
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+    from typing import Any
+
+    from kvstore.client.exchange import Arrival, Listen, Reply
+    from kvstore.client.transport.stream_links import StreamLinks
+    from kvstore.cluster.operations import Operation, Result
+
+READ_PAUSE_S: Final = 0.000_05
+"""How long a get on the caller's thread sleeps while another thread waits for a write.
+
+A write needs the GIL again after each of its system calls. A thread that reads in a loop never
+blocks, so without this pause it would keep the GIL for a whole switch interval (5 ms) each time.
+"""
+
+READ_PAUSE_INTERVAL_S: Final = 0.000_5
+"""Minimum time between the starts of a thread's pauses. Each costs at least ten gets."""
+
+CLOSED: Final = "the store was closed"
+
+_has_gil: Final[Callable[[], bool]] = getattr(sys, "_is_gil_enabled", lambda: True)
+"""Returns whether the GIL is enabled. Reads on the caller's thread rely on the order of memory
+accesses that the GIL guarantees."""
+
+_writers: Final[set[int]] = set()
+"""Ids of the threads that are waiting for a write. It covers all stores, as they share the GIL."""
+after_fork_in_child(_writers.clear)
+
+
+class _Reader(threading.local):
+    pause_at = float("-inf")
+    """The monotonic time from which this thread's next get pauses, if a write is waiting."""
+
+
+_reader: Final = _Reader()
+
+
+class EmbeddedTransport:
+    """Opens an embedded store, and connects a client to it. See `EmbeddedNode` for arguments."""
+
+    def __init__(
+        self,
+        path: Path | None,
+        durability: str,
+        disk_reserve_bytes: int | None = None,
+        slot_count: int | None = None,
+    ) -> None:
+        self.store = EmbeddedNode(path, durability, disk_reserve_bytes, slot_count)
+        self.thread = self.store.thread
+        self._node = self.store.node
+        self._in_process = InProcessTransport(self._node)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Raise `TypeError` on pickling, because only this process can use the embedded store."""
+        raise TypeError(PICKLED)
+
+    def read_committed(self, ops: list[Operation]) -> list[Result] | None:
+        """Read keys directly on the caller's thread, without a switch to the store's thread.
+
+        Returns None if the operations are not simple gets, or must run on the store's thread for
+        another reason.
+        """
+        if (
+            self.store.is_closed
+            or self.store.process != os.getpid()
+            or sys.is_finalizing()
+            or not _has_gil()
+        ):
+            return None
+        records = self._node.gets.read_alone(ops)
+        if records is None or self.store.failure:
+            return None
+        if _writers and monotonic() >= _reader.pause_at:
+            # The wait for the GIL counts too, so many readers each pause sooner than one does.
+            _reader.pause_at = monotonic() + READ_PAUSE_INTERVAL_S
+            time.sleep(READ_PAUSE_S)
+        return results_of(records)
+
+    def answer_on_calling_thread(self, sends: list[Send]) -> list[Reply] | None:
+        """Answer read requests directly on the caller's thread, and return the replies.
+
+        Returns None if any of the requests must run on the store's thread.
+        """
+        replies: list[Reply] = []
+        for send in sends:
+            frame = send.frame
+            if type(frame) is not Request or frame.system:
+                return None
+            found = self.read_committed(frame.ops)
+            if not found:
+                return None
+            replies.append(Response(frame.id, found, {}))
+        return replies
+
+    def ask(self, address: str, request: Request, deadline: float) -> Reply:
+        """Send one request to the store's thread and return its reply (the client's fast path)."""
+        return self._send_to_thread([Send(address, request)], deadline)[0]
+
+    def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
+        """Send requests to the embedded node, and wait for the replies until the deadline."""
+        return self.answer_on_calling_thread(sends) or self._send_to_thread(sends, deadline)
+
+    def _send_to_thread(self, sends: list[Send], deadline: float) -> list[Reply]:
+        """Pass requests to the store's thread, and wait for the replies."""
+        if self.store.failure:
+            return [NotSent(self.store.failure, has_stopped=True) for _ in sends]
+        if not self.store.is_open():
+            return [NotSent(CLOSED) for _ in sends]
+        replies: list[Reply]
+        try:
+            replies = self._wait_for_replies(sends, deadline)
+        except CallTimedOut:
+            replies = [TimedOut("the store did not answer in time") for _ in sends]
+        except Stopped:
+            replies = [Broken(CLOSED) for _ in sends]
+        return [Broken(self.store.failure) for _ in sends] if self.store.failure else replies
+
+    def _wait_for_replies(self, sends: list[Send], deadline: float) -> list[Reply]:
+        """Run `deliver` on the store's thread. Meanwhile, gets pause if a write is waiting."""
+        deliver = partial(self.deliver, sends, deadline)
+        caller = threading.get_ident()
+        try:
+            # A read may have to wait for the last writes of a transaction, which release its locks.
+            if _has_write(sends) or self._node.table.reads.ctx.locks:
+                _writers.add(caller)
+            replies = self.thread.call(deliver, _wait_s(deadline), needs_task=False)
+            _writers.discard(caller)
+        except BaseException:  # unlike `finally`, this covers an interrupt of the line above
+            _writers.discard(caller)
+            raise
+        return replies
+
+    async def deliver(self, sends: list[Send], deadline: float) -> list[Reply]:
+        """Execute requests on the store's event loop. Return no replies if the store has failed."""
+        if self.store.failure:  # it failed after the call began
+            return []
+        try:
+            return await self._in_process.exchange(sends, deadline)
+        except Exception as error:  # the event loop would report it only to the caller
+            if not self.store.failure:  # and the node has not reported it
+                report_fault(error)
+            if not self.store.failure:  # the core is intact
+                raise
+            return []
+
+    def links(self) -> EmbeddedLinks:
+        """Create the streaming connections that a watch uses to receive events from the node."""
+        links = EmbeddedLinks(self._in_process.links(), self.store)
+        self.store.links.add(links)
+        return links
+
+    def close(self) -> None:
+        """Stop the node and unlock the directory."""
+        self.store.close()
+
+
+class EmbeddedLinks:
+    """A watch's connections to an embedded node, whose event loop runs on another thread.
+
+    Implements `kvstore.client.exchange.Links`.
+    """
+
+    def __init__(self, links: StreamLinks, store: EmbeddedNode) -> None:
+        self._links = links
+        self._store = store
+        self._arrivals: deque[Arrival] = deque()
+        """Frames for the watch. They stay here if its wait is cancelled just as they arrive."""
+
+    def listen(self, step: Listen) -> list[Arrival]:
+        """Send a watch's outgoing frames, and wait for incoming frames until the step's deadline.
+
+        Raises:
+            Unavailable: the store has failed, and nothing will ever come.
+        """
+        self._store.check()
+        if not self._store.is_open():
+            return []
+        with suppress(CallTimedOut, Stopped):
+            self._store.thread.call(partial(self.listen_on_loop, step), _wait_s(step.deadline))
+        return self.take_arrivals()
+
+    async def listen_on_loop(self, step: Listen) -> None:
+        """Send a watch's outgoing frames to the node, and receive frames for `take_arrivals`.
+
+        `step` holds the frames to send and the deadline for receiving. This coroutine must run on
+        the store's event loop.
+        """
+        if self._arrivals:
+            step = step._replace(deadline=0.0)
+        self._arrivals.extend(await self._links.listen(step))
+
+    def take_arrivals(self) -> list[Arrival]:
+        """Return the frames that have arrived since the last call. Any thread may call this."""
+        return [self._arrivals.popleft() for _ in range(len(self._arrivals))]
+
+    def close(self) -> None:
+        """Close the watch's connections, without waiting for the store's thread."""
+        self._store.thread.call_soon(self._links.close)
+
+
+def _has_write(sends: list[Send]) -> bool:
+    """Return whether any request has a write, or the get that begins a read-modify-write."""
+    for send in sends:
+        if isinstance(send.frame, Request):
+            for op in send.frame.ops:
+                if isinstance(op, Write) or (isinstance(op, Get) and op.turn_ms):
+                    return True
+    return False
+
+
+def _wait_s(deadline: float) -> float:
+    """Return how many seconds to wait for the embedded node's reply.
+
+    The node itself enforces `deadline`, so this is the time left plus one second for the reply.
+    """
+    return max(0.0, deadline - monotonic()) + 1.0
