@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Final
 from kvstore.client import InProcessTransport
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
+from kvstore.client.transport.epochs import ConnectionEpoch
 from kvstore.cluster.operations import Get, Write, results_of
 from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
 from kvstore.embedded.thread import CallTimedOut, Stopped
 from kvstore.node.tasks import report_fault
 from kvstore.system.forks import after_fork_in_child
-from kvstore.wire.protocol import Request, Response
+from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -77,6 +78,8 @@ class EmbeddedTransport:
     ) -> None:
         self.store = EmbeddedNode(path, durability, disk_reserve_bytes, slot_count)
         self.thread = self.store.thread
+        self.epoch = ConnectionEpoch()
+        """The only connection epoch, because all replies come from one run of one store."""
         self._node = self.store.node
         self._in_process = InProcessTransport(self._node)
 
@@ -106,32 +109,12 @@ class EmbeddedTransport:
             time.sleep(READ_PAUSE_S)
         return results_of(records)
 
-    def answer_on_calling_thread(self, sends: list[Send]) -> list[Reply] | None:
-        """Answer read requests directly on the caller's thread, and return the replies.
-
-        Returns None if any of the requests must run on the store's thread.
-        """
-        replies: list[Reply] = []
-        for send in sends:
-            frame = send.frame
-            if type(frame) is not Request or frame.system:
-                return None
-            found = self.read_committed(frame.ops)
-            if not found:
-                return None
-            replies.append(Response(frame.id, found, {}))
-        return replies
-
     def ask(self, address: str, request: Request, deadline: float) -> Reply:
         """Send one request to the store's thread and return its reply (the client's fast path)."""
-        return self._send_to_thread([Send(address, request)], deadline)[0]
+        return self.exchange([Send(address, request)], deadline)[0]
 
     def exchange(self, sends: list[Send], deadline: float) -> list[Reply]:
         """Send requests to the embedded node, and wait for the replies until the deadline."""
-        return self.answer_on_calling_thread(sends) or self._send_to_thread(sends, deadline)
-
-    def _send_to_thread(self, sends: list[Send], deadline: float) -> list[Reply]:
-        """Pass requests to the store's thread, and wait for the replies."""
         if self.store.failure:
             return [NotSent(self.store.failure, has_stopped=True) for _ in sends]
         if not self.store.is_open():

@@ -1,0 +1,42 @@
+"""The reads of an embedded transaction need no request, and usually no second read."""
+
+from __future__ import annotations
+
+import gc
+
+import kvstore
+from tests.support.waiting import WAIT_S
+
+
+def total(tx):
+    return tx.get("a") + tx.get("b") + tx.get("c")
+
+
+def test_a_transaction_reads_each_unchanged_key_once(tmp_path, monkeypatch):
+    with kvstore.open(tmp_path, timeout=WAIT_S) as db:
+        db.put_many({"a": 1, "b": 2, "c": 3})
+        db.transact(total)
+        read = db._core.read_committed
+        keys = []
+
+        def recording(ops):
+            keys.extend(op.key for op in ops)
+            return read(ops)
+
+        monkeypatch.setattr(db._core, "read_committed", recording)
+        monkeypatch.setattr(db._driver.transport, "exchange", None)
+        assert db.transact(total) == 6
+        assert keys == [b"a", b"b", b"c"]
+
+
+def test_a_dropped_store_closes_without_the_cycle_collector(tmp_path):
+    gc.disable()
+    try:
+        db = kvstore.open(tmp_path, timeout=WAIT_S)
+        db.put_many({"a": 1, "b": 2, "c": 3})
+        db.transact(lambda tx: tx.put("sum", total(tx)))
+        assert len(list(db.scan(ordered=True))) == 4
+        del db
+        kvstore.open(tmp_path).close()
+    finally:
+        gc.enable()
