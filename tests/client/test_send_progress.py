@@ -13,7 +13,7 @@ import uvloop
 
 from kvstore.client.clock import monotonic
 from kvstore.client.credentials import ClientCredentials
-from kvstore.client.exchange import Send, TimedOut
+from kvstore.client.exchange import Broken, Send, TimedOut
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.operations import Put
 from kvstore.wire.frames import FrameDecoder, encode_frame
@@ -102,14 +102,19 @@ async def connected(peer):
 
 
 async def put_beside_small_ones(peer, size_bytes):
-    """Return the reply to one put, while further puts keep adding to the send queue."""
+    """Return the replies to one put, and to further puts that keep adding to the send queue."""
     async with connected(peer) as (transport, _), asyncio.timeout(WAIT_S):
         calls = [asyncio.create_task(peer.put(transport, size_bytes))]
         while not calls[0].done():
             calls.append(asyncio.create_task(peer.put(transport, 1)))
             await asyncio.sleep(0.1)
-    await asyncio.gather(*calls)
-    return calls[0].result()
+    return await asyncio.gather(*calls)
+
+
+def assert_given_up(replies):
+    """Whichever put times out first closes the connection, which breaks the others."""
+    assert isinstance(replies[0], TimedOut | Broken)
+    assert TimedOut in map(type, replies)
 
 
 @pytest.fixture(params=["plain", "tls"])
@@ -120,24 +125,23 @@ def certs_or_none(request, certs):
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_growing_send_queue_is_no_progress(run, certs_or_none):
     with running_peer(0, certs_or_none) as peer:
-        reply = run(put_beside_small_ones(peer, KERNEL_QUEUE_BYTES + 25_000))
-    assert isinstance(reply, TimedOut)
+        assert_given_up(run(put_beside_small_ones(peer, KERNEL_QUEUE_BYTES + 25_000)))
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_busy_slow_link_is_progress(run, certs_or_none):
     with running_peer(300_000, certs_or_none) as peer:
-        reply = run(put_beside_small_ones(peer, 900_000))
+        reply, *_ = run(put_beside_small_ones(peer, 900_000))
     assert isinstance(reply, Response)
 
 
-@pytest.mark.parametrize(("bytes_per_s", "expected"), [(0, TimedOut), (300_000, Response)])
-def test_systems_that_do_not_count_acknowledged_bytes(bytes_per_s, expected, monkeypatch):
+def test_systems_that_do_not_count_acknowledged_bytes(monkeypatch):
     monkeypatch.delattr(socket, "TCP_INFO", raising=False)
-    size_bytes = 900_000 if bytes_per_s else KERNEL_QUEUE_BYTES + 25_000
-    with running_peer(bytes_per_s) as peer:
-        reply = asyncio.run(put_beside_small_ones(peer, size_bytes))
-    assert isinstance(reply, expected)
+    with running_peer(0) as peer:
+        assert_given_up(asyncio.run(put_beside_small_ones(peer, KERNEL_QUEUE_BYTES + 25_000)))
+    with running_peer(300_000) as peer:
+        reply, *_ = asyncio.run(put_beside_small_ones(peer, 900_000))
+    assert isinstance(reply, Response)
 
 
 async def test_a_connection_that_is_full_of_abandoned_requests_is_closed():
