@@ -28,6 +28,10 @@ REST_CALLS_MAX = 500
 
 @pytest.fixture(scope="module")
 def cluster() -> CalmCluster:
+    return filled_cluster()
+
+
+def filled_cluster() -> CalmCluster:
     """Three nodes that hold the keys. They never run a transaction across slots."""
     cluster = CalmCluster(slot_count=256)
     cluster.call(cluster.caller.client.put_many(dict.fromkeys(KEYS, VALUE)))
@@ -102,7 +106,9 @@ def test_no_code_of_transactions_across_slots_runs_unless_they_are_used(
     assert [name for name in names if re.search(TRANSACTION_FILES, name)] == []
 
 
-def test_a_node_at_rest_does_next_to_nothing(cluster: CalmCluster) -> None:
+@pytest.mark.long
+def test_a_node_at_rest_does_next_to_nothing() -> None:
+    cluster = filled_cluster()  # the scrub would also read the key logs that other tests leave
     cluster.pass_time(30)
     seconds = 20
     calls = count_calls(lambda: cluster.pass_time(seconds))
