@@ -1,19 +1,19 @@
 """Random walks of gets (rule 6), with primaries that are cut off and do not notice it.
 
-Others take over, and the members change. One client writes growing numbers. Gets arrive at every
-node that believes that it leads, alone, with others, or forwarded by a node that confirms them in
-the same message. A get must never find an older number than the newest one that was acknowledged
-before the get began.
+Others take over, and the members change. One client writes growing numbers to a key, deletes it,
+and writes another key. Gets arrive at every node that believes that it leads, alone, with others,
+or forwarded by a node that confirms them in the same message. A get must never show an older write
+than the newest one that was acknowledged before the get began, nor a write that is not committed.
 """
 
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgpack
 
-from kvstore.cluster.operations import Done, Found
+from kvstore.cluster.operations import Deleted, Done, Found
 from kvstore.cluster.records import decode_record
 from tests.simulation.process_loop import Violation
 from tests.support.core_harness import SLOT, ClientCall, Cluster
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kvstore.cluster.replication.outputs import Records
 
 IDS = (1, 2, 3, 4, 5)
-STEPS = 60
+STEPS = 70
 
 
 class Forwarded(NamedTuple):
@@ -43,7 +43,8 @@ class ReadWalk:
         self.rng = Random(f"{seed} reads")
         self.cluster = Cluster(ids=IDS, owners=(self.rng.choice(((1, 2, 3), (1, 2, 3), IDS)),))
         self.cut_off: NodeId | None = None
-        self.puts: list[ClientCall] = []
+        self.writes: list[ClientCall] = []
+        """The puts and deletes of the key. Their numbers begin at 1."""
         self.forwarded: list[Forwarded] = []
         self.gets: list[tuple[int, ClientCall]] = []
         """The newest number that was acknowledged before, and the get."""
@@ -53,11 +54,11 @@ class ReadWalk:
         """Take all steps.
 
         Raises:
-            Violation: a get found an old value.
+            Violation: a get found an old or uncommitted value.
         """
-        steps = (self.put, self.get, self.get_together, self.forward, self.arrive, self.deliver)
+        steps = (self.write, self.get, self.get_together, self.forward, self.arrive, self.deliver)
         for _ in range(STEPS):
-            self.rng.choice((*steps, self.change))()
+            self.rng.choice((*steps, self.change, self.write_other_key))()
             self.judge()
 
     def primaries(self) -> list[NodeId]:
@@ -66,15 +67,29 @@ class ReadWalk:
 
     def newest(self) -> int:
         """Return the newest number that was acknowledged."""
-        return max((n for n, put in enumerate(self.puts, 1) if type(put.answer) is Done), default=0)
+        return max(self.acknowledged())
 
-    def put(self) -> None:
-        """Write the next number at a primary that clients can reach, and mostly wait for it."""
+    def acknowledged(self) -> list[int]:
+        """Return the numbers of the acknowledged writes, and 0 for the empty slot."""
+        answers = [write.answer for write in self.writes]
+        return [0, *(n for n, each in enumerate(answers, 1) if type(each) in (Done, Deleted))]
+
+    def write(self) -> None:
+        """Write the key at a primary that clients can reach, and sometimes wait for the commit."""
         for me in self.primaries():
-            if me != self.cut_off:
-                self.puts.append(self.cluster.put(me, b"k", len(self.puts) + 1))
-        if self.rng.random() < 0.8:
+            if me == self.cut_off:
+                continue
+            if self.rng.random() < 0.3:
+                self.writes.append(self.cluster.delete(me, b"k"))
+            else:
+                self.writes.append(self.cluster.put(me, b"k", len(self.writes) + 1))
+        if self.rng.random() < 0.5:
             self.cluster.settle()
+
+    def write_other_key(self) -> None:
+        """Leave a write in flight that no get needs to wait for."""
+        for me in self.primaries():
+            self.cluster.put(me, b"other", 0)
 
     def get(self) -> None:
         """Read at every primary, also at one that is cut off."""
@@ -143,6 +158,15 @@ class ReadWalk:
         """Compare what was read with the newest number that was acknowledged before."""
         (record,) = records
         self.answered += 1
-        found: Any = 0 if record is None else msgpack.unpackb(decode_record(record).value)
+        acknowledged = self.acknowledged()
+        if record is None:
+            found = max(
+                n for n in acknowledged if not n or type(self.writes[n - 1].answer) is Deleted
+            )
+        else:
+            found = msgpack.unpackb(decode_record(record).value)
+        # No primary is cut off with a write of the key in flight, so each commit is acknowledged.
+        if found not in acknowledged:
+            raise Violation(f"{found} was read before its commit")
         if found < newest:
             raise Violation(f"{found} was read after {newest} had been acknowledged")

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.cluster.replication.reads import Reads
 from tests.simulation import planted
+from tests.simulation.planted_reads import OF_READS
 from tests.simulation.process_loop import Violation
 from tests.simulation.read_walk import ReadWalk
 
@@ -38,6 +39,14 @@ def test_gets_find_the_newest_value() -> None:
 def test_a_primary_that_asks_nobody_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     planted.read_unconfirmed(monkeypatch)
     with pytest.raises(Violation, match="was read after"):
+        walk_all()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("plant", OF_READS)
+def test_a_get_that_shows_an_uncommitted_write_is_noticed(plant, monkeypatch):
+    plant(monkeypatch)
+    with pytest.raises(Violation, match="was read"):
         walk_all()
 
 
