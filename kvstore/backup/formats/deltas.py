@@ -14,11 +14,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
-from isal import igzip
 
 from kvstore.backup.folders.names import CHANGES, DELTA_NAME, MARKER
 from kvstore.backup.folders.protocol import BackupFolder, read_ahead
-from kvstore.backup.formats.encoding import decompress, reading
+from kvstore.backup.formats.encoding import compress, decompress, reading
 from kvstore.errors import CorruptValue, SetupError
 
 if TYPE_CHECKING:
@@ -121,9 +120,7 @@ _decode_delta = msgspec.msgpack.Decoder(tuple[str, Delta]).decode
 
 def encode_delta(point: Point, delta: Delta) -> bytes:
     """Return the content of a delta's file."""
-    encoded = msgspec.msgpack.encode((point.name, delta))
-    content: bytes = igzip.compress(encoded, compresslevel=1, mtime=0)
-    return content
+    return compress(msgspec.msgpack.encode((point.name, delta)))
 
 
 def read_delta(folder: BackupFolder, point: Point) -> Delta:

@@ -1,4 +1,10 @@
-"""The encoding of rows, and the errors of files that cannot be decoded."""
+"""The encoding and compression of rows, and the errors of files that cannot be decoded.
+
+ISA-L compresses three to five times as fast as zlib-ng. But it returns with the upper halves of the
+vector registers in use (https://github.com/intel/isa-l/issues/24), and on recent Intel processors
+that slows down all later code of the thread. So ISA-L only compresses, which only `kvstore backup`
+does. Decompression and checksums also run in users' programs, and use zlib-ng.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +14,8 @@ from typing import TYPE_CHECKING, cast
 
 import msgpack
 import msgspec
-from isal import igzip, isal_zlib
+from isal import igzip
+from zlib_ng import gzip_ng, zlib_ng
 
 from kvstore.errors import CorruptValue
 
@@ -23,9 +30,15 @@ encode_rows = msgspec.msgpack.Encoder().encode
 decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
 
 
+def compress(data: bytes) -> bytes:
+    """Compress data with gzip. Never call this in a user's program."""
+    content: bytes = igzip.compress(data, compresslevel=1, mtime=0)
+    return content
+
+
 def decompress(data: bytes) -> bytes:
     """Decompress gzip data. Call this inside ``with reading(name)``, which converts its errors."""
-    content: bytes = igzip.decompress(data)  # type: ignore[no-untyped-call]
+    content: bytes = gzip_ng.decompress(data)  # type: ignore[no-untyped-call]
     return content
 
 
@@ -38,7 +51,7 @@ def reading(name: str) -> Iterator[None]:
         EOFError,
         OSError,
         ValueError,
-        cast("type[Exception]", isal_zlib.error),  # its stub calls it an instance
+        cast("type[Exception]", zlib_ng.error),  # its stub calls it an instance
         msgpack.UnpackException,
         msgspec.MsgspecError,
         zlib.error,

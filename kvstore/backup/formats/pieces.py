@@ -14,11 +14,10 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from isal import igzip
 from mmh3 import mmh3_32_uintdigest
 
 from kvstore.backup.folders.names import INDEXES, PIECES
-from kvstore.backup.formats.encoding import decode_rows, decompress, encode_rows, reading
+from kvstore.backup.formats.encoding import compress, decode_rows, decompress, encode_rows, reading
 from kvstore.errors import CorruptValue
 
 if TYPE_CHECKING:
@@ -176,4 +175,4 @@ class PieceWriter:
         """Do nothing: the files of an unfinished slot are kept for the next attempt to reuse."""
 
     def _write(self, name: str, content: bytes) -> None:
-        self._folder.write(name, [igzip.compress(content, compresslevel=1, mtime=0)])
+        self._folder.write(name, [compress(content)])
