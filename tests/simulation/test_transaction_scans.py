@@ -7,7 +7,7 @@ import pytest
 
 from kvstore import DeadlineExceeded, OutcomeUnknown
 from kvstore.client.transactions import read_set, scans
-from kvstore.client.transactions.scan_queue import SCANS_MAX
+from kvstore.client.transactions.scan_queue import ONE_SLOT_SCANS_MAX, SCANS_MAX
 from kvstore.cluster.replication import validation
 from kvstore.cluster.replication.steps import Finish
 from tests.simulation.calm_cluster import CalmCluster
@@ -41,7 +41,8 @@ def test_competing_clients_take_turns_and_see_every_insert(c):
     assert sorted(value for _, value in c.transact(lambda tx: tx.scan("seat:"))) == [*range(24)]
 
 
-def test_a_burst_of_scans_waits_in_the_client_and_survives_cancellations(c, monkeypatch):
+@pytest.mark.parametrize(("slots", "limit"), [(8, SCANS_MAX), (1, ONE_SLOT_SCANS_MAX)])
+def test_a_burst_of_scans_waits_in_the_client_and_survives_cancellations(monkeypatch, slots, limit):
     def read_range(*arguments):
         running.append(running[-1] + 1)
         try:
@@ -50,16 +51,38 @@ def test_a_burst_of_scans_waits_in_the_client_and_survives_cancellations(c, monk
             running.append(running[-1] - 1)
 
     async def burst():
-        tasks = [asyncio.create_task(c.db.transact(lambda tx: tx.scan("s:"))) for _ in range(40)]
+        await db.get("key")  # the client learns the number of slots
+        calls = [db.transact(lambda tx: tx.scan("s:")) for _ in range(4 * limit)]
+        tasks = [*map(asyncio.create_task, calls)]
         await asyncio.sleep(0)
-        for task in tasks[SCANS_MAX:20]:
+        for task in tasks[limit : 2 * limit]:
             task.cancel()
-        return await asyncio.gather(*tasks[:SCANS_MAX], *tasks[20:])
+        return await asyncio.gather(*tasks[:limit], *tasks[2 * limit :])
 
+    c = CalmCluster(slots)
+    db = c.caller.client
     running = [0]
     monkeypatch.setattr(read_set, "read_range", read_range)
     assert not any(c.call(burst()))
-    assert max(running) == SCANS_MAX
+    assert max(running) == limit
+
+
+def test_a_crowd_on_one_range_of_one_slot_takes_turns():
+    async def counted(name, tx):
+        runs.append(name)
+        await append(name, tx)
+
+    c = CalmCluster(1)
+    runs = []
+    tasks = [
+        caller.process.spawn(caller.client.transact(partial(counted, f"{number}.{n}")))
+        for number, caller in enumerate([c.caller, c.another_caller(2), c.another_caller(3)])
+        for n in range(ONE_SLOT_SCANS_MAX + 8)
+    ]
+    assert c.universe.run(c.universe.now + 60, lambda: all(task.done() for task in tasks))
+    seats = c.call(c.caller.client.transact(lambda tx: tx.scan("seat:")))
+    assert sorted(value for _, value in seats) == [*range(len(tasks))]
+    assert max(map(runs.count, runs)) <= 5
 
 
 def test_many_unrelated_writes_cause_no_conflict(c, monkeypatch):
