@@ -27,7 +27,7 @@ with kvstore.open("store", timeout={WAIT_S}) as db:
 for number in (1, 2, 3):
     with kvstore.open(f"format-{{number}}", read_only=True) as db:
         assert [db.get(key) for key, _ in db.scan()]
-assert list(kvstore.history("format-3"))
+assert list(kvstore.history("format-3", prefix=""))
 """
 
 
