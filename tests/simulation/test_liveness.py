@@ -67,7 +67,7 @@ def test_work_goes_on_with_a_lasting_fault(fault, is_busy):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [12, 16, 18, 24])
+@pytest.mark.parametrize("seed", [12, 16, 18, 24, 5009])
 def test_work_goes_on_after_the_chaos(seed):
     world = World(seed, with_liveness(seed, draw_whole_plan(seed)))
     world.run()
