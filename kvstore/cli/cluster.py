@@ -231,8 +231,9 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
         begun = human_time(int(1_000 * time.time()) - report.backup_begun_ms)
         click.echo(f"a backup began {begun} ago and is not complete")
     if why := _why_more_slots(report):
+        its_slots = "single slot" if report.slot_count == 1 else f"{report.slot_count:,} slots"
         click.echo(
-            f"the cluster has outgrown its {report.slot_count:,} slots: {why}. For more slots, "
+            f"the cluster has outgrown its {its_slots}: {why}. For more slots, "
             "restore a backup into a new cluster with a larger --slot-count"
         )
     for advice in report.advice:
@@ -277,10 +278,13 @@ def _machine_heading(machine: MachineRow, report: ClusterReport) -> str:
 def _why_more_slots(report: ClusterReport) -> str:
     """Return the reason why the cluster needs more slots, or an empty string if it has enough."""
     if len(report.nodes) > max(report.replicas, report.slot_count // SLOTS_PER_NODE_MIN):
+        if report.slot_count == 1:
+            return f"it is stored on only {report.replicas} of {len(report.nodes):,} nodes"
         return f"{len(report.nodes):,} nodes cannot share them evenly"
     slot_bytes = report.disk_bytes_per_slot
     if slot_bytes > SLOT_BYTES_MAX:
-        return f"each has {human_bytes(slot_bytes)}, which a move copies as a whole"
+        subject = "it" if report.slot_count == 1 else "each"
+        return f"{subject} has {human_bytes(slot_bytes)}, which a move copies as a whole"
     return ""
 
 
