@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +27,7 @@ from scripts.compare.faults import measure_faults
 from scripts.compare.large import measure
 from scripts.compare.memcached import Memcached
 from scripts.compare.postgres import Postgres
+from scripts.compare.ratios import OURS_ONE_SLOT
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.report import Comparison, page
 from scripts.compare.ringkv import RingKV
@@ -42,6 +44,7 @@ if TYPE_CHECKING:
 
 STORES: Final[dict[str, Callable[[Path], Store]]] = {
     "ringkv": RingKV,
+    OURS_ONE_SLOT: partial(RingKV, one_slot=True),
     "postgres": Postgres,
     "redis": RedisCluster,
     "etcd": Etcd,
@@ -190,7 +193,8 @@ def make_stores(wanted: list[str], directory: Path, found: Comparison) -> list[S
             found.notes.append(f"{name}: not compared. {missing}")
             continue
         stores.append(store)
-        found.versions.append(store.version)
+        if store.version not in found.versions:
+            found.versions.append(store.version)
         found.entrants += store.entrants
     return stores
 

@@ -13,6 +13,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING, Final
 
 from scripts.common.loops import TASKS
+from scripts.compare.bookings import BOOKING_TASKS
 from scripts.compare.store import Load
 from scripts.compare.transfers import TRANSFER_TASKS
 
@@ -73,6 +74,8 @@ MAIN: Final = [
         "transfer-one-tag",
         f"transfer-{TRANSFER_TASKS}-tasks",
         f"transfer-one-tag-{TRANSFER_TASKS}-tasks",
+        "booking",
+        f"booking-{BOOKING_TASKS}-tasks",
         "http-put",
         "http-get",
         "put-half-peak",
@@ -103,6 +106,12 @@ SIZES: Final = [
 ]
 """In the order of the run. Large values come last, because their compaction takes longest."""
 CASES: Final = {case.name: case for case in (*MAIN, *YCSB, *SIZES)}
+ONE_SLOT_CASES: Final = frozenset(
+    case.name
+    for case in (*MAIN, *YCSB)
+    if not (case.by_p99 or case.needs_wrk or "one-tag" in case.name or "one-key" in case.name)
+)
+"""The cases that ringkv also runs with one slot. Those with one tag or key use one slot anyway."""
 
 
 @cache

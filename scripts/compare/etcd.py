@@ -29,6 +29,7 @@ from scripts.common.loops import (
     run_wrk,
 )
 from scripts.compare import ycsb
+from scripts.compare.bookings import BOOKING_TASKS, SEATS, any_seat, next_ticket
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
 from scripts.compare.processes import Processes
 from scripts.compare.store import CALL_TIMEOUT_S, Entrant, executable, library_missing
@@ -169,10 +170,11 @@ class Etcd:
         return self.pids[self._ports.index(self._leader_port)]
 
     def fill(self, load: Load) -> None:
-        """Store every key once, and the accounts, with many keys in each transaction."""
-        for start in range(0, len(ACCOUNTS), BATCH_KEYS):
-            accounts = ACCOUNTS[start : start + BATCH_KEYS]
-            self._kv.Txn(puts_request(accounts, b"%d" % BALANCE), timeout=TIMEOUT_S)
+        """Store every key once, and the accounts and seats, with many keys in each transaction."""
+        numbers = ACCOUNTS + SEATS
+        for start in range(0, len(numbers), BATCH_KEYS):
+            keys = numbers[start : start + BATCH_KEYS]
+            self._kv.Txn(puts_request(keys, b"%d" % BALANCE), timeout=TIMEOUT_S)
         count = max(1, min(BATCH_KEYS, FILL_BYTES // len(load.value)))
         for start in range(0, len(load.stored), count):
             some = load.stored[start : start + count]
@@ -206,6 +208,10 @@ class Etcd:
                     "transfer": lambda _, s: repeat(lambda: transfer(self._kv), s),
                     f"transfer-{TRANSFER_TASKS}-tasks": lambda _, s: in_tasks(
                         self._calling(async_transfer), s, TRANSFER_TASKS
+                    ),
+                    "booking": lambda _, s: repeat(lambda: book(self._kv), s),
+                    f"booking-{BOOKING_TASKS}-tasks": lambda _, s: in_tasks(
+                        self._calling(async_book), s, BOOKING_TASKS
                     ),
                     "http-put": self._wrk_put,
                     "http-get": self._wrk_get,
@@ -388,6 +394,40 @@ def transfer_request(payer: Any, payee: Any) -> Any:
         )
         put = rpc.PutRequest(key=account.key, value=b"%d" % (int(account.value) + change))
         request.success.add(request_put=put)
+    return request
+
+
+def book(kv: Any) -> None:
+    """Scan the seats of a random flight, and write one; retry if the seats have changed."""
+    flight, seat = any_seat()
+    scan = get_request(flight, range_end=above_prefix(flight.encode()))
+    while True:
+        if kv.Txn(booking_request(scan, kv.Range(scan), seat)).succeeded:
+            return
+
+
+async def async_book(kv: Any) -> None:
+    """Do the same with an asyncio stub."""
+    flight, seat = any_seat()
+    scan = get_request(flight, range_end=above_prefix(flight.encode()))
+    while True:
+        if (await kv.Txn(booking_request(scan, await kv.Range(scan), seat))).succeeded:
+            return
+
+
+def booking_request(scan: Any, found: Any, seat: str) -> Any:
+    """Make the transaction that writes a seat unless a key was written in the scanned range.
+
+    This check would miss a delete, but the workload has none.
+    """
+    request = puts_request([seat], b"%d" % next_ticket([int(one.value) for one in found.kvs]))
+    request.compare.add(
+        key=scan.key,
+        range_end=scan.range_end,
+        target="MOD",
+        result="LESS",
+        mod_revision=found.header.revision + 1,
+    )
     return request
 
 

@@ -20,7 +20,7 @@ from scripts.common.loops import PhaseFailed
 from scripts.common.page import table
 from scripts.compare.etcd import Etcd
 from scripts.compare.processes import stopping
-from scripts.compare.ratios import spread
+from scripts.compare.ratios import OURS_ONE_SLOT, spread
 from scripts.compare.redis_cluster import RedisCluster
 from scripts.compare.ringkv import RingKV
 from scripts.compare.store import Missing
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 STORES: Final[dict[str, Callable[[Path], FaultStore]]] = {
     "ringkv": RingKV,
+    OURS_ONE_SLOT: partial(RingKV, one_slot=True),
     "etcd": Etcd,
     "redis": RedisCluster,
     "redis, node timeout 1 s": partial(RedisCluster, node_timeout_ms=1_000),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from scripts.compare.ratios import OURS, spread
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT, spread
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 COLOURS: Final = {
     OURS: "#0b6e99",
+    OURS_ONE_SLOT: "#5bb8e0",
     "postgres": "#3f8f5b",
     "redis": "#d1495b",
     "redis + WAIT 1": "#8d2f3c",

@@ -44,6 +44,8 @@ SETTINGS: Final = {
     "random_page_cost": "1.1",
     "plan_cache_mode": "force_generic_plan",
     "jit": "off",
+    # By default, reading three rows locks their whole page, so unrelated bookings would conflict.
+    "max_pred_locks_per_page": "16",
 }
 
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 import random
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.cluster.operations import above_prefix
 from scripts.common.loops import TASKS
 from scripts.compare import ycsb
+from scripts.compare.bookings import BOOKING_TASKS, SEATS, any_seat, next_ticket
 from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
 from scripts.compare.tasks import concurrent_phases, tasks_phase
 from scripts.compare.transfers import ACCOUNTS, AMOUNT, BALANCE, TRANSFER_TASKS, any_two
@@ -48,6 +50,8 @@ GET_BALANCE: Final = "select v from numbers where k = $1"
 SET_BALANCES: Final = (
     "update numbers set v = case k when $1 then $3::bigint else $4::bigint end where k in ($1, $2)"
 )
+GET_TICKETS: Final = "select k, v from numbers where k >= $1 and k < $2 order by k"
+SET_TICKET: Final = "update numbers set v = $2 where k = $1"
 
 
 class Pool:
@@ -84,10 +88,10 @@ class Tables:
         return self._pool.use(lambda connection: connection.fetch(statement, *arguments))
 
     async def fill(self, load: Load) -> None:
-        """Create the tables if they are missing, and store the keys, accounts and counter."""
+        """Create any missing tables, and store the keys, accounts, seats and counter."""
         await self.fetch(CREATE.format("kv", "bytea"))
         await self.fetch(CREATE.format("numbers", "bigint"))
-        await self.fetch(FILL_NUMBERS, [*ACCOUNTS, COUNTER], BALANCE)
+        await self.fetch(FILL_NUMBERS, [*ACCOUNTS, *SEATS, COUNTER], BALANCE)
         await self.fetch(PUT_MANY, load.stored, [load.value] * len(load.stored))
         await self.fetch("vacuum analyze kv, numbers")
 
@@ -107,6 +111,8 @@ class Tables:
             f"incr-one-key-{TASKS}-tasks": tasks_phase(lambda _: self.fetch(INCR, COUNTER)),
             "transfer": _one_caller(self._transfer),
             f"transfer-{TRANSFER_TASKS}-tasks": tasks_phase(self._transfer, TRANSFER_TASKS),
+            "booking": _one_caller(self._book),
+            f"booking-{BOOKING_TASKS}-tasks": tasks_phase(self._book, BOOKING_TASKS),
             **concurrent_phases("put", self._put, PUTS_A_SECOND),
             **concurrent_phases("get", self._get, GETS_A_SECOND),
             **ycsb.phases(blocking=None, connect=lambda: nullcontext(calls)),
@@ -136,18 +142,29 @@ class Tables:
         return _one_caller(call, PAGE_KEYS)(load, seconds)
 
     def _transfer(self, _: Load) -> Awaitable[object]:
-        return self._pool.use(transfer)
+        return self._pool.use(partial(_serializable, partial(_transfer, any_two())))
+
+    def _book(self, _: Load) -> Awaitable[object]:
+        return self._pool.use(partial(_serializable, partial(_book, *any_seat())))
 
 
-async def transfer(connection: Any) -> None:
-    """Read two random accounts and write both in a serializable transaction, with retries."""
-    keys = any_two()
+async def _serializable(function: Callable[[Any], Awaitable[None]], connection: Any) -> None:
+    """Run a function in a serializable transaction, with retries."""
     while True:
         with suppress(asyncpg.SerializationError, asyncpg.DeadlockDetectedError):
             async with connection.transaction(isolation="serializable"):
-                payer, payee = [await connection.fetchval(GET_BALANCE, key) for key in keys]
-                await connection.execute(SET_BALANCES, *keys, payer - AMOUNT, payee + AMOUNT)
+                await function(connection)
             return
+
+
+async def _transfer(keys: list[str], connection: Any) -> None:
+    payer, payee = [await connection.fetchval(GET_BALANCE, key) for key in keys]
+    await connection.execute(SET_BALANCES, *keys, payer - AMOUNT, payee + AMOUNT)
+
+
+async def _book(flight: str, seat: str, connection: Any) -> None:
+    rows = await connection.fetch(GET_TICKETS, flight, above_prefix(flight.encode()).decode())
+    await connection.execute(SET_TICKET, seat, next_ticket([ticket for _, ticket in rows]))
 
 
 def _one_caller(call: LoadCall, keys_per_call: int = 1) -> Phase:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from scripts.compare.rounds import Sample
 
 OURS: Final = "ringkv"
+OURS_ONE_SLOT: Final = "ringkv-one-slot"
 
 
 @dataclass(frozen=True)

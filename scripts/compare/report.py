@@ -25,17 +25,21 @@ INTRODUCTION: Final = """\
 
 The stores run one at a time, in a different order in each round. All get the same keys, values and
 number of clients. A figure is the median of the rounds, with the range in brackets.
+
+*ringkv* has the default of 256 slots (shards). *ringkv-one-slot* has
+[one](../operate/placement.md#one-slot), so it is not sharded, like PostgreSQL and etcd.
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",
     "ringkv is",
 ]  # fmt: skip
 MAIN_LEGEND: Final = """\
-Rates count keys or transfers, and *µs* is the CPU time for each. The last column says how
+Rates count keys or transactions, and *µs* is the CPU time for each. The last column says how
 many times better ringkv's median is. If its range includes 1, neither store won every round.
 
 - A *transfer* is a transaction that reads and writes two random keys (`Txn` in etcd,
   serializable in PostgreSQL).
+- A *booking* is such a transaction that scans a prefix with five keys, and writes one of them.
 - A *sorted-page* begins at a random key of a prefix. Its cost grows with the number of slots that
   ringkv reads, and with the remaining keys of the prefix in etcd.
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
@@ -131,7 +135,7 @@ def conditions(comparison: Comparison) -> list[str]:
 def by_entrant(case: Case, samples: Sequence[Sample]) -> dict[str, list[Sample]]:
     """Group the samples of a case by entrant, with ringkv first."""
     groups: dict[str, list[Sample]] = {}
-    for sample in sorted(samples, key=lambda sample: (sample.entrant != OURS, sample.entrant)):
+    for sample in sorted(samples, key=lambda one: (not one.entrant.startswith(OURS), one.entrant)):
         if sample.case == case.name:
             groups.setdefault(sample.entrant, []).append(sample)
     return groups

@@ -15,9 +15,16 @@ from scripts.common.cluster import CLIENT_TIMEOUT_S, new_cluster
 from scripts.common.loops import TASKS, at_half_of_peak, at_rate, repeat
 from scripts.common.machine import release
 from scripts.common.secure_cluster import start
-from scripts.compare import transfers, ycsb
-from scripts.compare.cases import GETS_A_SECOND, PAGE_KEYS, PUTS_A_SECOND, page_starts
+from scripts.compare import bookings, transfers, ycsb
+from scripts.compare.cases import (
+    GETS_A_SECOND,
+    ONE_SLOT_CASES,
+    PAGE_KEYS,
+    PUTS_A_SECOND,
+    page_starts,
+)
 from scripts.compare.imports import run_load, write_import
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT
 from scripts.compare.store import BULK_PREFIX, Entrant
 from scripts.speed.phases import PHASES, Target, calling, one_get, one_put, store_all, tasks_incr
 
@@ -31,14 +38,16 @@ if TYPE_CHECKING:
 
 
 class RingKV:
-    """A cluster like that of `kvstore up`, with a client."""
+    """A cluster like that of `kvstore up`, with the default slots or only one, and a client."""
 
     keeps = True
 
-    def __init__(self, directory: Path) -> None:
-        self.name = "ringkv"
+    def __init__(self, directory: Path, *, one_slot: bool = False) -> None:
+        self.name = OURS_ONE_SLOT if one_slot else OURS
         self.directory = directory
-        self.cluster = new_cluster(directory / "nodes")
+        settings = ["--slot-count", "1"] if one_slot else []
+        self.cluster = new_cluster(directory / "nodes", *settings)
+        self._only_cases = ONE_SLOT_CASES if one_slot else None
         self._client: Client | None = None
 
     @property
@@ -73,12 +82,17 @@ class RingKV:
         return kvstore.connect(self.cluster.url)
 
     def leader_pid(self) -> int:
-        """Return the process id of node 1; each node leads a third of the slots."""
-        return self.pids[0]
+        """Return the process id of the node that leads the most slots."""
+        leader = max(
+            self.cluster.nodes, key=lambda node: node.fetch("/v1/cluster/node")["slots_led"]
+        )
+        assert leader.process is not None
+        return leader.process.pid
 
     def fill(self, load: Load) -> None:
-        """Store every key once, and the accounts."""
-        self.target(load).client.put_many(dict.fromkeys(transfers.ACCOUNTS, transfers.BALANCE))
+        """Store every key once, and the accounts and seats."""
+        numbers = dict.fromkeys(transfers.ACCOUNTS + bookings.SEATS, transfers.BALANCE)
+        self.target(load).client.put_many(numbers)
         store_all(replace(self.target(load), keys=load.stored))
 
     @property
@@ -87,6 +101,7 @@ class RingKV:
         phases: dict[str, Callable[[Target, float], Timing]] = {
             **PHASES,
             **transfers.PHASES,
+            **bookings.PHASES,
             f"sorted-page-{PAGE_KEYS}": sorted_page,
             f"incr-one-key-{TASKS}-tasks": partial(tasks_incr, TASKS),
             "put-half-peak": lambda target, s: at_half_of_peak(calling(one_put, target), s),
@@ -100,13 +115,14 @@ class RingKV:
         }
         return [
             Entrant(
-                "ringkv",
+                self.name,
                 client="kvstore.Client, kvstore.AsyncClient; wrk on node 1",
                 promise="write: fsynced on 2 of 3; read: linearizable",
                 phases={
                     **{name: self._phase(phase) for name, phase in phases.items()},
                     **ycsb.phases(self._ycsb_calls, self._async_ycsb_calls),
                 },
+                only_cases=self._only_cases,
             )
         ]
 

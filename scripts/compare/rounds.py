@@ -68,17 +68,20 @@ def run_rounds(
     for number in range(rounds):
         first = number % len(stores)
         for store in [*stores[first:], *stores[:first]]:
+            its_cases = [case for case in cases if any(one.runs(case) for one in store.entrants)]
+            if not its_cases:
+                continue
             say(f"round {number + 1} of {rounds}: {store.name} starts")
             where = f"round {number + 1}"
             with stopping(store):
                 try:
                     store.start()
-                    fill(store, cases, keys, again=store.name in filled)
+                    fill(store, its_cases, keys, again=store.name in filled)
                 except Exception as error:
                     errors.append(f"{store.name}, {where}, not started: {error!r}")
                     continue
                 filled.add(store.name)
-                for case in starting_idle(store, cases):
+                for case in starting_idle(store, its_cases):
                     say(f"{where} of {rounds}: {store.name}, {case.name}")
                     for entrant in store.entrants:
                         try:
@@ -99,9 +102,7 @@ def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None
     """Store the keys of the cases, unless the store still has them from the last round."""
     if again and store.keeps:
         return
-    operations = {operation for entrant in store.entrants for operation in entrant.phases}
-    supported = [case for case in cases if case.operation in operations]
-    for case in {(case.value_bytes, case.has_tag): case for case in supported}.values():
+    for case in {(case.value_bytes, case.has_tag): case for case in cases}.values():
         store.fill(make_load(case, keys))
 
 
@@ -143,10 +144,10 @@ def has_temporary_child(store: Store) -> bool:
 def measure(
     store: Store, entrant: Entrant, case: Case, keys: int, number: int, seconds: float
 ) -> list[Sample]:
-    """Return one sample, or none if the entrant does not have this operation."""
-    phase = entrant.phases.get(case.operation)
-    if phase is None:
+    """Return one sample, or none if the entrant does not take part in this case."""
+    if not entrant.runs(case):
         return []
+    phase = entrant.phases[case.operation]
     load: Load = make_load(case, keys)
     phase(load, seconds * WARM_UP_SHARE)
     if case.during_compaction:

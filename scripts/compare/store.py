@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -19,6 +19,8 @@ from scripts.common.figures import Timing
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from scripts.compare.cases import Case
 
 BULK_PREFIX: Final = "bulk:"
 """Prefix of the imported keys."""
@@ -56,6 +58,13 @@ class Entrant:
     """What an answered write, and a read, guarantee."""
     phases: Mapping[str, Phase]
     """The phases by the names of their operations."""
+    only_cases: Collection[str] | None = None
+    """The names of the cases to run; None for all whose operation has a phase."""
+
+    def runs(self, case: Case) -> bool:
+        """Return whether this entrant takes part in a case."""
+        is_chosen = self.only_cases is None or case.name in self.only_cases
+        return is_chosen and case.operation in self.phases
 
 
 class Missing(Exception):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from scripts.common.page import table, write_markdown
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT
 
 PAGES: Final = Path("docs/benchmarks")
 COMPARISON: Final = "comparison.md"
@@ -19,23 +20,25 @@ FAULTS: Final = "faults.md"
 MARK: Final = "summary"
 
 README_STORES: Final = {
-    "ringkv": "ringkv",
+    OURS: "ringkv, 256 slots",
+    OURS_ONE_SLOT: "ringkv, one slot",
     "postgres": "PostgreSQL",
     "etcd": "etcd",
     "redis": "Redis Cluster",
 }
+BATCHES: Final = "put_many-100"
 README_ROWS: Final = {
-    "put / get: one at a time": ("put", "get"),
-    "put / get: 100 keys in a call": ("put_many-100", "get_many-100"),
-    "put / get: 64 asyncio tasks": ("put-64-tasks", "get-64-tasks"),
-    "sorted scans of 100 keys: with / without a tag": (
-        "sorted-page-100-one-tag",
-        "sorted-page-100",
-    ),
-    "transactions on two random keys: one at a time / 32 tasks": ("transfer", "transfer-32-tasks"),
+    "gets, one caller": "get",
+    "gets, 64 callers": "get-64-tasks",
+    "puts, 64 callers": "put-64-tasks",
+    "puts in batches of 100": BATCHES,
+    "sorted scans of 100 keys": "sorted-page-100",
+    "transactions on two keys, 32 callers": "transfer-32-tasks",
+    "transactions with a scan, 32 callers": "booking-32-tasks",
 }
-ONE_SLOT: Final = "redis MSET/MGET"
+REDIS_MSET: Final = "redis MSET/MGET"
 """Redis's fastest batches, which need all keys in one slot."""
+REDIS_TUNED: Final = "redis, node timeout 1 s"
 
 
 def cells(page: str, heading: str) -> dict[tuple[str, str], str]:
@@ -66,29 +69,33 @@ def readme_table(comparison: str, faults: str) -> str:
     rates = {key: cell.split()[0] for key, cell in cells(comparison, "per second").items()}
     measured = {store for _, store in rates}
     stores = {store: title for store, title in README_STORES.items() if store in measured}
-
-    def rate(workload: str, store: str) -> str:
-        figures = [rates.get((workload, each), "0") for each in (*README_STORES, ONE_SLOT)]
-        best = max(figures, key=lambda figure: int(figure.replace(",", "")))
-        figure = rates.get((workload, store), "-")
-        return f"**{figure}**" if figure == best else figure
-
-    rows = []
-    for title, workloads in README_ROWS.items():
-        if (workloads[0], "ringkv") not in rates:
-            continue
-        row = [" / ".join(rate(each, store) for each in workloads) for store in stores]
-        if (workloads[0], ONE_SLOT) in rates:
-            row[-1] += f" ({' / '.join(rate(each, ONE_SLOT) for each in workloads)} in one slot)"
-        rows.append([title, *row])
-    caption = f"Measured with {origin(comparison)}."
+    notes = [f"Measured with {origin(comparison)}."]
+    if mset := rates.get((BATCHES, REDIS_MSET)):
+        rates[BATCHES, "redis"] = mset
+        notes.append("Each Redis batch stays in one slot.")
+    rows = [
+        [title, *highest_in_bold([rates.get((workload, store), "-") for store in stores])]
+        for title, workload in README_ROWS.items()
+        if (workload, OURS) in rates
+    ]
     if origin(faults) == origin(comparison):  # figures of another release or machine do not fit in
         waits = {key: f"{cell} s" for key, cell in cells(faults, "longest wait s").items()}
+        if tuned := waits.get(("kill -9", REDIS_TUNED)):
+            waits["kill -9", "redis"] = tuned
+            notes.append("Redis's node timeout is lowered to 1 s.")
         row = [waits.get(("kill -9", store), "-") for store in stores]
-        if "redis" in stores and (tuned := waits.get(("kill -9", "redis, node timeout 1 s"))):
-            row[-1] += f" ({tuned} with a node timeout of 1 s)"
         rows.append(["longest wait of a write after `kill -9`", *row])
-    return f"{table(['', *stores.values()], rows)}\n{caption}"
+    return f"{table(['', *stores.values()], rows)}\n{' '.join(notes)}"
+
+
+def highest_in_bold(figures: list[str]) -> list[str]:
+    """Mark the highest rate of a row.
+
+    >>> highest_in_bold(["900", "1,200", "-"])
+    ['900', '**1,200**', '-']
+    """
+    best = max(set(figures) - {"-"}, key=lambda figure: int(figure.replace(",", "")))
+    return [f"**{figure}**" if figure == best else figure for figure in figures]
 
 
 def summary(root: Path) -> str:

@@ -28,7 +28,7 @@ from scripts.compare.redis_phases import mset_groups
 from scripts.compare.report import Comparison, page
 from scripts.compare.rounds import Sample, run_rounds
 from scripts.compare.store import Entrant, Load
-from scripts.compare.summary import MARK, readme_table, summary
+from scripts.compare.summary import MARK, README_ROWS, readme_table, summary
 from tests.support.paths import ROOT
 
 RAW = Timing(operations=1, seconds=1.0, p50_ms=0.1, p99_ms=0.2)
@@ -102,7 +102,7 @@ def test_the_summary_is_read_from_the_pages_that_a_run_writes() -> None:
     samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
     comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
     kills = faults.page(MACHINE, [], [], [faults.FaultRow("ringkv", "kill -9", 0.25, 0, 9, 0)], 1)
-    assert "| **3,000** / **3,000** | 900 / 900 |\n" in readme_table(comparison, kills)
+    assert "32 callers | **3,000** | 900 |\n" in readme_table(comparison, kills)
     assert "`kill -9` | 0.25 s | - |\n" in readme_table(comparison, kills)
     assert "kill -9" not in readme_table(comparison, kills.replace("some CPU", "another CPU"))
 
@@ -112,17 +112,25 @@ def test_the_summary_shows_the_fastest_batches_of_redis() -> None:
     samples = [sample(name, 0, rate, 1.0, "put_many-100") for name, rate in rates.items()]
     comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
     text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
-    assert "| 30 / - | 20 / - (**50** / - in one slot) |" in text
+    assert "| 30 | **50** |" in text
+    assert "Each Redis batch stays in one slot." in text
 
 
-def test_the_summary_has_postgresql_and_sorted_scans() -> None:
-    tagged, untagged = "sorted-page-100-one-tag", "sorted-page-100"
-    samples = [sample("ringkv", 0, 70, 1.0, tagged), sample("ringkv", 0, 10, 1.0, untagged)]
-    samples += [sample("postgres", 0, 50, 1.0, case) for case in (tagged, untagged)]
+def test_the_summary_has_ringkv_twice_and_one_figure_in_each_cell() -> None:
+    rates = {"postgres": 50, "ringkv-one-slot": 70, "ringkv": 10}
+    cases = README_ROWS.values()
+    samples = [sample(name, 0, rate, 1.0, case) for name, rate in rates.items() for case in cases]
     comparison = page(Comparison(MACHINE, "1 round", samples=samples), [])
     text = readme_table(comparison, faults.page(MACHINE, [], [], [], 1))
-    assert "| ringkv | PostgreSQL |" in text
-    assert "with / without a tag | **70** / 10 | 50 / **50** |" in text
+    assert "| ringkv, 256 slots | ringkv, one slot | PostgreSQL |" in text
+    assert text.count("| 10 | **70** | 50 |\n") == len(README_ROWS)
+
+
+def test_one_slot_runs_the_cases_of_the_readme_but_none_with_a_tag(tmp_path: Path) -> None:
+    [entrant] = STORES["ringkv-one-slot"](tmp_path).entrants
+    names = {name for name, case in CASES.items() if entrant.runs(case)}
+    assert names >= {*README_ROWS.values(), "ycsb-E-32-tasks", "get_many-100"}
+    assert names.isdisjoint({"transfer-one-tag", "ycsb-E-one-tag", "put-64KiB"})
 
 
 @pytest.mark.parametrize(
@@ -233,7 +241,7 @@ def test_missing_stores_are_noted_with_the_command_to_install_them(
     monkeypatch.setattr("shutil.which", lambda name, path: None)
     found = Comparison(MACHINE, "")
     stores = make_stores(list(STORES), tmp_path, found)
-    assert [one.name for one in stores] == ["ringkv"]
+    assert [one.name for one in stores] == ["ringkv", "ringkv-one-slot"]
     assert found.notes == [
         "postgres: not compared. postgres is not installed: apt-get install postgresql",
         "redis: not compared. redis-server is not installed: apt-get install redis-server",
