@@ -73,6 +73,10 @@ class Ring:
                     if len(seen) == len(self._counts):
                         return
 
+    def points(self) -> list[tuple[float, Seat]]:
+        """Return the virtual nodes in order: each one's position from 0 to 1, and its real node."""
+        return [(point / _CIRCUMFERENCE, point & _SEAT_MASK) for point in self._points]
+
     def _points_of(self, seat: Seat) -> Iterator[int]:
         name = seat.to_bytes(SEAT_BITS // 8, "big")
         for number in range(self._counts[seat]):

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from scripts.common.earlier_release import CHECKOUT
-from scripts.reference import commands, errors, interface, metrics, settings
+from scripts.common.page import with_markdown
+from scripts.reference import commands, errors, interface, metrics, ring, settings
 from scripts.reference.markdown import link_manual
 from scripts.reference.subjects import SUBJECTS
 
@@ -34,18 +35,26 @@ NOTICE: Final = (
 @click.command()
 @click.option("--check", is_flag=True, help="Write nothing; fail if a page is out of date.")
 def main(check: bool) -> None:
-    """Write the pages of docs/reference/ that are generated from the code."""
+    """Write the parts of docs/ that are generated from the code."""
     gc.disable()  # griffe makes many objects, and keeps them all
-    update(CHECKOUT / "docs/reference", check=check)
+    update(CHECKOUT / "docs", check=check)
 
 
-def update(folder: Path, *, check: bool) -> None:
-    """Write the pages that differ from the code, or with ``check`` raise an error for them."""
-    outdated = []
+def generate(docs: Path) -> Iterator[tuple[str, str]]:
+    """Yield each generated file's path below ``docs``, and its text."""
     for name, blocks in PAGES.items():
-        file = folder / name
         text = "\n\n".join(filter(None, [NOTICE, *blocks()])) + "\n"
-        text = link_manual(text, name)
+        yield f"reference/{name}", link_manual(text, name)
+    placement = "operate/placement.md"
+    yield placement, with_markdown((docs / placement).read_text("utf-8"), "joins", ring.joins())
+    yield "operate/ring.svg", ring.drawing()
+
+
+def update(docs: Path, *, check: bool) -> None:
+    """Write the files that differ from the code, or with ``check`` raise an error for them."""
+    outdated = []
+    for name, text in generate(docs):
+        file = docs / name
         if not file.exists() or file.read_text("utf-8") != text:
             outdated.append(name)
             if not check:
@@ -53,7 +62,7 @@ def update(folder: Path, *, check: bool) -> None:
                 file.write_text(text, "utf-8", newline="\n")
     if check and outdated:
         raise click.ClickException(
-            f"out of date in {folder}: {', '.join(outdated)}; run `make format`"
+            f"out of date in {docs}: {', '.join(outdated)}; run `make format`"
         )
 
 
