@@ -69,6 +69,7 @@ def test_an_old_path_works_as_an_attribute_and_in_a_patch():
         "serving.gateway:Gateway",
         "serving.replica:Replica",
         "serving.run:run_replica",
+        "storage.rocksdb:RocksCursor",
         "system:after_fork_in_child",
         "system:usable_cpus",
         "values:pack_value",

@@ -5,10 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.storage import empty_ranges, rocksdb
+from kvstore.storage import empty_ranges, rocksdb_scans
 from kvstore.storage.engine import Table
 from kvstore.storage.memory import MemoryEngine
-from kvstore.storage.rocksdb import TOMBSTONES_MAX, RocksEngine
+from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.rocksdb_scans import TOMBSTONES_MAX, RocksScans
 
 RECORDS = Table.RECORDS
 
@@ -21,7 +22,7 @@ def write(engine, rows):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_scans_among_tombstones_agree_with_the_engine_in_memory(monkeypatch, tmp_path, seed):
-    monkeypatch.setattr(rocksdb, "TOMBSTONES_MAX", 1 + seed % 3)
+    monkeypatch.setattr(rocksdb_scans, "TOMBSTONES_MAX", 1 + seed % 3)
     monkeypatch.setattr(empty_ranges, "RANGES_MAX", 3 if seed == 0 else 100)
     rng, model = random.Random(seed), MemoryEngine()
     keys = [b"%02d%s" % (number, end) for number in range(25) for end in (b"", b"\0")]
@@ -61,8 +62,8 @@ def test_a_queue_or_stack_is_read_without_passing_its_history(
 
         return counted
 
-    monkeypatch.setattr(RocksEngine, "_first_key", counting(RocksEngine._first_key))
-    monkeypatch.setattr(RocksEngine, "_last_key", counting(RocksEngine._last_key))
+    monkeypatch.setattr(RocksScans, "_first_key", counting(RocksScans._first_key))
+    monkeypatch.setattr(RocksScans, "_last_key", counting(RocksScans._last_key))
     jobs, deleted = [b"job:%05d" % number for number in range(20 * TOMBSTONES_MAX)][::order], []
     with closing(RocksEngine(tmp_path)) as engine:
 
@@ -77,4 +78,4 @@ def test_a_queue_or_stack_is_read_without_passing_its_history(
             deleted += some
             assert first() == []
         assert len(jobs) // 2 <= sum(passed) <= 2 * len(jobs)
-        assert len(engine._empty[RECORDS].bounds) <= 4
+        assert len(engine.scans.empty[RECORDS].bounds) <= 4

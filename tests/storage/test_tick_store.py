@@ -9,7 +9,8 @@ import pytest
 from kvstore.cluster.replication.store import Damage
 from kvstore.storage.engine import Engine, EngineError, Table
 from kvstore.storage.memory import MemoryEngine
-from kvstore.storage.rocksdb import SKIPPED_KEYS_MAX, RocksEngine
+from kvstore.storage.rocksdb import RocksEngine
+from kvstore.storage.rocksdb_scans import SKIPPED_KEYS_MAX
 from kvstore.storage.tick_store import TickStore
 
 if TYPE_CHECKING:

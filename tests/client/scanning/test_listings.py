@@ -3,7 +3,7 @@
 import pytest
 
 import kvstore
-from kvstore.storage.rocksdb import TOMBSTONES_MAX
+from kvstore.storage.rocksdb_scans import TOMBSTONES_MAX
 from tests.client.scanning.test_ranges import paged
 from tests.support.waiting import wait_for
 

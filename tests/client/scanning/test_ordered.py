@@ -10,7 +10,7 @@ from kvstore.client.outcomes import text_keys
 from kvstore.client.scanning.cursors import ScanPlace, encode_cursor
 from kvstore.cluster.limits import KEY_BYTES_MAX, MERGED_SLOTS_MAX
 from kvstore.errors import BadRequest
-from kvstore.storage.rocksdb import TOMBSTONES_MAX
+from kvstore.storage.rocksdb_scans import TOMBSTONES_MAX
 from tests.client.scanning.test_ranges import paged
 from tests.support.waiting import wait_for
 
