@@ -1,8 +1,8 @@
 """The transport between a blocking client and the node of an embedded store.
 
 The client passes the store's thread the same frames that it would send over a socket. So all rules,
-the log on disk and all answers are the same as in a cluster. Gets of committed records do not need
-that thread (`Reads.read_alone`).
+the log on disk and all answers are the same as in a cluster. Gets and pages of committed records do
+not need that thread (`Reads.read_alone`, `scan.page_alone`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.client import InProcessTransport
 from kvstore.client.clock import monotonic
 from kvstore.client.exchange import Broken, NotSent, Send, TimedOut
 from kvstore.client.transport.epochs import ConnectionEpoch
-from kvstore.cluster.operations import Get, Write, results_of
+from kvstore.cluster.operations import Get, Scan, Write, results_of
 from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
 from kvstore.embedded.thread import CallTimedOut, Stopped
@@ -81,6 +81,8 @@ class EmbeddedTransport:
         self.epoch = ConnectionEpoch()
         """The only connection epoch, because all replies come from one run of one store."""
         self._node = self.store.node
+        self._reads_pages = path is not None
+        """Whether callers read pages themselves. They cannot iterate over the memory engine."""
         self._in_process = InProcessTransport(self._node)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -90,8 +92,8 @@ class EmbeddedTransport:
     def read_committed(self, ops: list[Operation]) -> list[Result] | None:
         """Read keys directly on the caller's thread, without a switch to the store's thread.
 
-        Returns None if the operations are not simple gets, or must run on the store's thread for
-        another reason.
+        Returns None if the operations are neither simple gets nor one slot's page, or must run on
+        the store's thread for another reason.
         """
         if (
             self.store.is_closed
@@ -100,14 +102,19 @@ class EmbeddedTransport:
             or not _has_gil()
         ):
             return None
-        records = self._node.gets.read_alone(ops)
-        if records is None or self.store.failure:
+        results: list[Result] | None = None
+        if (records := self._node.gets.read_alone(ops)) is not None:
+            results = results_of(records)
+        elif len(ops) == 1 and type(ops[0]) is Scan and self._reads_pages:
+            page = self._node.gets.page_alone(ops[0])
+            results = None if page is None else [page]
+        if results is None or self.store.failure:
             return None
         if _writers and monotonic() >= _reader.pause_at:
             # The wait for the GIL counts too, so many readers each pause sooner than one does.
             _reader.pause_at = monotonic() + READ_PAUSE_INTERVAL_S
             time.sleep(READ_PAUSE_S)
-        return results_of(records)
+        return results
 
     def ask(self, address: str, request: Request, deadline: float) -> Reply:
         """Send one request to the store's thread and return its reply (the client's fast path)."""
