@@ -3,7 +3,7 @@
 All stores get the same 2,000 keys, values of about 80 bytes, and the same durability. They take
 turns in short rounds, and each figure is the median of the rounds. CPU time is that of the whole
 process, so it includes the store's threads, plus that of a shared store's owner process.
-The output is the table of ``docs/use/embedded.md``.
+The output is the tables of ``docs/use/embedded.md``; `embedded_readers` makes the second.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ import psutil
 from kvstore.embedded.shared import wait_for_owner_to_end
 from scripts.common.page import page_option, publish, table
 from scripts.compare import embedded_stores
-from scripts.compare.embedded_stores import SHARED, STORES
+from scripts.compare.embedded_readers import readers_table
+from scripts.compare.embedded_stores import ONE_SLOT, SHARED, STORES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -125,12 +126,14 @@ def measures_of(
 
 
 def measure_row(measures: dict[str, Measure | None], rounds: int) -> list[str]:
-    """Return a cell for each store, and one with the ratio of ringkv to sqlite3."""
+    """Return a cell for each store, and the ratios of ringkv's two numbers of slots to sqlite3."""
     supported = {name: measure for name, measure in measures.items() if measure is not None}
     results = [{name: measure() for name, measure in supported.items()} for _ in range(rounds)]
     cells = {name: f"{1e6 * median(each[name] for each in results):,.0f}" for name in supported}
-    ratio = median(each["ringkv"] / each["sqlite3"] for each in results)
-    return [*(cells.get(name, "-") for name in measures), f"{ratio:.1f}"]
+    ratios = [
+        median(each[name] / each["sqlite3"] for each in results) for name in ("ringkv", ONE_SLOT)
+    ]
+    return [*(cells.get(name, "-") for name in measures), *(f"{ratio:.1f}" for ratio in ratios)]
 
 
 @click.command()
@@ -147,8 +150,12 @@ def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:
         for row in measures["ringkv"]:
             of_row = {name: measures[name][row] for name in STORES}
             rows.append([row, *measure_row(of_row, rounds)])
-    headings = ["CPU time in µs", *STORES, "ringkv ÷ sqlite3"]
-    publish(page, "embedded", table(headings, rows), f"Medians of {rounds} rounds.")
+        stack.close()
+        readers = readers_table(folder, rounds, seconds)
+    headings = ["CPU time in µs", *STORES, "ringkv ÷ sqlite3", "one slot ÷ sqlite3"]
+    publish(
+        page, "embedded", f"{table(headings, rows)}\n\n{readers}", f"Medians of {rounds} rounds."
+    )
 
 
 if __name__ == "__main__":

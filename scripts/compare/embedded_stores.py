@@ -33,10 +33,14 @@ class Embedded:
 class Ringkv(Embedded):
     """`kvstore.open`."""
 
-    def __init__(self, path: str, durability: str, *, shared: bool = False) -> None:
+    def __init__(
+        self, path: str, durability: str, *, shared: bool = False, slot_count: int | None = None
+    ) -> None:
         import kvstore
 
-        db = kvstore.open(path, durability=durability, timeout=60, shared=shared)
+        db = kvstore.open(
+            path, durability=durability, timeout=60, shared=shared, slot_count=slot_count
+        )
         self.get, self.put, self.close = db.get, db.put, db.close
         self.get_many, self.put_many = db.get_many, db.put_many
         self.transact = lambda body: db.transact(lambda tx: body(tx.get, tx.put))
@@ -147,9 +151,11 @@ class Lmdb(Embedded):
         self.put = lambda key, value: put_many({key: value})
 
 
+ONE_SLOT: Final = "ringkv, one slot"
 SHARED: Final = "ringkv, shared"
 STORES: Final[dict[str, Callable[[str, str], Embedded]]] = {
     "ringkv": Ringkv,
+    ONE_SLOT: lambda path, durability: Ringkv(path, durability, slot_count=1),
     SHARED: lambda path, durability: Ringkv(path, durability, shared=True),
     "diskcache": Diskcache,
     "sqlite3": Sqlite,
