@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import time
 from collections import deque
 from contextlib import suppress
 from functools import partial
@@ -23,9 +22,9 @@ from kvstore.client.transport.epochs import ConnectionEpoch
 from kvstore.cluster.operations import Get, Scan, Write, results_of
 from kvstore.embedded.forked import PICKLED
 from kvstore.embedded.lifecycle import EmbeddedNode
+from kvstore.embedded.read_pauses import pauses
 from kvstore.embedded.thread import CallTimedOut, Stopped
 from kvstore.node.tasks import report_fault
-from kvstore.system.forks import after_fork_in_child
 from kvstore.wire.protocol import Request
 
 if TYPE_CHECKING:
@@ -37,33 +36,11 @@ if TYPE_CHECKING:
     from kvstore.client.transport.stream_links import StreamLinks
     from kvstore.cluster.operations import Operation, Result
 
-READ_PAUSE_S: Final = 0.000_05
-"""How long a get on the caller's thread sleeps while another thread waits for a write.
-
-A write needs the GIL again after each of its system calls. A thread that reads in a loop never
-blocks, so without this pause it would keep the GIL for a whole switch interval (5 ms) each time.
-"""
-
-READ_PAUSE_INTERVAL_S: Final = 0.000_5
-"""Minimum time between the starts of a thread's pauses. Each costs at least ten gets."""
-
 CLOSED: Final = "the store was closed"
 
 _has_gil: Final[Callable[[], bool]] = getattr(sys, "_is_gil_enabled", lambda: True)
 """Returns whether the GIL is enabled. Reads on the caller's thread rely on the order of memory
 accesses that the GIL guarantees."""
-
-_writers: Final[set[int]] = set()
-"""Ids of the threads that are waiting for a write. It covers all stores, as they share the GIL."""
-after_fork_in_child(_writers.clear)
-
-
-class _Reader(threading.local):
-    pause_at = float("-inf")
-    """The monotonic time from which this thread's next get pauses, if a write is waiting."""
-
-
-_reader: Final = _Reader()
 
 
 class EmbeddedTransport:
@@ -110,10 +87,10 @@ class EmbeddedTransport:
             results = None if page is None else [page]
         if results is None or self.store.failure:
             return None
-        if _writers and monotonic() >= _reader.pause_at:
-            # The wait for the GIL counts too, so many readers each pause sooner than one does.
-            _reader.pause_at = monotonic() + READ_PAUSE_INTERVAL_S
-            time.sleep(READ_PAUSE_S)
+        if records is None:
+            pauses.after_page()
+        elif pauses.writers or pauses.last_write:
+            pauses.after_get()
         return results
 
     def ask(self, address: str, request: Request, deadline: float) -> Reply:
@@ -136,17 +113,18 @@ class EmbeddedTransport:
         return [Broken(self.store.failure) for _ in sends] if self.store.failure else replies
 
     def _wait_for_replies(self, sends: list[Send], deadline: float) -> list[Reply]:
-        """Run `deliver` on the store's thread. Meanwhile, gets pause if a write is waiting."""
+        """Run `deliver` on the store's thread. Meanwhile, readers may pause (`read_pauses`)."""
         deliver = partial(self.deliver, sends, deadline)
         caller = threading.get_ident()
+        pauses.note_use(caller)
         try:
             # A read may have to wait for the last writes of a transaction, which release its locks.
             if _has_write(sends) or self._node.table.reads.ctx.locks:
-                _writers.add(caller)
+                pauses.writers.add(caller)
             replies = self.thread.call(deliver, _wait_s(deadline), needs_task=False)
-            _writers.discard(caller)
+            pauses.end_write(caller)
         except BaseException:  # unlike `finally`, this covers an interrupt of the line above
-            _writers.discard(caller)
+            pauses.end_write(caller)
             raise
         return replies
 
