@@ -7,7 +7,7 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING, Final
 
-from kvstore.embedded.store import NAME, START_TIMEOUT_S, EmbeddedTransport
+from kvstore.embedded.lifecycle import NAME, START_TIMEOUT_S, EmbeddedNode
 from kvstore.node.recovery import stored_topology
 from kvstore.storage.opening import read_store
 
@@ -35,10 +35,10 @@ def delete_expired_keys(path: Path) -> None:
             store.check()
 
 
-class _ExpiringStore(EmbeddedTransport):
+class _ExpiringStore(EmbeddedNode):
     """An embedded store without clients."""
 
     async def expire(self, until_ms: int) -> bool:
         """Let the node work for a moment; return whether keys up to this time may remain."""
         await asyncio.sleep(_POLL_S)
-        return any(at_ms <= until_ms for at_ms in self._node.table.reads.ctx.expiries.values())
+        return any(at_ms <= until_ms for at_ms in self.node.table.reads.ctx.expiries.values())
