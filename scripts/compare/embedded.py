@@ -154,7 +154,7 @@ def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:
         readers = readers_table(folder, rounds, seconds)
     headings = ["CPU time in µs", *STORES, "ringkv ÷ sqlite3", "one slot ÷ sqlite3"]
     publish(
-        page, "embedded", f"{table(headings, rows)}\n\n{readers}", f"Medians of {rounds} rounds."
+        page, "embedded", f"{table(headings, rows)}\n{readers}", f"Medians of {rounds} rounds."
     )
 
 

@@ -17,7 +17,8 @@ needs_owner = pytest.mark.skipif(sys.platform == "win32", reason="it has no owne
 
 
 @pytest.fixture
-def folder(tmp_path):
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.embedded.slot_count.TIMEOUT_SECONDS_DEFAULT", WAIT_S)
     yield tmp_path / "store"
     if sys.platform != "win32":
         end_owner(tmp_path / "store")
