@@ -8,6 +8,7 @@ The demand: each *job* is done within `PROGRESS_S_MAX`, unless one of its slots 
 quorum. A job is a call, which is repeated after each error, or the start of a watch, or the
 delivery of an acknowledged write to a watch. Two documented limits excuse a job: a transaction
 needs its primaries to reach each other, and its keys stay locked while its home has no quorum.
+Such a lock also blocks the scan with which a watch fetches a slot after a reset.
 
 Three clients start jobs:
 
@@ -77,6 +78,8 @@ class Job:
     is_done: Callable[[], bool]
     describe_errors: Callable[[], str]
     is_transaction: bool = False
+    observer: Observer | None = None
+    """The watch that must deliver a write."""
 
 
 class Liveness:
@@ -169,6 +172,8 @@ class Liveness:
                 continue
             if job.is_transaction and self.minority.separates_primaries(job.slots):
                 continue
+            if job.observer and self.minority.blocks_scans(job.slots & job.observer.resets):
+                continue
             if seconds > self._limit_s:
                 slots = ", ".join(f"slot {slot}" for slot in sorted(job.slots))
                 raise Violation(
@@ -215,6 +220,7 @@ class Liveness:
                         self._now,
                         partial(observer.has, key),
                         observer.describe_errors,
+                        observer=observer,
                     )
                 )
 

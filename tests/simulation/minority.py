@@ -107,6 +107,17 @@ class Minority:
             if not all(is_quorum(healthy, config) for config in configs):
                 self.without_quorum.add(number)
 
+    def blocks_scans(self, slots: Iterable[int]) -> bool:
+        """Whether one of these slots has a key that a home without a quorum has locked (R23)."""
+        tables = [node.table.reads.ctx.locks for _, node in self._world.nodes()]
+        return any(
+            held.intent.id.home in self.without_quorum
+            for number in slots
+            for locks in tables
+            if number in locks
+            for held in locks[number].exclusive.values()
+        )
+
     def separates_primaries(self, slots: Iterable[int]) -> bool:
         """Whether a partial cut lies between the primaries of two of these slots.
 
