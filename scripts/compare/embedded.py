@@ -153,9 +153,7 @@ def main(rounds: int, seconds: float, parent: str, page: Path | None) -> None:
         stack.close()
         readers = readers_table(folder, rounds, seconds)
     headings = ["CPU time in µs", *STORES, "ringkv ÷ sqlite3", "one slot ÷ sqlite3"]
-    publish(
-        page, "embedded", f"{table(headings, rows)}\n{readers}", f"Medians of {rounds} rounds."
-    )
+    publish(page, "embedded", f"{table(headings, rows)}\n{readers}", f"Medians of {rounds} rounds.")
 
 
 if __name__ == "__main__":

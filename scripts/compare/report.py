@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from scripts.common.page import table
 from scripts.compare.cases import MAIN, SIZES, YCSB
-from scripts.compare.ratios import OURS, ratio, spread
+from scripts.compare.ratios import OURS, OURS_ONE_SLOT, ratio, spread
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -31,11 +31,11 @@ number of clients. A figure is the median of the rounds, with the range in brack
 """
 HEADINGS: Final = [
     "workload", "store", "per second", "p50 ms", "p99 ms", "servers' µs", "client's µs",
-    "ringkv is",
+    "ringkv is", "one slot is",
 ]  # fmt: skip
 MAIN_LEGEND: Final = """\
-Rates count keys or transactions, and *µs* is the CPU time for each. The last column says how
-many times better ringkv's median is. If its range includes 1, neither store won every round.
+Rates count keys or transactions, and *µs* is the CPU time for each. The last two columns say
+how many times better ringkv's median is. If a range includes 1, neither store won every round.
 
 - A *transfer* is a transaction that reads and writes two random keys (`Txn` in etcd,
   serializable in PostgreSQL).
@@ -45,7 +45,7 @@ many times better ringkv's median is. If its range includes 1, neither store won
 - In *one-tag*, the keys share a tag, so ringkv has them in one slot.
 - *http* uses wrk with 32 connections.
 - *half-peak* loads each store with half of its own highest rate, and *a-second* gives all stores
-  the same light load. For these two, the last column compares the p99 latency.
+  the same light load. For these two, the ratio compares the p99 latency.
 """
 YCSB_LEGEND: Final = """\
 The table has operations a second. A few keys get most calls, and the data fits into memory. Unlike
@@ -145,24 +145,28 @@ def rows(cases: Iterable[Case], samples: Sequence[Sample]) -> Iterable[list[str]
     """Yield a line for each entrant of each case."""
     for case in cases:
         groups = by_entrant(case, samples)
-        for name, group in groups.items():
-            yield row(case, name, group, groups.get(OURS, []))
+        for name in groups:
+            yield row(case, name, groups)
 
 
-def row(case: Case, name: str, samples: Sequence[Sample], ours: Sequence[Sample]) -> list[str]:
-    """Make one line of the table."""
+def row(case: Case, name: str, groups: dict[str, list[Sample]]) -> list[str]:
+    """Make the line of one entrant, given the samples of all."""
+    samples = groups[name]
     figures = [
         spread(getattr(sample, figure) for sample in samples).median
         for figure in ("p50_ms", "p99_ms", "servers_cpu_us", "client_cpu_us")
     ]
-    better = None if name == OURS else ratio(ours, samples, by_p99=case.by_p99)
+    ratios = [
+        None if name.startswith(OURS) else ratio(groups.get(ours, []), samples, by_p99=case.by_p99)
+        for ours in (OURS, OURS_ONE_SLOT)
+    ]
     return [
         case.name,
         name,
         rate_cell(samples),
         *(f"{ms:.2f}" for ms in figures[:2]),
         *("" if case.by_p99 else microseconds(us) for us in figures[2:]),
-        "" if better is None else f"{better.median:.2f} ({better.least:.2f} to {better.most:.2f})",
+        *(f"{one.median:.2f} ({one.least:.2f} to {one.most:.2f})" if one else "" for one in ratios),
     ]
 
 

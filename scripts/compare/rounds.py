@@ -76,7 +76,7 @@ def run_rounds(
             with stopping(store):
                 try:
                     store.start()
-                    fill(store, its_cases, keys, again=store.name in filled)
+                    fill(store, cases, keys, again=store.name in filled)
                 except Exception as error:
                     errors.append(f"{store.name}, {where}, not started: {error!r}")
                     continue
@@ -99,10 +99,15 @@ def starting_idle(store: Store, cases: Sequence[Case]) -> Iterator[Case]:
 
 
 def fill(store: Store, cases: Sequence[Case], keys: int, *, again: bool) -> None:
-    """Store the keys of the cases, unless the store still has them from the last round."""
+    """Store the keys of the cases, unless the store still has them from the last round.
+
+    That includes cases that the store could run but skips, so that it has as much data as others.
+    """
     if again and store.keeps:
         return
-    for case in {(case.value_bytes, case.has_tag): case for case in cases}.values():
+    operations = {operation for one in store.entrants for operation in one.phases}
+    possible = [case for case in cases if case.operation in operations]
+    for case in {(case.value_bytes, case.has_tag): case for case in possible}.values():
         store.fill(make_load(case, keys))
 
 

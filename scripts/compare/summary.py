@@ -30,9 +30,9 @@ BATCHES: Final = "put_many-100"
 README_ROWS: Final = {
     "gets, one caller": "get",
     "gets, 64 callers": "get-64-tasks",
-    "puts, 64 callers": "put-64-tasks",
     "puts in batches of 100": BATCHES,
     "sorted scans of 100 keys": "sorted-page-100",
+    "transactions on two keys, one caller": "transfer",
     "transactions on two keys, 32 callers": "transfer-32-tasks",
     "transactions with a scan, 32 callers": "booking-32-tasks",
 }

@@ -71,7 +71,7 @@ def test_rounds_without_both_figures_do_not_count() -> None:
 
 
 def test_the_page_has_ratios() -> None:
-    rates = {"ringkv": 3_000, "redis": 1_000, "redis + WAIT 1": 2_000}
+    rates = {"ringkv": 3_000, "ringkv-one-slot": 4_000, "redis": 1_000, "redis + WAIT 1": 2_000}
     p99s_ms = {"ringkv": 3.0, "redis": 4.0, "etcd": 2.0}
     samples = [sample(name, 0, rate, 1.0, "put") for name, rate in rates.items()]
     samples += [sample(name, 0, 10, p99, "put-half-peak") for name, p99 in p99s_ms.items()]
@@ -79,15 +79,16 @@ def test_the_page_has_ratios() -> None:
     lines = text.splitlines()
     assert "- etcd: a note" in lines
     assert "![a](a.svg)" in lines
-    last_cells = {
-        tuple(cells[1:3]): cells[-2]
+    ratios = {
+        tuple(cells[1:3]): cells[-3]
         for line in lines
         if line.startswith("| put") and (cells := [cell.strip() for cell in line.split("|")])
     }
-    assert last_cells["put", "redis"] == "3.00 (3.00 to 3.00)"
-    assert last_cells["put", "redis + WAIT 1"] == "1.50 (1.50 to 1.50)"
-    assert last_cells["put-half-peak", "redis"] == "1.33 (1.33 to 1.33)"
-    assert last_cells["put-half-peak", "etcd"] == "0.67 (0.67 to 0.67)"
+    assert ratios["put", "redis"] == "3.00 (3.00 to 3.00)"
+    assert "| 3.00 (3.00 to 3.00) | 4.00 (4.00 to 4.00) |" in text
+    assert ratios["put", "redis + WAIT 1"] == "1.50 (1.50 to 1.50)"
+    assert ratios["put-half-peak", "redis"] == "1.33 (1.33 to 1.33)"
+    assert ratios["put-half-peak", "etcd"] == "0.67 (0.67 to 0.67)"
 
 
 def test_the_readme_has_the_figures_of_the_comparison() -> None:
