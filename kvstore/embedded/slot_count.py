@@ -50,5 +50,5 @@ def warn_if_ignored(directory: Path, requested: int, actual: int | None) -> None
             f"slot_count={requested} is ignored because the store exists",
             directory=str(directory),
             slots=actual,
-            fix="leave out slot_count, or restore a backup into a new store",
+            fix="leave out slot_count, or open a new directory with it and restore a backup there",
         )
