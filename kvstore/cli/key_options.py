@@ -21,6 +21,9 @@ class KeyOption(click.Option):
 
     def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
         """Also accept a single value, as the configuration file has it."""
+        if value == [] or isinstance(value, dict):  # ignoring it would select all keys
+            message = f"the configuration file must give a string, not {value!r}"
+            raise click.BadParameter(message, ctx, self)
         is_single = isinstance(value, str | int | float | date | time)
         return super().type_cast_value(ctx, [value] if is_single else value)
 

@@ -49,6 +49,16 @@ def test_a_prefix_in_the_configuration_file_is_a_default(db, tmp_path, setting, 
     assert db.get(key) is None
 
 
+@pytest.mark.parametrize("setting", ["[]", "{}", "{b = 1}"])
+@pytest.mark.parametrize("command", [("restore", "folder"), ("dump", "-"), ("delete", "--yes")])
+def test_a_setting_that_names_no_prefix_is_refused(db, tmp_path, command, setting):
+    config = tmp_path / "config.toml"
+    config.write_text(f"[{command[0]}]\nprefix = {setting}")
+    status, text = run("--config", config, *command)
+    assert status == 2
+    assert "'--prefix': the configuration file must give a string" in text
+
+
 def test_other_options_that_select_keys_take_the_last_value_and_warn(db, tmp_path):
     warning = "kvstore: --start is repeated, and only the last one counts: 'b'\n"
     words = ["scan", "--ordered", "-o", "json", "-o", "name", "--start", "a", "--start", "b"]
@@ -56,4 +66,4 @@ def test_other_options_that_select_keys_take_the_last_value_and_warn(db, tmp_pat
     (tmp_path / "rows.csv").write_text("key,value\nx,1\ny,2\n")
     status, text = run("load", tmp_path / "rows.csv", "--only", "x", "--only", "y")
     assert (status, db.get_many(["x", "y"])) == (0, {"y": "2"})
-    assert "--only is repeated" in text
+    assert "kvstore: --only is repeated" in text
