@@ -246,8 +246,14 @@ def _print_status(report: ClusterReport, output: str, moving: str) -> None:
     expected = {finding.text for finding in upgrade}
     problems = [problem for problem in report.problems if problem not in expected]
     click.echo("problems:" if problems else "no problems")
+    with_steps = {finding.text: finding for finding in report.diagnosis if finding.steps}
     for problem in problems:
-        click.echo(f"  {problem}")
+        if found := with_steps.get(problem):
+            click.echo(f"  {found.statement}.")
+            for step in found.steps:
+                click.echo(f"    - {step}")
+        else:
+            click.echo(f"  {problem}")
 
 
 def _print_nodes(report: ClusterReport, columns: Sequence[str]) -> None:

@@ -93,6 +93,8 @@ class Check(NamedTuple):
     state: State
     found: str
     advice: str = ""
+    steps: tuple[str, ...] = ()
+    """The sentences of ``advice``, if it is a list of steps."""
 
 
 @click.command(cls=Command, examples=["kvstore doctor --dir ./data"])
@@ -131,7 +133,9 @@ def doctor(url: str, timeout: float, output: str, directory: Path) -> int:
         if advice:
             click.echo()
         for one in advice:
-            click.echo(f"{one.name}: {one.advice}")
+            click.echo(f"{one.name}:" if one.steps else f"{one.name}: {one.advice}")
+            for step in one.steps:
+                click.echo(f"  - {step}")
     return int(any(one.state == "bad" for one in results))
 
 
@@ -156,8 +160,8 @@ def cluster_checks(report: ClusterReport) -> Iterator[Check]:
     states: dict[str, State] = {"problem": "bad", "advice": "advice"}
     advised = [finding for finding in report.advice if finding.kind != "one-copy"]  # see "copies"
     for finding in [*report.diagnosis, *advised]:
-        found = f"{finding.cause}. {finding.effect}" if finding.effect else finding.cause
-        yield Check(finding.kind, states.get(finding.level, "warn"), found, finding.remedy)
+        state = states.get(finding.level, "warn")
+        yield Check(finding.kind, state, finding.statement, finding.remedy, tuple(finding.steps))
     if len(report.nodes) < NODES_MIN:
         advice = (
             "add nodes (kvstore join): with fewer than three, the loss of one node stops the store "

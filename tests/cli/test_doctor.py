@@ -63,7 +63,7 @@ def test_each_problem_of_the_report_is_a_check(admin: FakeAdmin, tmp_path: Path)
     assert checks["dead-nodes"]["found"].startswith(
         "2 of 3 nodes are down: n1 and n3, or n2 is cut off"
     )
-    assert checks["dead-nodes"]["advice"].startswith("start them")
+    assert checks["dead-nodes"]["advice"].startswith("Start the nodes")
 
 
 def test_a_client_port_that_cannot_be_reached_from_here(admin: FakeAdmin, tmp_path: Path) -> None:

@@ -42,8 +42,8 @@ function draw() {
   $("cluster").textContent = `${state.cluster} · seen by ${state.node}`;
   document.title = `${state.level === "good" ? "" : "⚠ "}${state.cluster}`;
   const [worst, ...others] = state.diagnosis;
-  say(state.level, state.headline, withCommands(worst ? sentence(worst.effect, worst.remedy) : ""));
-  show($("problems"), others.map((problem) => element("li", { class: problem.level }, withCommands(inFull(problem)))));
+  say(state.level, state.headline, worst ? explain({ ...worst, cause: "" }) : []);
+  show($("problems"), others.map((problem) => element("li", { class: problem.level }, explain(problem))));
   show($("recommendations"), state.advice.map((advice) => element("li", {}, withCommands(`Advice: ${inFull(advice)}`))));
   showRing(state);
   showCharts(state);
@@ -53,6 +53,13 @@ function draw() {
 
 const sentence = (effect, remedy) => [effect, remedy].filter(Boolean).join(": ");
 const inFull = ({ cause, effect, remedy }) => [cause, sentence(effect, remedy)].filter(Boolean).join(". ");
+
+// Shows a problem, with its remedy as a list if it has steps.
+function explain(problem) {
+  if (!problem.steps?.length) return withCommands(inFull(problem));
+  const steps = problem.steps.map((step) => element("li", {}, withCommands(step)));
+  return [`${inFull({ ...problem, remedy: "" })}.`, element("ul", { class: "steps" }, steps)];
+}
 
 // Shows each command of a text, which stands in backticks, with a button that copies it.
 const withCommands = (text) => text.split(/`(kvstore [^`]+)`/).map((part, at) => (at % 2

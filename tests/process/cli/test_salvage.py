@@ -38,7 +38,7 @@ def test_the_last_disk_is_dumped_and_loaded_into_a_new_cluster(
         for node in lost:
             kill(node)
             shutil.rmtree(node.directory)
-        hint = "(lost for good? `kvstore accept-loss n1 n2`)"
+        hint = "- If they are lost for good, run `kvstore accept-loss n1 n2`."
         url = f"kv://{last.address}"
         wait_for(lambda: hint in command("status", url=url).stdout, "status says what to do")
         refused = command("dump", saved, "--data-dir", disk)
