@@ -533,6 +533,7 @@ def test_a_failure_and_a_move_are_seen(page: Page, local: Up) -> None:
     expect(verdict).to_contain_text("n2")
     expect(page.locator("#nodes")).to_contain_text("dead for")
     expect(page.locator("#local-note")).to_be_focused()  # a second Enter presses no other button
+    expect(page.locator("#advice li").first).to_have_text("Start n2.")
     page.get_by_role("button", name="Copy kvstore replace").click()
     page.get_by_label("Keys that begin with").press("ControlOrMeta+v")
     expect(page.get_by_label("Keys that begin with")).to_have_value(

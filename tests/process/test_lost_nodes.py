@@ -42,12 +42,12 @@ def test_the_last_copy_is_accepted_and_the_lost_disks_stay_out(tmp_path) -> None
             status = json.loads(command_here("status", "-o", "json", url=cluster.url).stdout)
             return " ".join(status["problems"])
 
-        wait_for(lambda: "keep n2 and n3 switched off" in advice(), "both count as dead")
+        wait_for(lambda: "Keep n2 and n3 switched off" in advice(), "both count as dead")
         said = advice()
         assert "`kvstore replace n2 " in said
         assert "`kvstore leave n2 --force`" in said
         assert "only one copy" in said
-        assert "start " not in said
+        assert "start " not in said.lower()
 
         kill(n1)
         cluster.start_node(n1)
