@@ -41,7 +41,7 @@ from kvstore.cli.output import (
 )
 from kvstore.client.address import parse_url
 from kvstore.common.shared_directory import SCHEME as DIRECTORY_SCHEME
-from kvstore.common.units import human_bytes, human_time
+from kvstore.common.units import counted, human_bytes, human_time
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.views.status_records import SlotStatus
 
@@ -274,7 +274,7 @@ def _print_nodes(report: ClusterReport, columns: Sequence[str]) -> None:
 def _machine_heading(machine: MachineRow, report: ClusterReport) -> str:
     nodes = [node for node in report.nodes if node.name in machine.nodes]
     alive = sum(node.state == "alive" for node in nodes)
-    count = f"{len(nodes)} nodes" if len(nodes) > 1 else f"{len(nodes)} node"
+    count = counted(len(nodes), "node")
     facts = [count if alive == len(nodes) else f"{alive} of {count} alive"]
     if alive and machine.must_stay is not None:
         facts.append("must not stop" if machine.must_stay else "can stop")

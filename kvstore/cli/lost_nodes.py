@@ -25,6 +25,7 @@ from kvstore.client.address import parse_url
 from kvstore.client.exchange import Broken, NotSent, Send
 from kvstore.client.transport.streams import StreamTransport
 from kvstore.cluster.replication.survivors import plan_rescues
+from kvstore.common.units import counted
 from kvstore.errors import BadRequest, Unavailable
 from kvstore.node.views.diagnosis.wording import join_names
 from kvstore.wire.protocol import AcceptLoss, LossQuery, LossReply
@@ -173,7 +174,8 @@ class Survivors:
             if not waiting:
                 return
             if now() > until:
-                raise Unavailable(f"{len(waiting):,} slots are not served yet: see kvstore status")
+                slots_are = counted(len(waiting), "slot is", "slots are")
+                raise Unavailable(f"{slots_are} not served yet: see kvstore status")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _send_accept(self, node: RouteNode, accept: AcceptLoss) -> None:
@@ -256,7 +258,7 @@ def _describe(loss: Loss, survivors: Survivors) -> list[str]:
         kept[order.members[0] if order.copy else None].append(order.slot)
 
     def listed(numbers: list[int]) -> str:
-        return f"{len(numbers):,} of {slot_count:,} slots ({_ranges(numbers)})"
+        return f"{len(numbers):,} of {counted(slot_count, 'slot')} ({_ranges(numbers)})"
 
     lines = []
     for node in survivors.nodes:
@@ -267,7 +269,8 @@ def _describe(loss: Loss, survivors: Survivors) -> list[str]:
     if lines:
         lines.append(MAY_BE_MISSING)
     if kept[None]:
-        lines.append(f"No copy is left of {listed(kept[None])}. ALL THEIR KEYS ARE LOST.")
+        whose = "ITS" if len(kept[None]) == 1 else "THEIR"
+        lines.append(f"No copy is left of {listed(kept[None])}. ALL {whose} KEYS ARE LOST.")
     if loss.rescues and survivors.routes.uses_transactions:
         lines.append(MAY_SPLIT_TRANSACTIONS)
     if loss.rescues and survivors.lost:
@@ -277,8 +280,9 @@ def _describe(loss: Loss, survivors: Survivors) -> list[str]:
     elif loss.rescues and loss.lost:  # their machines may now run the new nodes
         lines.append("The old disks of the replaced nodes can never rejoin the cluster.")
     if loss.damaged:
+        they_stay = "it stays" if len(loss.damaged) == 1 else "they stay"
         lines.append(
-            f"Only damaged copies are left of {listed(loss.damaged)}, so they stay stopped. "
+            f"Only damaged copies are left of {listed(loss.damaged)}, so {they_stay} stopped. "
             "`kvstore dump --data-dir --even-lost` saves what can be read."
         )
     return lines or ["Every slot has a quorum among the remaining nodes: nothing is lost."]

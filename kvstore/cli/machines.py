@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from kvstore.cli.admin import ask_newest_report, find_machine, learn_newest_routes
+from kvstore.common.units import counted
 from kvstore.errors import BadRequest, SetupError, Unavailable
 from kvstore.node.views.cluster_report import nodes_by_machine
 from kvstore.node.views.diagnosis.wording import join_names
@@ -31,8 +32,9 @@ def leaving_nodes(url: str, host: str, timeout: float, *, check: bool) -> list[s
     left = len(nodes_by_machine(staying))
     if check and left < report.replicas and not all(node.leaving for node in leavers):
         raise BadRequest(
-            f"if machine {host} leaves, {left} machines are left for {report.replicas} copies of "
-            "each key. Add a machine first, or use --force"
+            f"if machine {host} leaves, {counted(left, 'machine is', 'machines are')} left for "
+            f"{counted(report.replicas, 'copy', 'copies')} of each key. "
+            "Add a machine first, or use --force"
         )
     return [node.name for node in leavers]
 

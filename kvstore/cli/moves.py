@@ -11,7 +11,7 @@ from rich.text import Text
 
 from kvstore.cli.admin import ask_nodes, report_of
 from kvstore.cli.output import print_columns, print_json, stderr_console
-from kvstore.common.units import human_bytes
+from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
 from kvstore.node.views.diagnosis.wording import join_names
 from kvstore.node.views.placement_records import MovesReport, MovesStatus, total_moves
@@ -98,7 +98,8 @@ class Moves(NamedTuple):
             time_left = f"about {total.seconds_left:,.0f} s left"
             if total.sent_bytes_per_s:
                 time_left += f" at {human_bytes(total.sent_bytes_per_s)}/s"
-        slots = f"{'at least ' if self.waits_for_nodes else ''}{total.slots} slots to go"
+        count = counted(total.slots, "slot", commas=False)
+        slots = f"{'at least ' if self.waits_for_nodes else ''}{count} to go"
         known = f"{slots}, {human_bytes(bytes_left)}, {time_left}{self.waiting}"
         return f"{known}; {self.no_answer}" if self.unknown else known
 

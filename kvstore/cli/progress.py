@@ -17,6 +17,8 @@ from rich.progress import (
 )
 from rich.text import Text
 
+from kvstore.common.units import counted
+
 if TYPE_CHECKING:
     from rich.console import Console
 
@@ -27,7 +29,7 @@ class _RateColumn(ProgressColumn):
     def render(self, task: Task) -> Text:
         elapsed = task.elapsed or 0.0
         rate = task.fields["count"] / elapsed if elapsed else 0.0
-        return Text(f"{rate:,.0f} {task.fields['unit']}/s")
+        return Text(f"{counted(round(rate), task.fields['unit'])}/s")
 
 
 class Bar:
@@ -37,12 +39,10 @@ class Bar:
         console: The console.
         what: The label of the bar.
         total: The amount of work, in any unit, or None if it is not known.
-        unit: The name of the counted items, such as "keys" or "rows".
+        unit: The name of one counted item, such as "key" or "row".
     """
 
-    def __init__(
-        self, console: Console, what: str, total: float | None, unit: str = "keys"
-    ) -> None:
+    def __init__(self, console: Console, what: str, total: float | None, unit: str = "key") -> None:
         self._console = console
         self._what = what
         self._progress = Progress(
@@ -70,8 +70,8 @@ class Bar:
             seconds = time.monotonic() - self._begun
             rate = self.count / seconds if seconds else 0.0
             self._console.print(
-                f"{self._what}: {self.count:,} {self._unit} in {seconds:.1f} s "
-                f"({rate:,.0f} {self._unit}/s)",
+                f"{self._what}: {counted(self.count, self._unit)} in {seconds:.1f} s "
+                f"({counted(round(rate), self._unit)}/s)",
                 markup=False,
             )
 

@@ -10,6 +10,7 @@ import click
 from kvstore.cli.backup_output import warn
 from kvstore.cli.output import print_json, print_rows
 from kvstore.client.lowlevel import shown, text_key
+from kvstore.common.units import counted
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -63,18 +64,22 @@ def report_skipped(counts: Counter[str], choice: Choice) -> None:
             f"lock fences left unchanged, because they must never decrease: {kept:,}", err=True
         )
     elif kept:
+        keys = counted(kept, "key exists and was", "keys exist and were")
         click.echo(
-            f"not restored: {kept:,} keys exist and were left unchanged "
-            "(--replace overwrites them)",
+            f"not restored: {keys} left unchanged "
+            f"(--replace overwrites {'it' if kept == 1 else 'them'})",
             err=True,
         )
     if renamed := counts["renamed"]:
-        click.echo(
-            f"not restored: {renamed:,} Redis keys were renamed, and exist under their new names",
-            err=True,
+        keys = counted(
+            renamed,
+            "Redis key was renamed, and exists under its new name",
+            "Redis keys were renamed, and exist under their new names",
         )
+        click.echo(f"not restored: {keys}", err=True)
     if expired := counts["expired"]:
-        click.echo(f"not restored: {expired:,} keys have expired since the backup", err=True)
+        keys = counted(expired, "key has", "keys have")
+        click.echo(f"not restored: {keys} expired since the backup", err=True)
 
 
 def warn_of_no_keys(backup_name: str, prefix: bytes) -> None:
@@ -109,7 +114,7 @@ def quoted(key: bytes) -> str:
 
 def keys_text(count: int) -> str:
     """Format a number of keys."""
-    return f"{count:,} key{'' if count == 1 else 's'}"
+    return counted(count, "key")
 
 
 def _text(key: bytes) -> str:

@@ -33,7 +33,7 @@ from kvstore.client.usage.load import ORDERS, Load, find_owners, sample_nodes
 from kvstore.client.usage.reports import GROUPS_MAX, ROWS_DEFAULT, ROWS_MAX, report_json
 from kvstore.client.usage.sizes import measure
 from kvstore.common.tasks import start_awaited
-from kvstore.common.units import human_bytes
+from kvstore.common.units import counted, human_bytes
 from kvstore.errors import Unavailable
 from kvstore.wire.samples import SAMPLE_S
 
@@ -213,7 +213,7 @@ def _size_lines(report: SizeReport) -> list[str]:
         groups.append(cells(report.other, "(other)"))
     keys = [(human_bytes(row.bytes), shown(row.name)) for row in report.largest_keys]
     return [
-        f"total: {human_bytes(report.total.bytes)} in {report.total.keys:,} keys",
+        f"total: {human_bytes(report.total.bytes)} in {counted(report.total.keys, 'key')}",
         *_table(("size", "keys", "prefix"), groups),
         *_table(("size", "key"), keys),
         *_table(("size", "keys", "slot"), [cells(row, row.slot) for row in report.largest_slots]),

@@ -1,6 +1,20 @@
-"""Human-readable formatting of sizes and durations."""
+"""Human-readable formatting of counts, sizes and durations."""
 
 from __future__ import annotations
+
+
+def counted(count: int, singular: str, plural: str = "", *, commas: bool = True) -> str:
+    """Format a count with the words that must agree with it. The default plural adds an "s".
+
+    >>> counted(0, "key"), counted(1, "key"), counted(4_096, "key")
+    ('0 keys', '1 key', '4,096 keys')
+    >>> [counted(count, "copy is", "copies are", commas=False) for count in (1, 4_096)]
+    ['1 copy is', '4096 copies are']
+    """
+    if count == 1:
+        return f"1 {singular}"
+    number = f"{count:,}" if commas else str(count)
+    return f"{number} {plural or singular + 's'}"
 
 
 def human_bytes(count: float) -> str:

@@ -159,7 +159,7 @@ def test_rows_that_do_not_fit_the_header_are_left_out() -> None:
     good, bad = read("id,name,\n1,Ada,\n2\n3,Cyd,,x\n4,Dan,y\n5,Eve\n", "id", form="csv")
     assert good.keys() == {"1", "5"}
     assert bad == {
-        3: "the header has 3 columns, but this row has 1 cells",
+        3: "the header has 3 columns, but this row has 1 cell",
         4: "the cell 'x' has no column in the header",
         5: "the cell 'y' has no column in the header",
     }

@@ -163,7 +163,7 @@ def test_each_primary_is_asked_once_for_all_its_slots() -> None:
 
 def test_a_prefix_with_a_tag_asks_for_its_slot_alone() -> None:
     c = Cluster(b"{t}")
-    with pytest.raises(Unavailable, match="1 of 1 slots"):
+    with pytest.raises(Unavailable, match="1 of 1 slot "):
         c.run(c.session.begin(c.now + 1))
     assert [len(slots) for _, slots, _ in c.asked] == [1]
 

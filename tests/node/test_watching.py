@@ -57,7 +57,7 @@ async def watching_connection(harness: Harness, prefix: bytes = b"") -> AsyncIte
 @pytest.mark.parametrize(
     ("watch", "says"),
     [
-        (Watch(b"", [1, 2], [0]), "1 sequences for 2 slots"),
+        (Watch(b"", [1, 2], [0]), "1 sequence for 2 slots"),
         (Watch(b"", [], []), "must name slots"),
         (Watch(b"", [SLOT_COUNT], [0]), "must name slots"),
         (Watch(b"", [-1], [0]), "must name slots"),

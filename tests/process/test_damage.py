@@ -74,7 +74,7 @@ def test_a_flipped_bit_in_a_table_file_is_reported_and_repaired(filled: LocalClu
     wait_for(lambda: figures(bad).get("repaired_total", 0) > 0, "the copy is replaced")
     wait_for(lambda: figures(bad).get("damaged_copies", 1) == 0, "all damaged copies are replaced")
     output = command_here("status", url=filled.url).stdout
-    assert "damaged copies on this node were replaced" in output
+    assert "replaced: check its disk and memory" in output
     with kvstore.connect(filled.url, timeout=WAIT_S) as db:
         assert db.get_many(list(KEYS)) == KEYS
 

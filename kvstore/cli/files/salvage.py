@@ -35,6 +35,7 @@ from kvstore.cluster.limits import SCAN_PAGE_BYTES_MAX
 from kvstore.cluster.placement.slots import slot_of
 from kvstore.cluster.records import RecordError, is_expired
 from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.common.units import counted
 from kvstore.errors import CorruptValue
 from kvstore.storage import keyspace
 from kvstore.storage.engine import EngineError, Table, first_key_behind_damage
@@ -252,16 +253,19 @@ class StoppedNodes:
         """
         missing = [slot for slot, copies in enumerate(self._copies) if not copies]
         if missing:
+            whose = "its" if len(missing) == 1 else "their"
             click.echo(
-                f"kvstore: {len(missing)} of {len(self._copies)} slots are on none of these disks; "
-                f"their keys are missing ({_listed(missing)})",
+                f"kvstore: {self._slots_are(len(missing))} on none of these disks; "
+                f"{whose} keys are missing ({_listed(missing)})",
                 err=True,
             )
         unsure = sum(not _is_complete(copies) for copies in self._copies if copies)
         if unsure:
+            slots = counted(unsure, "slot", commas=False)
+            whose = "its" if unsure == 1 else "their"
             click.echo(
-                f"kvstore: {unsure} slots may lack the last acknowledged writes, because these "
-                "disks do not hold a majority of their copies",
+                f"kvstore: {slots} may lack the last acknowledged writes, because these "
+                f"disks do not hold a majority of {whose} copies",
                 err=True,
             )
         incomplete = [
@@ -278,6 +282,11 @@ class StoppedNodes:
         may_split = self._uses_transactions and self._report_split_transactions()
         return bool(missing or incomplete) or may_split
 
+    def _slots_are(self, count: int) -> str:
+        """Return the start of a sentence, such as "2 of 16 slots are"."""
+        total = counted(len(self._copies), "slot", commas=False)
+        return f"{count} of {total} {'is' if count == 1 else 'are'}"
+
     def _report_split_transactions(self) -> bool:
         """Warn if the dump may have only a part of a cross-slot transaction; return True if so."""
         unsure = [
@@ -287,10 +296,11 @@ class StoppedNodes:
             or not (copies and copies[0].disk.is_sound and _is_complete(copies))
         ]
         if unsure:
+            whose = "its" if len(unsure) == 1 else "their"
             click.echo(
                 "kvstore: the dump may have only a part of a transaction across slots, because "
-                f"{len(unsure)} of {len(self._copies)} slots are missing, damaged, or read from "
-                f"less than a majority of their copies ({_listed(unsure)}). Add the directories "
+                f"{self._slots_are(len(unsure))} missing, damaged, or read from "
+                f"less than a majority of {whose} copies ({_listed(unsure)}). Add the directories "
                 "of more nodes, or check the keys that your programs change together",
                 err=True,
             )

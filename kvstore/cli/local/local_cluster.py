@@ -23,6 +23,7 @@ from zipfile import is_zipfile
 
 from kvstore.cli.output import ExitStatus
 from kvstore.client.credentials import NO_CREDENTIALS
+from kvstore.common.units import counted
 from kvstore.errors import SetupError, Unavailable
 from kvstore.server.settings import NEW_CLUSTER_VARIABLE
 from kvstore.storage.installed import require_engine
@@ -235,8 +236,8 @@ class LocalCluster:
         present = nodes_in(directory)
         if present not in (0, count):
             raise SetupError(
-                f"{directory} holds a cluster of {present} nodes: start it with --nodes {present}, "
-                "or choose another --dir"
+                f"{directory} holds a cluster of {counted(present, 'node')}: start it with "
+                f"--nodes {present}, or choose another --dir"
             )
         self.directory = directory.resolve()  # a symlink may be switched before a node restarts
         self.nodes = [

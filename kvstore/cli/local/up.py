@@ -29,6 +29,7 @@ from kvstore.cli.local.local_cluster import NODES_MAX, LocalCluster, nodes_in, p
 from kvstore.cli.output import ExitStatus, stderr_console
 from kvstore.cluster.limits import REPLICAS_MAX
 from kvstore.common.setting_values import check_not_url
+from kvstore.common.units import counted
 from kvstore.server.settings import CONTROL_VARIABLE
 from kvstore.system.signals import STOP_SIGNALS
 
@@ -188,7 +189,7 @@ def _run(
     from kvstore.client import connect
 
     console = stderr_console()
-    starting = f"starting {len(cluster.nodes)} nodes ..."
+    starting = f"starting {counted(len(cluster.nodes), 'node')} ..."
     if not console.is_terminal:
         console.print(starting)
     with console.status(starting) as status:
@@ -202,7 +203,7 @@ def _run(
     if stopping.is_set():
         return
     ready = sum(node.state == "running" for node in cluster.nodes)
-    console.print(f"{ready} nodes ready in {time.monotonic() - begun:.1f} s")
+    console.print(f"{counted(ready, 'node')} ready in {time.monotonic() - begun:.1f} s")
     cities = 0
     if demo:
         with connect(cluster.url, timeout=30) as client:

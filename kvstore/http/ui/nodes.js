@@ -99,5 +99,5 @@ function stopOf(node) {
 function certificateOf(figures) {
   const days = figures?.certificate_days;
   if (days == null) return "–";
-  return element("span", { class: days < 30 ? "warning" : "" }, days < 0 ? "expired" : `${count(days)} days left`);
+  return element("span", { class: days < 30 ? "warning" : "" }, days < 0 ? "expired" : `${plural(Math.round(days), "day")} left`);
 }

@@ -39,7 +39,7 @@ export function showRing(state) {
   }
   const lines = (state.located?.members ?? []).filter((name) => middles.has(name)).map((name) => line(middles.get(name)));
   const picture = draw("svg", { viewBox: "0 0 320 320", role: "group", "aria-label": "Slots by the node that leads them" });
-  picture.append(...shapes, ...lines, text(CENTRE + 4, 34, (state.keys_exact ? "" : "~") + count(state.keys)), text(CENTRE + 28, 15, "keys"));
+  picture.append(...shapes, ...lines, text(CENTRE + 4, 34, (state.keys_exact ? "" : "~") + count(state.keys)), text(CENTRE + 28, 15, state.keys === 1 ? "key" : "keys"));
   show($("ring"), picture);
   showNote();
 }
@@ -61,7 +61,7 @@ function describe(part) {
     part.short && `${plural(part.short, "slot")} with too few copies`,
     part.moving && `${plural(part.moving, "slot")} moving`,
   ].filter(Boolean);
-  const share = `${count(part.led)} of ${count(all)} slots (${Math.round((100 * part.led) / all)}\u00a0%)`;
+  const share = `${count(part.led)} of ${plural(all, "slot")} (${Math.round((100 * part.led) / all)}\u00a0%)`;
   const what = part.index < 0 ? `No node leads ${share}` : `${part.name} leads ${share}`;
   return problems.length ? `${what}; ${problems.join(", ")}` : what;
 }
@@ -69,7 +69,7 @@ function describe(part) {
 function showNote() {
   const part = partsOf(cluster).find((one) => one.name === (pointed ?? cluster.chosen));
   const { located, slot_count: slots, replicas } = cluster;
-  let note = `${count(slots)} slots, ${plural(replicas, "copy", "copies")} each. Choose a node to see its slots.`;
+  let note = `${plural(slots, "slot")}, ${plural(replicas, "copy", "copies")}${slots === 1 ? "" : " each"}. Choose a node to see its slots.`;
   if (located) note = `${located.key} is in slot ${located.slot}: ${located.members.join(", ")}`;
   if (part) note = describe(part);
   if ($("ring-note").textContent !== note) $("ring-note").textContent = note;

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from kvstore.common.traffic import LATENCY_BOUNDS_S
+from kvstore.common.units import counted
 from kvstore.node.routing.route_table import ABSENT
 from kvstore.node.views.events import EVENTS_MAX, Event
 
@@ -154,7 +155,8 @@ class History:
         self._last = new
         if totals.repaired > self._repaired:
             count = totals.repaired - self._repaired
-            self._add("good", f"{count} damaged copies were replaced")
+            copies_were = counted(count, "damaged copy was", "damaged copies were", commas=False)
+            self._add("good", f"{copies_were} replaced")
             self._repaired = totals.repaired
 
     def _record_state_changes(self) -> None:

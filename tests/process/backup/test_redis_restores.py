@@ -48,7 +48,7 @@ def lists(url):
 def test_a_plain_restore_skips_the_old_name(node_url, run):
     for options in (["--dry-run"], []):
         said = run("restore", *options)
-        assert "1 Redis keys were renamed" in said
+        assert "1 Redis key was renamed" in said
         assert ADVICE not in said
     assert lists(node_url) == {"yesterday": ITEMS, "lost": ITEMS}
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.common.units import human_bytes
+from kvstore.common.units import counted, human_bytes
 from kvstore.node.views.cluster_report import Diagnosis
 from kvstore.node.views.diagnosis.wording import (
-    counted,
     join_names,
     share_of_keys,
     slots_named,
@@ -182,7 +181,10 @@ def stalled_slots(report: ClusterReport) -> list[Diagnosis]:
     if copies:
         effect = "; ".join(map(_progress, copies[:COPIES_LISTED_MAX]))
         if len(copies) > COPIES_LISTED_MAX:
-            effect += f"; {len(copies) - COPIES_LISTED_MAX} more copies are under way"
+            more = len(copies) - COPIES_LISTED_MAX
+            effect += (
+                f"; {counted(more, 'more copy is', 'more copies are', commas=False)} under way"
+            )
         effect = f"A full copy must finish first. So far, {effect}"
         remedy = "wait for the copy, or start a missing node that is up to date"
     names = sorted({copy.node for copy in copies}, key=name_order)

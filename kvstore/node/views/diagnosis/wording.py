@@ -1,4 +1,4 @@
-"""Phrases for diagnoses: lists of names, counts, and shares of keys."""
+"""Phrases for diagnoses: lists of names, and shares of keys."""
 
 from __future__ import annotations
 
@@ -16,10 +16,6 @@ NAMES_MAX: Final = 4
 def slots_named(numbers: Sequence[int]) -> str:
     noun = "slots" if len(numbers) > 1 else "slot"
     return f"{noun} {join_names([*map(str, numbers)])}"
-
-
-def counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def unusable_keys(report: ClusterReport) -> str:
