@@ -46,8 +46,10 @@ def address_of(folder):
 
 
 def python(program, *arguments):
+    # On a busy machine an owner starts so slowly that its client logs a warning.
+    quiet = "import logging; logging.getLogger('kvstore.client.delays').disabled = True\n"
     done = subprocess.run(
-        [sys.executable, "-c", program, *map(str, arguments)],
+        [sys.executable, "-c", quiet + program, *map(str, arguments)],
         capture_output=True,
         text=True,
         check=False,
