@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.topology.changes import Replicate
 from tests.simulation.calm_cluster import CalmCluster
 from tests.simulation.planted_around import router_forwards_to_the_dead
 
@@ -76,3 +77,19 @@ def test_a_busy_node_forwards_nothing_to_a_node_that_it_has_just_declared_dead(m
     assert not any(map(forwarded_to_a_dead_node, moments_s))
     router_forwards_to_the_dead(monkeypatch)
     assert any(map(forwarded_to_a_dead_node, moments_s))
+
+
+@pytest.mark.long
+def test_a_frozen_member_does_not_count_for_the_quorum_of_a_primary_that_is_partly_cut_off():
+    cluster = CalmCluster(8, nodes=5)
+    n1, _, n3, n4, n5 = cluster.machines
+    n1.process.spawn(n1.node.membership.change(Replicate(5), 10_000))
+    assert cluster.universe.run(
+        cluster.universe.now + 60,
+        lambda: all(slot and [*map(len, slot.config.sets)] == [5] for slot in n1.node.table.slots),
+    )
+    cluster.pass_time(5)
+    n5.process.pause()
+    network = cluster.caller.process.network
+    network.cut_lastingly(pair for m in (n3, n4) for pair in ((m.host, n1.host), (n1.host, m.host)))
+    cluster.call(cluster.caller.client.put_many(dict.fromkeys(map(str, range(100)), 1), timeout=15))
