@@ -203,7 +203,8 @@ def _run(
     if stopping.is_set():
         return
     ready = sum(node.state == "running" for node in cluster.nodes)
-    console.print(f"{counted(ready, 'node')} ready in {time.monotonic() - begun:.1f} s")
+    # Scripts wait for these words, so they stay the same for one node.
+    console.print(f"{ready} nodes ready in {time.monotonic() - begun:.1f} s")
     cities = 0
     if demo:
         with connect(cluster.url, timeout=30) as client:

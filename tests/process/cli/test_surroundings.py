@@ -28,7 +28,7 @@ def test_nodes_of_this_machine_are_asked_without_the_proxy(tmp_path, monkeypatch
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{silent.getsockname()[1]}")
         monkeypatch.delenv("no_proxy", raising=False)
         with up(tmp_path, "--nodes", "1") as running:
-            running.wait_for("1 node ready")
+            running.wait_for("1 nodes ready")
 
 
 @contextmanager
