@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.cluster.topology.changes import Replicate
 from tests.simulation.calm_cluster import CalmCluster
+from tests.simulation.network import ack_timeouts
 from tests.simulation.planted_around import router_forwards_to_the_dead
 
 KEYS = [f"k{number}" for number in range(12)]
@@ -79,7 +80,14 @@ def test_a_busy_node_forwards_nothing_to_a_node_that_it_has_just_declared_dead(m
     assert any(map(forwarded_to_a_dead_node, moments_s))
 
 
+@pytest.fixture
+def _tcp_timeouts():
+    with ack_timeouts():
+        yield
+
+
 @pytest.mark.long
+@pytest.mark.usefixtures("_tcp_timeouts")
 def test_a_frozen_member_does_not_count_for_the_quorum_of_a_primary_that_is_partly_cut_off():
     cluster = CalmCluster(8, nodes=5)
     n1, _, n3, n4, n5 = cluster.machines
