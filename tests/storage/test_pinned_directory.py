@@ -118,7 +118,7 @@ def test_background_work_follows_the_moved_directory(stores):
 def test_an_iterator_that_outlives_its_store_does_not_harm_the_next_one(stores):
     old, new = stores
     engine = RocksEngine(old / "db")
-    iterator = engine._iterator(Table.RECORDS, b"", None)
+    iterator = engine.scans._iterator(Table.RECORDS, b"", None)
     engine.close()
     following = RocksEngine(new / "db")
     del iterator
