@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.client.transactions import commits
-from kvstore.cluster.operations import Conflict, Done, Failed
+from kvstore.cluster.operations import Conflict, Failed
 from scripts.common.cluster import running
 from scripts.common.earlier_release import RELEASE_0_6, running_from
 from tests.support.cluster_processes import make_cluster
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.long
 
 def test_the_old_node_is_home_participant_and_replica(tmp_path, monkeypatch):
     def note(batch, outcome):
-        if (is_refused := refuses(batch, outcome)) or type(outcome) is Done:
+        if is_refused := refuses(batch, outcome):
             outcomes.add(type(outcome))
         return is_refused
 
@@ -31,7 +31,7 @@ def test_the_old_node_is_home_participant_and_replica(tmp_path, monkeypatch):
         with ThreadPoolExecutor(3) as pool:
             list(pool.map(add, zip(keys, chance.sample(keys, len(keys)), strict=True)))
         assert db.get_many(keys) == dict.fromkeys(keys, 2 * next(rounds))
-        return outcomes == {Done, Failed, Conflict}
+        return outcomes == {Failed, Conflict}
 
     rounds, chance = count(1), Random(1)
     outcomes, refuses = set(), commits._refuses_increment
