@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import threading
 
 import kvstore
 from tests.support.waiting import WAIT_S
@@ -36,6 +37,9 @@ def test_a_dropped_store_closes_without_the_cycle_collector(tmp_path):
         db.put_many({"a": 1, "b": 2, "c": 3})
         db.transact(lambda tx: tx.put("sum", total(tx)))
         assert len(list(db.scan(ordered=True))) == 4
+        is_idle = threading.Event()  # until then, the last call refers to the store
+        db._driver.transport.thread.call_soon(is_idle.set)
+        assert is_idle.wait(WAIT_S)
         del db
         kvstore.open(tmp_path).close()
     finally:
