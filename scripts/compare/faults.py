@@ -64,10 +64,11 @@ retries. *Errors* are exceptions that the program had to catch, and *lost* count
 writes that were missing at the end.
 """
 LEGEND: Final = """\
-Medians of {runs} runs; *written* and *lost* are sums. All stores use their default timeouts, which
-is 15 s for a Redis node. With 1 s, Redis fails over sooner, but may mistake a busy master for a
-dead one. The clients of Redis and etcd would wait forever for a frozen server, so each of their
-attempts is limited to one second.
+Runs of each fault: {runs}.
+Figures are medians, but *written* and *lost* are sums. All stores use their default timeouts,
+which is 15 s for a Redis node. With 1 s, Redis fails over sooner, but may mistake a busy master
+for a dead one. The clients of Redis and etcd would wait forever for a frozen server, so each of
+their attempts is limited to one second.
 """
 
 
