@@ -40,6 +40,8 @@ def test_the_way_to_other_nodes_does_not_count_as_load() -> None:
 
 
 def test_a_get_waits_for_its_confirmation_instead_of_beginning_again(monkeypatch) -> None:
+    # With random delays, a round trip can take over twice the fastest one, and then counts as late.
+    monkeypatch.setattr(Network, "delay", lambda *_: ROUND_TRIP_S / 2)
     cluster = far_cluster()
     db, withdrawn = cluster.caller.client, []
     cluster.call(db.put_many({f"k{number}": 1 for number in range(10)}))
