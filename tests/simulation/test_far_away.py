@@ -9,6 +9,7 @@ import pytest
 from kvstore import recipes
 from kvstore.client.scanning.walk import FIRST_WINDOW_SHARE
 from kvstore.cluster import slot_table
+from kvstore.cluster.gossip.swim import Swim
 from kvstore.cluster.replication.reads import Reads
 from kvstore.node.routing.admission import REQUESTS_DEFAULT
 from tests.simulation.calm_cluster import CalmCluster
@@ -40,8 +41,8 @@ def test_the_way_to_other_nodes_does_not_count_as_load() -> None:
 
 
 def test_a_get_waits_for_its_confirmation_instead_of_beginning_again(monkeypatch) -> None:
-    # With random delays, a round trip can take over twice the fastest one, and then counts as late.
-    monkeypatch.setattr(Network, "delay", lambda *_: ROUND_TRIP_S / 2)
+    # Gossip's estimate is the fastest round trip, which by chance can be half of the usual one.
+    monkeypatch.setattr(Swim, "distance_ms", round(1_000 * ROUND_TRIP_S))
     cluster = far_cluster()
     db, withdrawn = cluster.caller.client, []
     cluster.call(db.put_many({f"k{number}": 1 for number in range(10)}))
