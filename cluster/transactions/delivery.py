@@ -3,7 +3,8 @@
 A step is addressed to a slot and never to a node, so an answer finds the new primary after a
 takeover. The sender uses the primary that it knows. If it knows none that it can reach, it sends
 the step through some other node, which passes it on once: a broken link between two primaries must
-not leave a lock behind.
+not leave a lock behind. A primary that reaches no quorum may have been deposed without knowing it,
+so it also sends the steps that end a transaction through another node.
 
 Nothing here is reliable. A step that finds no primary is dropped, and its sender repeats it.
 """
@@ -14,6 +15,8 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.replication.messages import Step
+from kvstore.cluster.replication.quorum import is_quorum
+from kvstore.cluster.replication.steps import Finish, Finished, Inquire
 
 if TYPE_CHECKING:
     from kvstore.cluster.ballot import NodeId
@@ -42,7 +45,9 @@ class Delivery:
         node = self.primary_of(slot) or self._next_relay()
         if node == self._ctx.me:
             self.inbox.append(Step(slot, body))
-        elif node is not None:
+            is_ending = type(body) in (Finish, Finished, Inquire)
+            node = self._next_relay() if is_ending and self._lacks_quorum(slot) else None
+        if node is not None:
             self._ctx.out.send[node].append(Step(slot, body))
 
     def relay(self, step: Step) -> None:
@@ -60,6 +65,11 @@ class Delivery:
         if node is None:
             self._host.route(slot)  # its answer is only a candidate, which may never win
         return node
+
+    def _lacks_quorum(self, number: int) -> bool:
+        slot = self._host.slots[number]
+        assert slot is not None
+        return not is_quorum(self._ctx.reachable, slot.config)
 
     def _next_relay(self) -> NodeId | None:
         peers = sorted(self._ctx.reachable - {self._ctx.me})

@@ -526,6 +526,25 @@ def test_r28_steps_go_around_a_broken_link(c):
     assert not c.transactions(1).unfinished()
 
 
+@pytest.mark.parametrize("lost_slot", [0, 1], ids=["home", "participant"])
+def test_r28_steps_leave_a_node_that_was_deposed_without_knowing(lost_slot):
+    c = Slots([(1, 4, 5) if number == lost_slot else (1, 2, 3) for number in range(4)])
+    c.send(Atomic([put(A, 1), put(B, 1)], across_slots=True))
+    for peer in (4, 5):
+        c.deliver(1, peer)
+        c.hold(1, peer)
+    c.settle()
+    assert c.records(1, 1), "the intent"
+    for peer in (4, 5):
+        c.nodes[1].table.peer_down(peer)
+        c.nodes[peer].table.peer_down(1)
+    c.calm_down()
+    assert c.serves(1, lost_slot)
+    assert c.leader(lost_slot) == 4
+    assert not c.records(c.leader(1), 1)
+    assert (c.read(A), c.read(B)) == (None, None)
+
+
 @pytest.mark.parametrize("slot", [0, 4])
 def test_a_step_for_an_impossible_slot_is_malformed(c, slot):
     with pytest.raises(Malformed):
