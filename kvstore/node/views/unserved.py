@@ -2,22 +2,28 @@
 
 A quorum of running members is not enough to serve a slot. If one of them is behind, it must catch
 up first, and a full copy of a large slot takes minutes. Reports count such a slot as stopped.
+
+A primary that reaches no quorum does not count, because it can answer no request.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from kvstore.cluster.replication.quorum import is_quorum
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from kvstore.cluster.ballot import NodeId
+    from kvstore.cluster.replication.slot_config import SlotConfig
     from kvstore.cluster.slot_table import SlotTable
 
 STALLED_MS: Final = 5_000
 """Longer than a failover in which the first two members in line do not respond."""
 
 SAMPLE_MS: Final = 1_000
-"""Time between two looks at all slots. With 4,096 slots, one takes about 0.5 ms."""
+"""Time between two looks at all slots. With 4,096 slots, one takes about 1 ms."""
 
 
 class Unserved:
@@ -25,11 +31,13 @@ class Unserved:
 
     Args:
         table: The replication core: the state machine of this node's slots.
+        me: This node.
         now_ms: Monotonic time in milliseconds.
     """
 
-    def __init__(self, table: SlotTable, now_ms: Callable[[], int]) -> None:
+    def __init__(self, table: SlotTable, me: NodeId, now_ms: Callable[[], int]) -> None:
         self._table = table
+        self._me = me
         self._now_ms = now_ms
         self._sampled_ms = now_ms()
         self._since_ms: dict[int, int] = {}
@@ -42,11 +50,22 @@ class Unserved:
         self._sampled_ms = now_ms
         slots = self._table.slots
         leaders = self._table.leaders_of(range(len(slots)))
-        self._since_ms = {
-            slot.number: self._since_ms.get(slot.number, now_ms)
-            for slot, leader in zip(slots, leaders, strict=True)
-            if leader is None and slot is not None and slot.holds_state
-        }
+        can_serve: dict[tuple[NodeId | None, int], bool] = {}
+        since_ms = {}
+        for slot, leader in zip(slots, leaders, strict=True):
+            if slot is None:
+                continue
+            group = (leader, id(slot.config))  # thousands of slots share a few configs
+            if group not in can_serve:
+                can_serve[group] = leader is not None and self._has_quorum(leader, slot.config)
+            if not can_serve[group] and slot.holds_state:
+                since_ms[slot.number] = self._since_ms.get(slot.number, now_ms)
+        self._since_ms = since_ms
+
+    def _has_quorum(self, leader: NodeId, config: SlotConfig) -> bool:
+        if leader == self._me:
+            return is_quorum(self._table.reachable, config)
+        return not self._table.connectivity.lacks_quorum(leader, config, self._me)
 
     def stalled(self) -> list[int]:
         """Return the slots that have had no primary for `STALLED_MS`, as of the last sample."""

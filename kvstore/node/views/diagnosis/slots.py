@@ -26,6 +26,8 @@ BLOCKED_MS: Final = 10_000
 """A lock of this age is a problem even if its home has a quorum. A contended transaction of
 hundreds of slots holds its first locks for some seconds."""
 
+_START_OR_GIVE_UP: Final = "start these nodes; if they are lost for good, run `kvstore accept-loss`"
+
 
 def damaged_slots(report: ClusterReport) -> list[Diagnosis]:
     """Report the slots whose copies are all damaged, which the nodes cannot repair."""
@@ -99,7 +101,7 @@ def blocked_keys(report: ClusterReport) -> list[Diagnosis]:
     if stopped:
         names = sorted({name for each in stopped for name in each.unreachable}, key=name_order)
         why = f"which cannot reach a quorum without {join_names(names)}"
-        remedy = "start these nodes (lost for good? `kvstore accept-loss`)"
+        remedy = _START_OR_GIVE_UP
         found.append(_blocked(stopped, why, remedy, names))
     if slow:
         remedy = (
@@ -161,7 +163,7 @@ def stopped_slots(report: ClusterReport) -> list[Diagnosis]:
             "problem",
             unusable_keys(report),
             f"They wait for a majority of {join_names(names)}",
-            "start them (lost for good? `kvstore accept-loss`)",
+            _START_OR_GIVE_UP,
             names,
         )
     ]
@@ -176,8 +178,10 @@ def stalled_slots(report: ClusterReport) -> list[Diagnosis]:
     share = share_of_keys(report.slots.stalled, report.slot_count)
     verb = "has" if report.slots.stalled == 1 else "have"
     cause = f"{share} cannot be used: {counted(report.slots.stalled, 'slot')} {verb} no primary"
-    effect = "Enough members are running, but one of them may have to catch up first"
-    remedy = "start any missing node; if this persists, look for full disks and slow links"
+    effect = "Enough members are running, but one may be behind, or cut off from the others"
+    remedy = (
+        "start any missing node; if this persists, look for full disks and slow or broken links"
+    )
     if copies:
         effect = "; ".join(map(_progress, copies[:COPIES_LISTED_MAX]))
         if len(copies) > COPIES_LISTED_MAX:
