@@ -48,8 +48,10 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 PROGRESS_S_MAX = 10.0
-"""Limit for one job. It includes the detection of the fault, whose timers a seed makes up to four
-times slower."""
+"""Limit for one job. It includes the detection of the fault."""
+SUSPICION_S_MAX = 3.0
+"""The longest suspicion timeout of gossip. If a seed slows down the timers, the limit grows by as
+much as this timeout does."""
 WORK_S = 12.0
 """Time from the faults until the last job begins. A client avoids a silent node for 10 s at most,
 so it tries the faulty node again."""
@@ -91,7 +93,9 @@ class Liveness:
         self._rng = rng_of(world.seed, "jobs")
         self._numbers = count(1)
         self._slots = range(world.auditor.slot_count)
-        self._limit_s = PROGRESS_S_MAX + (WITHOUT_CREDIT_S if world.plan.knobs.crowded else 0)
+        knobs = world.plan.knobs
+        self._limit_s = PROGRESS_S_MAX + (knobs.slow - 1) * SUSPICION_S_MAX
+        self._limit_s += WITHOUT_CREDIT_S if knobs.crowded else 0
         self._jobs: list[Job] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._observers: dict[str, Observer] = {}
