@@ -545,6 +545,19 @@ def test_r28_steps_leave_a_node_that_was_deposed_without_knowing(lost_slot):
     assert (c.read(A), c.read(B)) == (None, None)
 
 
+def test_r27_the_successor_of_a_cut_off_home_can_delete_its_decision():
+    c = Slots([(1, 4, 5), *[(1, 2, 3)] * 3])
+    assert type(c.transact(put(A, 1), put(B, 1)).answer) is Done
+    assert c.records(4, 0), "the decision"
+    for peer in (4, 5):
+        c.hold(1, peer)
+        c.nodes[1].table.peer_down(peer)
+        c.nodes[peer].table.peer_down(1)
+    c.calm_down()
+    assert not c.records(4, 0)
+    assert (c.read(A), c.read(B)) == (1, 1)
+
+
 @pytest.mark.parametrize("slot", [0, 4])
 def test_a_step_for_an_impossible_slot_is_malformed(c, slot):
     with pytest.raises(Malformed):
