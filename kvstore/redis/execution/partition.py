@@ -62,6 +62,12 @@ miss the next batch, and have to wait for two slow batches.
 PAUSE_S: Final = 1.0
 """The delay before blocked commands run again after a failed group, or a watch is retried."""
 
+TIMER_MARGIN_S: Final = 0.003
+"""Added to the timeout of a blocking command, which in Redis never ends early.
+
+uvloop rounds both its clock and each delay to milliseconds, so its timers can fire early.
+"""
+
 STARVING_CONFLICTS: Final = 5
 STARVING_S: Final = 1.0
 """Work outside of a group (a read-only command, or a slow script) takes the partition's lock after
@@ -236,7 +242,8 @@ class Partition:
         self._begin_group()
         timer = None
         if wait_s:
-            timer = asyncio.get_running_loop().call_later(wait_s, unit.end_wait, TIMED_OUT)
+            delay_s = wait_s + TIMER_MARGIN_S
+            timer = asyncio.get_running_loop().call_later(delay_s, unit.end_wait, TIMED_OUT)
         try:
             return await unit.answer
         finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
 from itertools import count
 
 import pytest
@@ -27,6 +28,16 @@ def test_gateways_share_their_keys_which_outlive_them(fresh):
         assert db.brpop(["jobs"])[1] == b"first"
         assert db.eval("return redis.call('RPOP', KEYS[1])", 1, "jobs") == b"second"
         assert db.get("done") == b"1"
+
+
+@pytest.mark.long
+def test_a_blocking_command_never_times_out_early(fresh):
+    timeout_s = 0.0104  # uvloop rounds it down
+    with gateway(f"{fresh.url}/?timeout={WAIT_S}") as port, client(port) as db:
+        for _ in range(100):
+            began = time.perf_counter()
+            assert db.blpop(["no jobs"], timeout=timeout_s) is None
+            assert time.perf_counter() - began >= timeout_s
 
 
 @pytest.mark.long
