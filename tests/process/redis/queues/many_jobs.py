@@ -26,7 +26,13 @@ def note(number):
     return number
 
 
-task = app.task(name="note")(note)
+@app.task(name="note", bind=True)
+def task(self, number):
+    """At SIGTERM, Celery may put back a job that it has just done. It does so with Redis too."""
+    was_put_back = self.request.delivery_info["redelivered"]
+    is_done = was_put_back and str(number) in Path("done").read_text().split()
+    return number if is_done else note(number)
+
 
 if __name__ == "__main__":
     queue = Queue(connection=Redis.from_url(URL))
