@@ -28,10 +28,16 @@ def note(number):
 
 @app.task(name="note", bind=True)
 def task(self, number):
-    """At SIGTERM, Celery may put back a job that it has just done. It does so with Redis too."""
-    was_put_back = self.request.delivery_info["redelivered"]
-    is_done = was_put_back and str(number) in Path("done").read_text().split()
-    return number if is_done else note(number)
+    """At SIGTERM, Celery may put back a job that it has just done. It does so with Redis too.
+
+    Only the first redelivery of a job is excused.
+    """
+    marker = Path(f"redelivered-{number}")
+    if self.request.delivery_info["redelivered"] and not marker.exists():
+        marker.touch()
+        if str(number) in Path("done").read_text().split():
+            return number
+    return note(number)
 
 
 if __name__ == "__main__":
