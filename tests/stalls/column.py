@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -28,7 +29,7 @@ from tests.stalls.planted import PLANTS
 from tests.stalls.processes import start
 from tests.stalls.rows.all import select_rows
 from tests.stalls.site import NEEDS, Site, redis_gateways, redis_log
-from tests.stalls.verdicts import PAUSE_S_MAX, has_gone_on, judge, pauses
+from tests.stalls.verdicts import has_gone_on, judge, pauses
 from tests.support.paths import ROOT
 from tests.support.waiting import WAIT_S
 from tests.support.warm_python import PRELOADED
@@ -97,12 +98,12 @@ def busy_from(cell):
     return cells.fault_at.value + IDLE_S * cell.is_idle
 
 
-def is_decided(cell, events):
+def is_decided(fault, cell, events):
     """Whether the cell's verdict needs no more time with the fault."""
     if has_gone_on(events, cells.fault_at.value + FAULT_S_MIN):
         return True
     start, end = pauses(events, busy_from(cell), time.monotonic())[-1]
-    return end - start > PAUSE_S_MAX
+    return end - start > fault.pause_s_max
 
 
 def run_cells(site, fault, rows):
@@ -112,7 +113,7 @@ def run_cells(site, fault, rows):
     observe(observers, lambda *_: seconds_since_fault() >= 0)
     fault.cause(site)
     observe(observers, lambda *_: seconds_since_fault() >= FAULT_S_MIN)
-    observe(observers, is_decided)
+    observe(observers, partial(is_decided, fault))
     repaired_at = time.monotonic()
     faults.repair(site)
     observe(observers, lambda _, events: has_gone_on(events, repaired_at), RECOVERY_S_MAX)
@@ -125,6 +126,7 @@ def run_cells(site, fault, rows):
                 fault_at=fault_at,
                 busy_from=busy_from(cell),
                 repaired_at=repaired_at,
+                pause_s_max=fault.pause_s_max,
             )
         )
     return verdicts
