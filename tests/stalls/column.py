@@ -103,7 +103,7 @@ def is_decided(fault, cell, events):
     if has_gone_on(events, cells.fault_at.value + FAULT_S_MIN):
         return True
     start, end = pauses(events, busy_from(cell), time.monotonic())[-1]
-    return end - start > fault.pause_s_max
+    return end - start > fault.pause_s_max(cell.row)
 
 
 def run_cells(site, fault, rows):
@@ -126,7 +126,7 @@ def run_cells(site, fault, rows):
                 fault_at=fault_at,
                 busy_from=busy_from(cell),
                 repaired_at=repaired_at,
-                pause_s_max=fault.pause_s_max,
+                pause_s_max=fault.pause_s_max(cell.row),
             )
         )
     return verdicts

@@ -6,22 +6,24 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvstore.client.large_values.uploads import STEP_TIMEOUT_S_MIN
 from tests.stalls.network import Machine, Mark
 from tests.stalls.processes import BREAK_TASKS, send_signal, start
-from tests.stalls.site import Site
+from tests.stalls.site import BULK, SAMPLE, Site
 from tests.stalls.verdicts import PAUSE_S_MAX
 
-SLOW_STEP_S = STEP_TIMEOUT_S_MIN + 5
-"""Over a congested link, a step of a transfer may receive bytes until its timeout, which the row
-cannot see. The rest is for the row's own pause."""
+SLOW_TRANSFER_PAUSE_S_MAX = 25.0
+"""Over a congested link, a step of a transfer may receive bytes for its whole timeout of 20 s. A
+row sees only finished steps, and also pauses between its calls."""
 
 
 class Fault(NamedTuple):
     cause: Callable[[Site], None]
     must_be_hidden: bool
     """Whether work must go on. Otherwise it may also wait or fail, if it says why."""
-    pause_s_max: float = PAUSE_S_MAX
+    transfer_pause_s_max: float = PAUSE_S_MAX
+
+    def pause_s_max(self, row):
+        return self.transfer_pause_s_max if row.cluster in (BULK, SAMPLE) else PAUSE_S_MAX
 
 
 def freeze(_):
@@ -65,7 +67,9 @@ FAULTS = {
     "one-way": Fault(lambda site: site.network.drop(Mark.TO_N3), must_be_hidden=True),
     "NAT forgets": Fault(lambda site: site.network.forget_connections(), must_be_hidden=True),
     "handover": Fault(hand_over, must_be_hidden=True),
-    "slow node": Fault(slow_node, must_be_hidden=False, pause_s_max=SLOW_STEP_S),
+    "slow node": Fault(
+        slow_node, must_be_hidden=False, transfer_pause_s_max=SLOW_TRANSFER_PAUSE_S_MAX
+    ),
     "slow user": Fault(slow_user, must_be_hidden=False),
     "node breaks": Fault(lambda site: site.network.break_often(Mark.OF_N3), must_be_hidden=False),
     "user breaks": Fault(lambda site: site.network.break_often(Mark.OF_USER), must_be_hidden=False),
