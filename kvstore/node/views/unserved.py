@@ -3,7 +3,7 @@
 A quorum of running members is not enough to serve a slot. If one of them is behind, it must catch
 up first, and a full copy of a large slot takes minutes. Reports count such a slot as stopped.
 
-A primary that reaches no quorum does not count, because it can answer no request.
+A primary that reaches no quorum counts as missing, because it can answer no request.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvstore.cluster.ballot import NodeId
-    from kvstore.cluster.replication.slot_config import SlotConfig
     from kvstore.cluster.slot_table import SlotTable
 
 STALLED_MS: Final = 5_000
@@ -50,22 +49,21 @@ class Unserved:
         self._sampled_ms = now_ms
         slots = self._table.slots
         leaders = self._table.leaders_of(range(len(slots)))
-        can_serve: dict[tuple[NodeId | None, int], bool] = {}
+        can_serve: dict[object, bool] = {}
         since_ms = {}
         for slot, leader in zip(slots, leaders, strict=True):
             if slot is None:
                 continue
-            group = (leader, id(slot.config))  # thousands of slots share a few configs
+            group = (leader, slot.config.sets)  # thousands of slots share a few
             if group not in can_serve:
-                can_serve[group] = leader is not None and self._has_quorum(leader, slot.config)
+                can_serve[group] = leader is not None and (
+                    is_quorum(self._table.reachable, slot.config)
+                    if leader == self._me
+                    else not self._table.connectivity.lacks_quorum(leader, slot.config, self._me)
+                )
             if not can_serve[group] and slot.holds_state:
                 since_ms[slot.number] = self._since_ms.get(slot.number, now_ms)
         self._since_ms = since_ms
-
-    def _has_quorum(self, leader: NodeId, config: SlotConfig) -> bool:
-        if leader == self._me:
-            return is_quorum(self._table.reachable, config)
-        return not self._table.connectivity.lacks_quorum(leader, config, self._me)
 
     def stalled(self) -> list[int]:
         """Return the slots that have had no primary for `STALLED_MS`, as of the last sample."""
