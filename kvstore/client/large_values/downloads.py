@@ -276,7 +276,7 @@ def fetch(core: ClientCore, key: Key, record: bytes, timeout_s: float) -> Flow[b
         core: The client's sans-I/O core, which executes the reads.
         key: The key of the value.
         record: The record stored under ``key``. It holds the manifest that describes the parts.
-        timeout_s: Seconds that may pass without progress.
+        timeout_s: Seconds for each step of the transfer.
 
     Raises:
         ValueReplaced: the value was replaced, and its parts are gone.
