@@ -54,7 +54,7 @@ class Unserved:
         for slot, leader in zip(slots, leaders, strict=True):
             if slot is None:
                 continue
-            group = (leader, slot.config.sets)  # thousands of slots share a few
+            group = (leader, slot.config.sets)  # thousands of slots share a few groups
             if group not in can_serve:
                 can_serve[group] = leader is not None and (
                     is_quorum(self._table.reachable, slot.config)
