@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from string import ascii_letters
 
 import pytest
 
@@ -16,26 +17,27 @@ TEMPLATE = "{% for m in messages %}{{ m['content'] }}{% endfor %}"
 
 
 def save_small_model(folder):
-    """Save a model that has learned nothing: its answers mean nothing, but it computes them."""
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+    """Save a model with random weights, which answers with one letter per token and never stops.
+
+    An engine streams no text for an end token, or for bytes that are not valid UTF-8. So the model
+    can generate neither: the end token is outside its vocabulary.
+    """
+    from tokenizers import Tokenizer, decoders, models
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-    letters = sorted(pre_tokenizers.ByteLevel.alphabet())
-    tokenizer = Tokenizer(models.BPE({"<end>": 0, **{c: n for n, c in enumerate(letters, 1)}}, []))
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.decoder = decoders.ByteLevel()
-    fast = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>", pad_token="<end>")
+    tokenizer = Tokenizer(models.BPE({c: n for n, c in enumerate(ascii_letters)}, []))
+    tokenizer.decoder = decoders.Fuse()
+    fast = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="<end>")
     fast.chat_template = TEMPLATE
     fast.save_pretrained(folder)
     config = LlamaConfig(
-        vocab_size=len(letters) + 1,
+        vocab_size=len(ascii_letters),
         hidden_size=16,
         intermediate_size=16,
         num_hidden_layers=1,
         num_attention_heads=2,
-        eos_token_id=0,
-        pad_token_id=0,
-        bos_token_id=0,
+        eos_token_id=None,
+        bos_token_id=None,
     )
     LlamaForCausalLM(config).save_pretrained(folder)
 
@@ -54,8 +56,10 @@ def test_langchain_talks_to_transformers(db, cluster, tmp_path, monkeypatch):
     with services(cluster.url, tmp_path) as run:
         run.replica("small", engine=engine, timeout_s=600)
         url = f"{run.gateway().url}/v1"
-        chat = langchain.ChatOpenAI(model="small", base_url=url, api_key="none", max_tokens=8)
+        chat = langchain.ChatOpenAI(
+            model="small", base_url=url, api_key="none", max_tokens=8, temperature=0
+        )
         answer = chat.invoke("Hello")
         assert answer.response_metadata["model_name"] == "small"
-        assert answer.usage_metadata["output_tokens"] <= 8
-        assert "".join(piece.text for piece in chat.stream("Hello"))
+        assert answer.usage_metadata["output_tokens"] == len(answer.text) == 8
+        assert "".join(piece.text for piece in chat.stream("Hello")) == answer.text
