@@ -568,6 +568,10 @@ TOO_MANY_TRANSACTIONS = (
 """The `Failed.detail` of a batch across slots that never started (rule 22). Clients compare with
 it. It has no reason of its own, because release 0.6 would take that for a failure of the node."""
 
+NODE_OVERLOADED = "this node is overloaded"
+"""The start of the `Failed.detail` of a request that admission control refused. Clients compare
+with it, because nodes of earlier releases give no reason, so it must not change."""
+
 
 def forbidden(detail: str) -> Failed:
     """Build the `Failed` result for an authenticated caller who lacks permission for an operation.
