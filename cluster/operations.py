@@ -569,8 +569,8 @@ TOO_MANY_TRANSACTIONS = (
 it. It has no reason of its own, because release 0.6 would take that for a failure of the node."""
 
 NODE_OVERLOADED = "this node is overloaded"
-"""The start of the `Failed.detail` of a request that admission control refused. Clients compare
-with it, because nodes of earlier releases give no reason, so it must not change."""
+"""The start of the `Failed.detail` with which a node refuses a request because of its queue.
+Clients compare with it, and all releases send it, so it must not change."""
 
 
 def forbidden(detail: str) -> Failed:
