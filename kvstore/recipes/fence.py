@@ -5,12 +5,16 @@ next one is the Unix time in microseconds, or one more than the last number if t
 the numbers grow although clocks differ. They also grow after the record was lost, for example
 because an older backup was restored, or because nobody has used the key for a month. They need 51
 bits today.
+
+An owner without access to that second key uses its clock alone, and leaves no record. So each owner
+must read its clock after the previous owner has lost the key. A reading from before the write is
+good enough if the slot had no other write in between. Otherwise `raise_fence` stores a later one.
 """
 
 from __future__ import annotations
 
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -31,9 +35,13 @@ from kvstore.cluster.operations import (
     Scan,
 )
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.cluster.records import unpack_version
+from kvstore.recipes.same_slot import write_atomically
 from kvstore.values.codec import pack_value, version_from_text, version_to_text
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from kvstore.client import ClientCore
     from kvstore.client.lowlevel import Flow, Outcome
 
@@ -45,9 +53,18 @@ that was ever locked.
 """
 
 
+class Acquired(NamedTuple):
+    """The version of a lock's new key, and its fencing token."""
+
+    version: str
+    fence: int
+    is_final: bool
+    """False if another owner may have had the key since the clock was read."""
+
+
 def acquire_with_fence(
-    core: ClientCore, deadline: float, put: Put, now_us: int, places: bytes = b""
-) -> Flow[tuple[str, int] | None]:
+    core: ClientCore, deadline: float, put: Put, now_us: Callable[[], int], places: bytes = b""
+) -> Flow[Acquired | None]:
     """Create a lock's key unless it exists or other clients wait for it; issue a fencing token.
 
     The token is stored under a second key, in the same atomic write.
@@ -56,18 +73,20 @@ def acquire_with_fence(
         core: The sans-I/O part of the client, which routes and executes the operations.
         deadline: When to stop trying.
         put: Writes the lock's key on the condition that it is absent.
-        now_us: The Unix time in microseconds. It becomes the token, unless the previous token plus
-            one is higher.
+        now_us: Returns the Unix time in microseconds. It becomes the token, unless the previous
+            token plus one is higher.
         places: The prefix of the keys that clients write to queue for the lock; empty to ignore the
             queue. The queue counts as empty if the caller has no permission to read it.
 
     Returns:
-        The key's version and the fencing token; None if the key exists, or others wait for it.
+        None if the key exists, or others wait for it.
     """
     yield from core.ready(deadline)
     slot = slot_of(put.key, core.table.slot_count)
     fence_key = fence_key_of(put.key, core.table.slot_count)
-    reads: list[Operation] = [Get(put.key), Get(fence_key)]
+    # Unlike a get, a scan tells the slot's position.
+    find_owner = Scan(slot, put.key, after=b"", limit=1, values=False, positions=True)
+    reads: list[Operation] = [find_owner, Get(fence_key)]
     slots = [slot, slot]
     # Reading the queue together with the key saves a round trip.
     if places:
@@ -75,20 +94,42 @@ def acquire_with_fence(
         reads.append(Scan(slots[-1], places, after=b"", limit=1, values=False))
     while True:
         owner, last, *line = yield from core.execute(reads, slots, deadline)
-        if any(_has_waiters(page, places) for page in line) or _record(owner, put.key) is not None:
+        if any(_has_waiters(page, places) for page in line):
             return None
-        fence = now_us
+        if type(owner) is not Page:
+            refuse(owner, f"get of {put.key!r}", reads=True)
+        if put.key in owner.keys:
+            return None
+        fence = now_us()
         expect = ABSENT
         if (record := _record(last, fence_key)) is not None:
             entry = entry_of(record, fence_key)
-            fence = max(now_us, entry.value + 1)
+            fence = max(fence, entry.value + 1)
             expect = version_from_text(entry.version)
-        number = Put(fence_key, msgspec.Raw(pack_value(fence)), ttl_ms=_TTL_MS, expect=expect)
+        number = _put_fence(fence_key, fence, expect)
         outcome = yield from core.execute_one(Atomic([put, number]), put.key, deadline)
         if type(outcome) is Done:
-            return version_to_text(outcome.version), fence
+            is_final = _is_next_write(outcome.version, owner.positions)
+            return Acquired(version_to_text(outcome.version), fence, is_final)
         if type(outcome) is not Conflict:
             refuse(outcome, f"put of {put.key!r}")
+
+
+def raise_fence(core: ClientCore, deadline: float, renewal: Put, fence: int) -> Flow[str | None]:
+    """Store a higher token with a renewal of the lock; return its version, or None if lost."""
+    yield from core.ready(deadline)
+    number = _put_fence(fence_key_of(renewal.key, core.table.slot_count), fence, renewal.expect)
+    return (yield from write_atomically(core, deadline, [renewal, number]))
+
+
+def _put_fence(key: bytes, fence: int, expect: bytes | None) -> Put:
+    return Put(key, msgspec.Raw(pack_value(fence)), ttl_ms=_TTL_MS, expect=expect)
+
+
+def _is_next_write(version: bytes, position: bytes) -> bool:
+    if not position:  # releases up to 0.6 do not tell it
+        return False
+    return unpack_version(version).sequence == unpack_version(position).sequence + 1
 
 
 def fence_key_of(key: bytes, slot_count: int) -> bytes:

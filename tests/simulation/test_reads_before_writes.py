@@ -103,4 +103,5 @@ def test_a_waiter_behind_many_expired_places_comes_before_a_newcomer(monkeypatch
     cluster.call(db.put(f"{places}9", 0))
     cluster.pass_time(2)
     put = Put(b"lock:job", msgspec.Raw(b"\x01"), expect=ABSENT)
-    assert cluster.call(async_run_flow(db, acquire_with_fence, put, 1, places.encode())) is None
+    acquiring = async_run_flow(db, acquire_with_fence, put, lambda: 1, places.encode())
+    assert cluster.call(acquiring) is None
