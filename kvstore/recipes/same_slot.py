@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client.lowlevel import refuse
+from kvstore.client.lowlevel import Upload, is_large, put_bytes, put_operation, refuse
 from kvstore.cluster.limits import SCAN_PAGE_KEYS_MAX
 from kvstore.cluster.operations import Atomic, Conflict, Done, Page, Scan
 from kvstore.cluster.placement.slots import slot_of
+from kvstore.errors import VersionConflict
 from kvstore.values.codec import check_key, version_to_text
 
 if TYPE_CHECKING:
@@ -34,6 +36,22 @@ def write_atomically(
     if type(outcome) is Conflict:
         return None
     refuse(outcome, f"writes beginning with {writes[0].key!r}")
+
+
+def put_atomically(
+    core: ClientCore, deadline: float, key: str, value: Any, others: list[Put | Delete]
+) -> Flow[None]:
+    """Store a value of any size together with other writes, if all their conditions are met.
+
+    The keys must share a ``{tag}``. The errors are those of `write_atomically`.
+    """
+    if is_large(value):
+        upload = Upload(core, key, check_key(key), other_writes=others)
+        with suppress(VersionConflict):
+            yield from put_bytes(upload, value, deadline - core.now())
+    else:
+        put = put_operation(key, value, ttl=None, if_version=None, content_type="", if_absent=False)
+        yield from write_atomically(core, deadline, [put, *others])
 
 
 class Keys(NamedTuple):

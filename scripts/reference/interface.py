@@ -42,6 +42,7 @@ _INTERNAL: Final = (
     "Queue.begin_in_front",
     "Queue.convert",
     "Queue.forget",
+    "Queue.requeue",
     "ValueWriter.discard",
     "ValueWriter.seekable",
     "ValueWriter.writable",
