@@ -120,6 +120,24 @@ async def test_a_callback_waits_for_its_sync(
     assert commit.sync_seconds_total >= 0.009
 
 
+async def test_the_recent_sync_time_is_that_of_the_last_or_the_running_sync(
+    engine: SteppedEngine, journal: Journal, commit: GroupCommit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = 0
+    monkeypatch.setattr("kvstore.storage.group_commit.perf_counter", lambda: now_s)
+    monkeypatch.setattr("kvstore.storage.group_commit.MARK_DELAY_S", WAIT_S)
+    for sync_s, while_running_s in ((7, 7), (1, 7), (3, 3)):
+        journal.events.clear()
+        commit.write(a_batch(engine), journal.done("a"))
+        await engine.began()
+        now_s += sync_s
+        assert commit.recent_sync_s() == while_running_s
+        engine.sync_may_end.release()
+        await until(lambda: journal.events, "the callback is called")
+        now_s += 100
+        assert commit.recent_sync_s() == sync_s
+
+
 async def test_writes_during_a_sync_form_the_next_group_in_order(
     engine: SteppedEngine, journal: Journal, commit: GroupCommit
 ) -> None:
