@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from kvstore.backup import key_states
 from kvstore.backup.formats.deltas import Delta
-from kvstore.cli import history as command
+from kvstore.cli.backups import history as command
 from kvstore.cli.files import dump
 from kvstore.cluster.records import encode_record
 from kvstore.errors import BadRequest, CorruptValue, SetupError

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
-from kvstore.cli.backup import backup
+from kvstore.cli.backups.backup import backup
 from kvstore.cli.tokens import tokens
 from kvstore.common.traffic import Metrics
 from kvstore.errors import AuthError

@@ -54,7 +54,7 @@ def test_a_backup_survives_the_death_of_the_owner(url, tmp_path, monkeypatch):
             kills.append(kill_owner(tmp_path / "store"))
 
     kills = []
-    monkeypatch.setattr("kvstore.cli.backup.Bar.advance", kill_once)
+    monkeypatch.setattr("kvstore.cli.backups.backup.Bar.advance", kill_once)
     run(url, "backup", tmp_path / "a")
     assert kills
     with kvstore.open(tmp_path / "a", read_only=True) as backup:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from kvstore.backup import nodes
-from kvstore.cli import backup_activity
+from kvstore.cli.backups import activity
 from kvstore.errors import Unavailable
 from kvstore.wire.protocol import PointStored
 from tests.support.cluster_processes import command_here
@@ -29,7 +29,7 @@ def place(tmp_path):
 @pytest.fixture
 def rounds(node_url, node_db, place, monkeypatch):
     """A backup with a base and a delta. Its next round is overdue, unless the test takes it."""
-    monkeypatch.setattr(backup_activity, "LATE_ROUND_WAIT_S", 0)
+    monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", 0)
     node_db.put_many({"a": 1, "b": 2, "large": bytes(1_200_000)})
     with taking_rounds(node_url, place) as found:
         found.writer._every_s = EVERY_S
@@ -102,16 +102,16 @@ def test_a_late_round_is_waited_for(rounds, node_db, run, monkeypatch):
         await asyncio.to_thread(rounds.take)
         return answer
 
-    ask = backup_activity._ask_nodes
-    monkeypatch.setattr(backup_activity, "_ask_nodes", take_round_after_asking)
-    monkeypatch.setattr(backup_activity, "LATE_ROUND_WAIT_S", WAIT_S)
+    ask = activity._ask_nodes
+    monkeypatch.setattr(activity, "_ask_nodes", take_round_after_asking)
+    monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", WAIT_S)
     node_db.put("later", 3)
     assert "the backup was" not in run(f"restore --at {time_after_interval()}")
 
 
 def test_rounds_of_release_0_8_do_not_name_their_folder(node_url, node_db, place, run, monkeypatch):
     node_db.put("a", 1)
-    monkeypatch.setattr(backup_activity, "LATE_ROUND_WAIT_S", 0)
+    monkeypatch.setattr(activity, "LATE_ROUND_WAIT_S", 0)
     monkeypatch.setattr(nodes, "PointStored", lambda *fields: PointStored(*fields[:2]))
     with taking_rounds(node_url, place) as rounds:
         rounds.writer._every_s = EVERY_S
@@ -127,5 +127,5 @@ def test_a_restore_warns_if_no_node_answers(rounds, run, monkeypatch):
     async def fail(*_):
         raise Unavailable("no node answers")
 
-    monkeypatch.setattr(backup_activity, "_ask_nodes", fail)
+    monkeypatch.setattr(activity, "_ask_nodes", fail)
     assert UNSURE in run("restore --at 0s")

@@ -38,7 +38,7 @@ def chosen_backup(folder: str | None, at: str | None, timeout: float) -> BackupC
     # Imported here, because they take longer than a whole `kvstore get`.
     from kvstore.backup.formats.deltas import time_text
     from kvstore.backup.opened import open_backup
-    from kvstore.cli.points import LATEST, PointType
+    from kvstore.cli.backups.points import LATEST, PointType
 
     point = PointType().convert(LATEST if at is None else at, None, None)
     client = open_backup(folder, at=None if isinstance(point, str) else point, timeout=timeout)

@@ -21,7 +21,7 @@ from kvstore.backup.continuous.schedule import GAP_S
 from kvstore.backup.formats.deltas import time_text
 from kvstore.backup.reader import Reader
 from kvstore.backup.surplus import scan_heads
-from kvstore.cli.backup_output import warn
+from kvstore.cli.backups.output import warn
 from kvstore.client import ClientCore
 from kvstore.client.lowlevel import AsyncDriver, Send, StreamTransport
 from kvstore.cluster.records import expires_at_ms, record_version

@@ -13,18 +13,18 @@ from kvstore.backup import timeline
 from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.formats.deltas import time_text
 from kvstore.backup.history import History
-from kvstore.cli.backup_output import ERRORS_SHOWN_MAX, warn
+from kvstore.cli.backups.output import ERRORS_SHOWN_MAX, warn
+from kvstore.cli.backups.points import LATEST, PointType
 from kvstore.cli.formats import entry_object
 from kvstore.cli.help_layout import Command
 from kvstore.cli.key_options import PrefixOption
 from kvstore.cli.output import ExitStatus, output_option
-from kvstore.cli.points import LATEST, PointType
 from kvstore.cli.text import key_argument, preview, write_line
 from kvstore.values.json import dump_json
 
 if TYPE_CHECKING:
     from kvstore.backup.timeline import PointChanges
-    from kvstore.cli.points import AtOption
+    from kvstore.cli.backups.points import AtOption
     from kvstore.client import Key
     from kvstore.errors import CorruptValue
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.cli.backup_output import warn
+from kvstore.cli.backups.output import warn
 from kvstore.cli.output import print_json, print_rows
 from kvstore.client.lowlevel import shown, text_key
 from kvstore.common.units import counted

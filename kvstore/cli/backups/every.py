@@ -18,7 +18,7 @@ from kvstore.backup.continuous import schedule
 from kvstore.backup.continuous.writer import STOP_TIMEOUT_S, Writer
 from kvstore.backup.folders.protocol import FolderBusy, LockLost
 from kvstore.backup.nodes import Nodes
-from kvstore.cli.backup_output import warn
+from kvstore.cli.backups.output import warn
 from kvstore.cli.output import Duration, ExitStatus
 from kvstore.errors import KVError, OutcomeUnknown, Unavailable
 

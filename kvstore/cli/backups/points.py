@@ -13,10 +13,10 @@ from kvstore.backup.continuous.verifying import verify
 from kvstore.backup.formats.deltas import read_marker, time_text, unix_time_advice
 from kvstore.backup.history import History
 from kvstore.backup.overlay import merge
-from kvstore.cli.backup_output import ERRORS_SHOWN_MAX, warn
+from kvstore.cli.backups.output import ERRORS_SHOWN_MAX, warn
+from kvstore.cli.backups.restore_output import keys_text
 from kvstore.cli.output import Duration, ExitStatus, print_json, stderr_console
 from kvstore.cli.progress import Bar
-from kvstore.cli.restore_output import keys_text
 from kvstore.client.lowlevel import cluster_id_of
 from kvstore.errors import BadRequest, SetupError
 
@@ -183,7 +183,7 @@ def read_point(folder: BackupFolder, at: AtOption | None, client: Client, store:
     merged = _merged(history, point)
     is_newest = point == history.points[-1]
     if is_same_store and is_newest and isinstance(at, datetime) and at > point.taken_at:
-        from kvstore.cli.backup_activity import check_later_time  # here, because it imports slowly
+        from kvstore.cli.backups.activity import check_later_time  # slow to import
 
         check_later_time(at, history, merged, client, store)
     return merged

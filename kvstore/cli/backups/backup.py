@@ -16,8 +16,10 @@ from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.formats.deltas import time_text
 from kvstore.backup.formats.metadata import FORMAT
 from kvstore.backup.history import is_continuous
-from kvstore.cli.backup_every import Period, PeriodType, log, report_stopped, write_points
-from kvstore.cli.backup_output import PART_OF_A_TRANSACTION, report_damage, warn
+from kvstore.cli.backups.every import Period, PeriodType, log, report_stopped, write_points
+from kvstore.cli.backups.output import PART_OF_A_TRANSACTION, report_damage, warn
+from kvstore.cli.backups.points import check_points, list_points
+from kvstore.cli.backups.restore import restore  # noqa: F401  (its import path in release 0.7)
 from kvstore.cli.help_layout import Command
 from kvstore.cli.output import (
     Duration,
@@ -27,9 +29,7 @@ from kvstore.cli.output import (
     print_json,
     stderr_console,
 )
-from kvstore.cli.points import check_points, list_points
 from kvstore.cli.progress import Bar
-from kvstore.cli.restore import restore  # noqa: F401  (its import path in release 0.7)
 from kvstore.client.address import parse_url
 from kvstore.common.units import counted
 

@@ -16,14 +16,9 @@ from kvstore.backup.folders.opening import open_folder
 from kvstore.backup.history import is_continuous
 from kvstore.backup.reader import Reader
 from kvstore.backup.restoring import Choice, Restoring
-from kvstore.cli.backup_output import PART_OF_A_TRANSACTION, report_damage, warn
-from kvstore.cli.files.bulk import slot_count_of
-from kvstore.cli.help_layout import Command
-from kvstore.cli.key_options import PrefixOption
-from kvstore.cli.output import ExitStatus, cluster_options, connect, output_option, stderr_console
-from kvstore.cli.points import AtOption, PointType, read_point
-from kvstore.cli.progress import Bar
-from kvstore.cli.restore_output import (
+from kvstore.cli.backups.output import PART_OF_A_TRANSACTION, report_damage, warn
+from kvstore.cli.backups.points import AtOption, PointType, read_point
+from kvstore.cli.backups.restore_output import (
     keys_text,
     print_preview,
     quoted,
@@ -31,6 +26,11 @@ from kvstore.cli.restore_output import (
     warn_of_no_keys,
     warn_of_redis,
 )
+from kvstore.cli.files.bulk import slot_count_of
+from kvstore.cli.help_layout import Command
+from kvstore.cli.key_options import PrefixOption
+from kvstore.cli.output import ExitStatus, cluster_options, connect, output_option, stderr_console
+from kvstore.cli.progress import Bar
 from kvstore.cli.text import key_argument
 from kvstore.client.address import parse_url
 from kvstore.client.scanning.walk import checked_prefix
