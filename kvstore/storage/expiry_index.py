@@ -60,6 +60,8 @@ class ExpiryIndex:
         """Changes to the by-key rows that are in the current batch and not yet in the engine."""
         self._has_dropped = False
         """Whether the batch drops a generation: then rows that were read may be gone."""
+        self.is_damaged = False
+        """Whether a read has met a bad block. The scrub does not repair the index."""
         self._built_up_to = b""
         """All records below this key have been indexed."""
         with suppress(EngineError):  # indexing the records again does no harm
@@ -93,7 +95,8 @@ class ExpiryIndex:
         key_rows = [key[:PREFIX_BYTES] + _BY_KEY + key[PREFIX_BYTES:] for key, _ in changed]
         try:
             stored = self._engine.get_many(_EXPIRY, key_rows)
-        except EngineError:  # the old rows stay until they are due
+        except EngineError as error:  # the old rows stay until they are due
+            self.is_damaged |= isinstance(error, EngineCorruption)
             stored = [None] * len(changed)
         unwritten = self._unwritten
         rows: list[tuple[bytes, bytes | None]] = []
@@ -140,7 +143,11 @@ class ExpiryIndex:
         limit = 2  # mostly one key is due, and the caller wants the next time
         key_at = time_at + _TIME_BYTES
         while self._has_rows:
-            rows = self._engine.scan(_EXPIRY, begin, end, limit=limit)
+            try:
+                rows = self._engine.scan(_EXPIRY, begin, end, limit=limit)
+            except EngineCorruption:
+                self.is_damaged = True
+                raise
             for row, _ in rows:
                 yield int.from_bytes(row[time_at:key_at], "big"), row[key_at:]
             if len(rows) < limit:

@@ -25,6 +25,10 @@ from kvstore.cluster.records import encode_record, pack_version
 from kvstore.cluster.replication import scan
 from kvstore.cluster.replication.messages import Accept
 from kvstore.cluster.scheduling import expiry
+from kvstore.node.views.health import Health
+from kvstore.storage.engine import EngineError, Table, TableDamage
+from tests.simulation.machines import SimClock
+from tests.simulation.process_loop import Universe
 from tests.support.core_harness import SLOT, Cluster
 
 TICK_MS = 50
@@ -398,3 +402,22 @@ def test_a_put_can_name_the_moment_at_which_it_expires() -> None:
     after = c.get(1, b"k")
     c.settle()
     assert (type(before.answer), after.answer) == (Found, Absent())
+
+
+@pytest.mark.parametrize("method", ["scan", "get_many"])
+@pytest.mark.parametrize(("error", "is_reported"), [(TableDamage, True), (EngineError, False)])
+def test_a_bad_block_in_the_index_is_reported(method, error, is_reported, monkeypatch):
+    c = Cluster()
+    fill(c, 3)
+    node = c.nodes[1]
+    read = getattr(node.engine, method)
+
+    def failing(table, *arguments, **options):
+        if table is Table.EXPIRY:
+            raise error("unreadable")
+        return read(table, *arguments, **options)
+
+    monkeypatch.setattr(node.engine, method, failing)
+    ticks(c, 3)
+    problems = Health(node.table, None, node.engine, str, SimClock(Universe())).problems()
+    assert any("the expiry index has a bad block" in line for line in problems) == is_reported
