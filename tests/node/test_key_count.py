@@ -197,3 +197,15 @@ def test_slots_that_change_all_the_time_do_not_keep_the_others_waiting() -> None
         counted.put(counted.slot(SLOTS - 1), 1)
         keys, _ = counted.estimate()
     assert keys == pytest.approx((SLOTS - 1) * KEYS + 1_000, rel=0.02)
+
+
+def test_a_copy_that_was_deleted_to_make_room_has_no_keys(counted: CountedSlots) -> None:
+    counted.tick()
+    slot = counted.slot(3)
+    counted.store.drop(slot.prefix)
+    slot.is_emptied = True
+    assert counted.estimate() == ((SLOTS - 1) * KEYS, True)
+    slot.prefix = counted.store.prefix(3, 1)
+    slot.is_emptied = False
+    counted.put(slot, KEYS + 1)
+    assert counted.estimate() == (SLOTS * KEYS + 1, True)
